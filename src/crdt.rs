@@ -29,6 +29,7 @@ pub mod replica;
 pub mod row;
 pub mod status;
 pub mod tree;
+pub mod writer;
 
 pub use clock::{Clock, Hlc};
 pub use context::VersionVector;
@@ -37,3 +38,4 @@ pub use registry::{Change, Expect, Merged, PutError, Registry, Write, Written};
 pub use replica::{BadFrame, Collect, Lag, Options, Output, Replica, Stats, SyncState};
 pub use row::{Dot, Key, Kind, Register, Row, Sibling, Version};
 pub use status::StatusReplica;
+pub use writer::{PeerChange, Writer};

@@ -26,9 +26,8 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::activation::{Effect, Fact};
-use crate::crdt::replica::Replica;
 use crate::crdt::status::{DeltaAck, StatusDelta};
-use crate::crdt::{Key, Kind, Row};
+use crate::crdt::{Key, Kind, PeerChange, Row};
 use crate::endpoints::EndpointSets;
 use crate::gossip::{BadPacket, Event, Evidence, Membership, Peer, State};
 use crate::id::{ComponentName, InstanceId, NodeId, SourceName};
@@ -96,29 +95,6 @@ pub enum Answer {
     /// Whether the status is sent again.
     Resend(bool),
     Votes(LeaseResponse),
-}
-
-/// A change of the members that the replica of the registry must know.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum PeerChange {
-    /// The nodes that are alive, and all that belong to the cluster.
-    Members {
-        alive: BTreeSet<NodeId>,
-        known: BTreeSet<NodeId>,
-    },
-    /// A node is up, or up again: compare the registries.
-    Connected(NodeId),
-    Unreachable(NodeId),
-}
-
-impl PeerChange {
-    pub fn apply(self, replica: &mut Replica, now: Now) {
-        match self {
-            Self::Members { alive, known } => replica.set_members(alive, known, now),
-            Self::Connected(peer) => replica.connected(peer, now),
-            Self::Unreachable(peer) => replica.unreachable(peer, now),
-        }
-    }
 }
 
 /// What the driver has to do.

@@ -47,6 +47,8 @@ bugs! {
     /// Nothing is shown to a peer before it is durable, and a refused write exists nowhere. Shows
     /// when a disk refuses writes.
     ShownEarly = "shown-early", "a write is sent to peers before it is on the disk";
+    /// A refused write exists nowhere. Shows when a disk refuses two edits of one row at once.
+    UndoneInOrder = "undone-in-order", "edits that the disk refused are undone from the first to the last";
     /// An acknowledged write is never lost. Shows when nodes restart.
     MergeNotKept = "merge-not-kept", "a row that a peer pushed is shown and never written to the disk";
     /// Deleted rows do not come back. Shows when a node missed the delete: it was cut off or down,

@@ -15,3 +15,4 @@ pub mod seen;
 pub mod turn;
 pub mod wire;
 pub mod world;
+mod writer;

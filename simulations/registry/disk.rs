@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use maelstrom::crdt::writer::Commit;
 use maelstrom::crdt::{Change, Dot, Hlc, Key, Register, SyncState};
 
 /// Everything that one host has made durable.
@@ -19,13 +20,8 @@ pub struct Disk {
 impl Disk {
     /// Makes all changes durable and returns true, or refuses all. An error names a value that came
     /// back.
-    pub fn commit(
-        &mut self,
-        changes: &[Change],
-        forgotten: &[Key],
-        hlc: Hlc,
-        saved: Option<&SyncState>,
-    ) -> Result<bool, String> {
+    pub fn commit<R>(&mut self, commit: &Commit<R>) -> Result<bool, String> {
+        let (changes, forgotten, hlc) = (&commit.changes, &commit.forgotten, commit.hlc);
         if self.refuses {
             return Ok(false);
         }
@@ -33,7 +29,7 @@ impl Disk {
             return Err("the clock went back".to_owned());
         }
         self.hlc = hlc;
-        if let Some(saved) = saved {
+        if let Some(saved) = &commit.saved {
             self.note = saved.encode();
         }
         for key in forgotten {

@@ -3,23 +3,75 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use maelstrom::crdt::{Dot, Key, Register, Registry};
+use maelstrom::crdt::writer::{Commit, WriteError};
+use maelstrom::crdt::{
+    self, Dot, Expect, Key, Kind, Register, Registry, Replica, Row, Write, Written,
+};
+use maelstrom::time::Now;
 
 #[derive(Debug, Clone)]
-struct Write {
+struct Durable {
     seen: BTreeSet<Dot>,
     is_put: bool,
     /// Whether a disk holds the write. Otherwise it may appear or not.
     is_certain: bool,
 }
 
+/// A write that is made in memory. It enters the model when a disk has taken it.
+#[derive(Debug)]
+pub struct Made {
+    key: Key,
+    dot: Dot,
+    before: Option<Register>,
+    is_put: bool,
+}
+
+/// The writer of a simulated node. The receipt of an edit lists its writes.
+pub type Writer = crdt::Writer<Vec<Made>>;
+
+/// Makes an edit in memory, as the daemon does for an operator.
+pub fn edit(
+    writer: &mut Writer,
+    rows: Vec<(Key, Option<Row>)>,
+    now: Now,
+) -> Result<(), WriteError> {
+    let registry = writer.replica().registry();
+    let mut before: BTreeMap<Key, Register> = rows
+        .iter()
+        .filter_map(|(key, _)| Some((key.clone(), registry.register(key)?.clone())))
+        .collect();
+    let expect = Expect::Any;
+    let writes = rows
+        .into_iter()
+        .map(|(key, row)| Write { key, row, expect });
+    let receipt = |written: &Written, replica: &Replica| {
+        // The runs of schedules change too often for the model, and have checks of their own.
+        let keys = written.changed.iter().map(|change| &change.key);
+        let made = keys.filter(|key| key.kind() != Kind::RUNS).map(|key| {
+            let value = &replica
+                .registry()
+                .register(key)
+                .expect("written")
+                .siblings()[0];
+            Made {
+                key: key.clone(),
+                dot: value.dot,
+                before: before.remove(key),
+                is_put: value.row.is_some(),
+            }
+        });
+        made.collect()
+    };
+    writer.write(writes.collect(), now, receipt).map(drop)
+}
+
 /// All writes of a world.
 #[derive(Debug, Default)]
-pub struct Model(BTreeMap<Key, BTreeMap<Dot, Write>>);
+pub struct Model(BTreeMap<Key, BTreeMap<Dot, Durable>>);
 
 impl Model {
     /// The writes that a writer sees, by the current value of the key.
-    pub fn seen(&self, key: &Key, before: Option<&Register>) -> BTreeSet<Dot> {
+    fn seen(&self, key: &Key, before: Option<&Register>) -> BTreeSet<Dot> {
         let mut seen = BTreeSet::new();
         for value in before.map(Register::siblings).unwrap_or_default() {
             seen.insert(value.dot);
@@ -30,20 +82,23 @@ impl Model {
         seen
     }
 
-    /// Records a durable write.
-    pub fn write(
-        &mut self,
-        key: &Key,
-        dot: Dot,
-        seen: BTreeSet<Dot>,
-        is_put: bool,
-    ) -> Result<(), String> {
+    /// Records the edits of a commit that a disk has taken.
+    pub fn commit(&mut self, commit: &Commit<Vec<Made>>) -> Result<(), String> {
+        commit
+            .edits()
+            .flatten()
+            .try_for_each(|made| self.write(made))
+    }
+
+    fn write(&mut self, made: &Made) -> Result<(), String> {
+        let (key, dot, is_put) = (&made.key, made.dot, made.is_put);
+        let seen = self.seen(key, made.before.as_ref());
         // A node whose disk was restored from an old copy does not know its own later writes. A new
         // one may replace them or coexist with them, depending on what else they had seen.
         for (earlier, write) in self.0.get_mut(key).into_iter().flatten() {
             write.is_certain &= earlier.by != dot.by || seen.contains(earlier);
         }
-        let write = Write {
+        let write = Durable {
             seen,
             is_put,
             is_certain: true,

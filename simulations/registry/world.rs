@@ -5,16 +5,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use maelstrom::crdt::{
-    Collect, Dot, Expect, Key, Kind, Options, Output, Registry, Replica, Row, SyncState, Write,
-};
+use maelstrom::crdt::writer::{Output, WriteError};
+use maelstrom::crdt::{Collect, Key, Kind, Options, PeerChange, Registry, Replica, Row};
 use maelstrom::hash::hash64;
 use maelstrom::id::NodeId;
 use maelstrom::rng::Rng;
 use maelstrom::time::{Mono, Now, Wall};
 
 use super::disk::Disk;
-use super::model::Model;
+use super::model::{self, Model, Writer};
 use crate::net::{Host, Net, NetEvent, Weather};
 
 /// The initial wall time in milliseconds. It is far from 0, so that clocks can go back.
@@ -33,12 +32,16 @@ struct Message {
 struct Machine {
     id: NodeId,
     disk: Disk,
-    replica: Option<Replica>,
-    /// An output that the disk refused.
-    stuck: Option<Output>,
+    writer: Option<Writer>,
     /// How far the wall clock is ahead, in milliseconds.
     skew: i64,
     wakes_at: Option<Mono>,
+}
+
+impl Machine {
+    fn replica(&self) -> Option<&Replica> {
+        self.writer.as_ref().map(Writer::replica)
+    }
 }
 
 /// How often each thing happened. A world proves nothing about things that never happen in it.
@@ -76,6 +79,8 @@ pub struct World {
     next_id: u64,
     may_wipe: bool,
     is_lossy: bool,
+    /// Whether faults and edits are over.
+    is_quiet: bool,
     seen: Seen,
 }
 
@@ -121,6 +126,7 @@ impl World {
             model: Model::default(),
             next_id: 0,
             may_wipe: true,
+            is_quiet: false,
             is_lossy: rng.below(3) > 0,
             seen: Seen::default(),
             rng,
@@ -131,8 +137,7 @@ impl World {
             let machine = Machine {
                 id,
                 disk: Disk::default(),
-                replica: None,
-                stuck: None,
+                writer: None,
                 skew,
                 wakes_at: None,
             };
@@ -180,24 +185,17 @@ impl World {
             .iter()
             .map(|(key, register)| (key.clone(), register.clone()));
         let registry = Registry::restore(machine.id, machine.disk.hlc, rows);
-        let saved: SyncState = machine.disk.saved();
+        let (saved, options) = (machine.disk.saved(), self.options.clone());
         let rng = Rng::from_seed(seed);
-        machine.replica = Some(Replica::new(
-            registry,
-            machine.id,
-            saved,
-            self.options.clone(),
-            rng,
-            now,
-        ));
-        (machine.stuck, machine.wakes_at) = (None, None);
+        let replica = Replica::new(registry, machine.id, saved, options, rng, now);
+        machine.writer = Some(Writer::new(replica, true, now.mono));
+        machine.wakes_at = None;
     }
 
     fn stop(&mut self, host: Host) {
-        if let Some(replica) = self.machines[host].replica.take() {
-            self.note(&replica);
+        if let Some(writer) = self.machines[host].writer.take() {
+            self.note(writer.replica());
         }
-        self.machines[host].stuck = None;
     }
 
     fn note(&mut self, replica: &Replica) {
@@ -222,7 +220,6 @@ impl World {
     fn tell_members(&mut self, all: bool) {
         let known: BTreeSet<NodeId> = self.machines.iter().map(|machine| machine.id).collect();
         for host in 0..self.machines.len() {
-            let now = self.now(host);
             let reaches = |other: Host| {
                 all || !(self.net.is_cut(host, other) || self.net.is_cut(other, host))
             };
@@ -230,13 +227,14 @@ impl World {
                 .machines
                 .iter()
                 .enumerate()
-                .filter(|(_, machine)| machine.replica.is_some());
+                .filter(|(_, machine)| machine.writer.is_some());
             let alive: BTreeSet<NodeId> = up
                 .filter(|(other, _)| reaches(*other))
                 .map(|(_, m)| m.id)
                 .collect();
-            if let Some(replica) = &mut self.machines[host].replica {
-                replica.set_members(alive, known.clone(), now);
+            if let Some(writer) = &mut self.machines[host].writer {
+                let known = known.clone();
+                writer.handle_peer(PeerChange::Members { alive, known });
             }
         }
     }
@@ -244,70 +242,46 @@ impl World {
     fn connect_all(&mut self) {
         let ids: Vec<NodeId> = self.machines.iter().map(|machine| machine.id).collect();
         for host in 0..self.machines.len() {
-            let now = self.now(host);
-            if let Some(replica) = &mut self.machines[host].replica {
+            if let Some(writer) = &mut self.machines[host].writer {
                 for id in ids.iter().filter(|id| **id != ids[host]) {
-                    replica.connected(*id, now);
+                    writer.handle_peer(PeerChange::Connected(*id));
                 }
             }
         }
     }
 
-    /// Carries out the outputs of a replica, as the daemon does.
+    /// Carries out the outputs of a writer. The power may fail just before or after a commit of edits.
     fn drain(&mut self, host: Host) -> Result<(), String> {
-        loop {
+        let now = self.now(host);
+        while let Some(writer) = &mut self.machines[host].writer
+            && let Some(output) = writer.poll_output(now)
+        {
             let machine = &mut self.machines[host];
-            let Some(replica) = &mut machine.replica else {
-                return Ok(());
-            };
-            let Some(output) = machine.stuck.take().or_else(|| replica.poll_output()) else {
-                break;
-            };
-            match &output {
-                Output::Commit {
-                    changes,
-                    forgotten,
-                    hlc,
-                    saved,
-                } => {
-                    if !machine
-                        .disk
-                        .commit(changes, forgotten, *hlc, saved.as_ref())?
-                    {
-                        machine.stuck = Some(output);
-                        self.seen.count("commits refused", 1);
-                        break;
+            let writer = machine.writer.as_mut().expect("just polled");
+            match output {
+                Output::Commit(commit) => {
+                    let edits = commit.edits().len() as u64;
+                    let fate = (edits > 0).then(|| self.rng.below(40));
+                    let is_durable = fate != Some(0) && machine.disk.commit(&commit)?;
+                    if is_durable {
+                        self.model.commit(&commit)?;
+                    }
+                    self.seen.count("commits refused", (!is_durable).into());
+                    self.seen.count("shared commits", (edits > 1).into());
+                    match fate {
+                        Some(0 | 1) => self.stop(host),
+                        _ => writer.handle_commit(commit, is_durable, now),
                     }
                 }
-                Output::Send { to, frame } => {
-                    let (from, to) = (machine.id, *to);
-                    let outgoing = Message {
-                        from,
-                        to,
-                        bytes: frame.clone(),
-                    };
-                    let Some(other) = self.machines.iter().position(|machine| machine.id == to)
-                    else {
-                        continue;
-                    };
-                    let is_cut = self.net.is_cut(host, other);
-                    // Either streams as in the daemon, or less reliable datagrams.
-                    if self.is_lossy {
-                        self.net.send(host, other, outgoing);
-                    } else {
-                        self.net.send_stream(host, other, outgoing);
-                    }
-                    if is_cut && self.rng.below(2) == 0 {
-                        let now = self.now(host);
-                        if let Some(replica) = &mut self.machines[host].replica {
-                            replica.unreachable(to, now);
-                        }
-                    }
-                }
+                Output::TestDisk => writer.handle_test(!machine.disk.refuses, now.mono),
+                Output::Send { to, frame } => self.send(host, to, frame),
+                Output::Acknowledge { edits, .. } => self.seen.count("edits", edits.len() as u64),
+                Output::Undone { edits, .. } => self.seen.count("edits undone", edits.len() as u64),
+                Output::Merged(_) => {}
             }
         }
         let machine = &mut self.machines[host];
-        if let Some(due) = machine.replica.as_ref().and_then(Replica::poll_timeout) {
+        if let Some(due) = machine.writer.as_ref().and_then(Writer::poll_timeout) {
             let is_sooner = machine
                 .wakes_at
                 .is_none_or(|at| due < at || at <= self.net.now());
@@ -319,11 +293,30 @@ impl World {
         Ok(())
     }
 
+    fn send(&mut self, host: Host, to: NodeId, bytes: bytes::Bytes) {
+        let from = self.machines[host].id;
+        let Some(other) = self.machines.iter().position(|machine| machine.id == to) else {
+            return;
+        };
+        // Either streams as in the daemon, or less reliable datagrams.
+        if self.is_lossy {
+            self.net.send(host, other, Message { from, to, bytes });
+        } else {
+            self.net
+                .send_stream(host, other, Message { from, to, bytes });
+        }
+        if self.net.is_cut(host, other)
+            && self.rng.below(2) == 0
+            && let Some(writer) = &mut self.machines[host].writer
+        {
+            writer.handle_peer(PeerChange::Unreachable(to));
+        }
+    }
+
     fn handle(&mut self, event: NetEvent<Message>) -> Result<(), String> {
         match event {
             NetEvent::Deliver { to, message, .. } => {
                 self.net.trace(hash64(&message.bytes));
-                let now = self.now(to);
                 // Sometimes truncate the message, as a fault of its own.
                 let mut bytes = message.bytes.to_vec();
                 if self.rng.below(200) == 0 && !bytes.is_empty() {
@@ -331,25 +324,17 @@ impl World {
                     bytes.truncate(cut);
                 }
                 let machine = &mut self.machines[to];
-                if let Some(replica) = machine
-                    .replica
-                    .as_mut()
-                    .filter(|_| machine.id == message.to)
-                {
-                    // An invalid frame is counted and otherwise treated as a loss.
-                    let _ = replica.handle_frame(message.from, &bytes, now);
+                if let Some(writer) = machine.writer.as_mut().filter(|_| machine.id == message.to) {
+                    writer.handle_frame(message.from, bytes.into());
+                }
+                // Sometimes an edit arrives at the same moment.
+                if !self.is_quiet && self.rng.below(100) == 0 {
+                    self.edit(to)?;
                 }
                 self.drain(to)
             }
             NetEvent::Wake(host) => {
-                let now = self.now(host);
-                let machine = &mut self.machines[host];
-                machine.wakes_at = None;
-                if let Some(replica) = &mut machine.replica
-                    && replica.poll_timeout().is_some_and(|due| due <= now.mono)
-                {
-                    replica.handle_timeout(now);
-                }
+                self.machines[host].wakes_at = None;
                 self.drain(host)
             }
         }
@@ -398,8 +383,16 @@ impl World {
         Ok(())
     }
 
+    /// One edit, or several that share a commit.
     fn write(&mut self) -> Result<(), String> {
         let host = self.any_host();
+        for _ in 0..1 + self.rng.below(3) * self.rng.below(3) {
+            self.edit(host)?;
+        }
+        self.drain(host)
+    }
+
+    fn edit(&mut self, host: Host) -> Result<(), String> {
         let key = self.keys[self.rng.below(self.keys.len() as u64) as usize].clone();
         let text = vec![b'x'; self.rng.below(60) as usize];
         let mut bytes = self.rng.next_u64().to_le_bytes().to_vec();
@@ -408,50 +401,12 @@ impl World {
             format: 1,
             bytes: bytes.into(),
         });
-        let (is_put, fate) = (row.is_some(), self.rng.below(40));
         let now = self.now(host);
-        let machine = &mut self.machines[host];
-        // The registry writer writes nothing while a commit is pending.
-        let Some(replica) = machine.replica.as_mut().filter(|_| machine.stuck.is_none()) else {
-            return Ok(());
-        };
-        let seen = self.model.seen(&key, replica.registry().register(&key));
-        let write = Write {
-            key: key.clone(),
-            row,
-            expect: Expect::Any,
-        };
-        let written = replica
-            .write(vec![write], now.wall)
-            .map_err(|error| error.to_string())?;
-        if written.is_unchanged() {
-            return Ok(());
+        let writer = self.machines[host].writer.as_mut();
+        match writer.map(|writer| model::edit(writer, vec![(key, row)], now)) {
+            Some(Err(WriteError::Put(error))) => Err(error.to_string()),
+            Some(Ok(()) | Err(WriteError::Blocked)) | None => Ok(()),
         }
-        if fate == 0 {
-            // The power fails before the write is on the disk, so it never happened.
-            self.stop(host);
-            return Ok(());
-        }
-        let changes = written.changed.clone();
-        if !machine.disk.commit(&changes, &[], written.hlc, None)? {
-            replica.undo(written);
-            return Ok(());
-        }
-        let dot: Dot = replica
-            .registry()
-            .register(&key)
-            .expect("written")
-            .siblings()[0]
-            .dot;
-        self.model.write(&key, dot, seen, is_put)?;
-        self.seen.count(if is_put { "puts" } else { "deletes" }, 1);
-        if fate == 1 {
-            // The power fails afterwards, and no other node was told.
-            self.stop(host);
-            return Ok(());
-        }
-        replica.publish(&changes, now);
-        self.drain(host)
     }
 
     fn partition(&mut self) {
@@ -500,7 +455,7 @@ impl World {
         let down = self
             .machines
             .iter()
-            .position(|machine| machine.replica.is_none());
+            .position(|machine| machine.writer.is_none());
         let host = down.unwrap_or_else(|| self.any_host());
         self.stop(host);
         self.start(host);
@@ -547,7 +502,7 @@ impl World {
 
     fn is_equal(&self) -> bool {
         let mut copies = self.machines.iter().map(|machine| {
-            let registry = machine.replica.as_ref().map(Replica::registry);
+            let registry = machine.replica().map(Replica::registry);
             registry.map(|registry| (registry.root(), registry.context().digest()))
         });
         let first = copies.next();
@@ -567,12 +522,13 @@ impl World {
     }
 
     fn quiet(&mut self) -> Result<(), String> {
+        self.is_quiet = true;
         self.net.set_weather(Weather::CALM);
         self.net.heal();
         for host in 0..self.machines.len() {
             self.machines[host].skew = host as i64;
             self.machines[host].disk.refuses = false;
-            if self.machines[host].replica.is_none() {
+            if self.machines[host].writer.is_none() {
                 self.start(host);
             }
         }
@@ -590,10 +546,7 @@ impl World {
         self.become_equal()?;
         self.check()?;
         for machine in &self.machines {
-            let root = machine
-                .replica
-                .as_ref()
-                .map(|replica| replica.registry().root());
+            let root = machine.replica().map(|replica| replica.registry().root());
             self.net.trace(root.unwrap_or(0));
         }
         Ok(())
@@ -602,7 +555,7 @@ impl World {
     fn check(&self) -> Result<(), String> {
         let mut first = None;
         for (host, machine) in self.machines.iter().enumerate() {
-            let Some(replica) = &machine.replica else {
+            let Some(replica) = machine.replica() else {
                 continue;
             };
             let registry = replica.registry();
@@ -626,7 +579,7 @@ impl World {
     fn difference(&self) -> String {
         let mut text = format!("not equal after {:?}", self.net.now());
         for machine in &self.machines {
-            let Some(replica) = &machine.replica else {
+            let Some(replica) = machine.replica() else {
                 continue;
             };
             let registry = replica.registry();

@@ -9,9 +9,8 @@
 //! writes as new.
 //!
 //! Does no IO, reads no clock and has no source of randomness of its own: frames and times go in,
-//! outputs come out. The caller must process the outputs in order and commit before it sends.
-//! Between [`Replica::write`] and [`Replica::publish`] or [`Replica::undo`] it must not use the
-//! replica for anything else.
+//! outputs come out. [`Writer`](crate::crdt::Writer) drives it, and keeps the order of commits, writes
+//! and frames.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -20,7 +19,7 @@ use bytes::Bytes;
 
 use crate::crdt::clock::Hlc;
 use crate::crdt::registry::{Change, PutError, Registry, Write, Written};
-use crate::crdt::row::{Key, Register};
+use crate::crdt::row::Key;
 use crate::crdt::tree::TreeKey;
 use crate::id::NodeId;
 use crate::planted::{self, Bug};
@@ -96,7 +95,7 @@ pub struct Stats {
 /// One node's copy of the registry.
 ///
 /// Invariant: whatever an [`Output::Send`] reveals was in an earlier [`Output::Commit`], or is an
-/// own write that [`Replica::publish`] declared durable.
+/// own write that `Replica::publish` declared durable.
 #[derive(Debug)]
 pub struct Replica {
     registry: Registry,
@@ -187,20 +186,13 @@ impl Replica {
         &self.stats
     }
 
-    /// Writes rows; see [`Registry::write`]. Make the result durable, then call
-    /// [`Replica::publish`], or [`Replica::undo`] if that failed.
+    /// Writes rows; see [`Registry::write`]. Nothing else may wait for a commit. Make the result durable,
+    /// then call [`Replica::publish`], or [`Replica::undo`] if that failed.
     ///
     /// # Errors
     /// See [`Registry::write`].
-    pub fn write(&mut self, batch: Vec<Write>, now: Wall) -> Result<Written, PutError> {
+    pub(super) fn write(&mut self, batch: Vec<Write>, now: Wall) -> Result<Written, PutError> {
         let written = self.registry.write(batch, now)?;
-        for change in &written.changed {
-            // A merge that is still to be committed must not replace this write with older bytes.
-            if let Some(pending) = self.dirty.get_mut(&TreeKey::from(change.key.clone())) {
-                *pending = change.encoded.clone();
-            }
-            self.forgotten.remove(&change.key);
-        }
         if planted::is(Bug::ShownEarly) {
             self.publish(&written.changed, self.now);
         }
@@ -208,32 +200,12 @@ impl Replica {
     }
 
     /// Reverts a write that could not be made durable.
-    pub fn undo(&mut self, written: Written) {
-        let keys: Vec<Key> = written
-            .changed
-            .iter()
-            .map(|change| change.key.clone())
-            .collect();
+    pub(super) fn undo(&mut self, written: Written) {
         self.registry.undo(written);
-        for key in keys {
-            match self.registry.register(&key).map(Register::encode) {
-                Some(Ok(bytes)) => {
-                    self.dirty
-                        .entry(key.into())
-                        .and_modify(|pending| *pending = bytes.into());
-                }
-                // The key had been dropped here, but the store may still have it.
-                None => {
-                    self.dirty.remove(&TreeKey::from(key.clone()));
-                    self.forgotten.insert(key);
-                }
-                Some(Err(_)) => {}
-            }
-        }
     }
 
     /// Sends own writes to all members. They must be durable.
-    pub fn publish(&mut self, changes: &[Change], now: Now) {
+    pub(super) fn publish(&mut self, changes: &[Change], now: Now) {
         self.now = now;
         let own = changes
             .iter()
@@ -427,9 +399,14 @@ impl Replica {
         self.handle_peers();
     }
 
+    /// Whether the next output is a commit.
+    pub(super) fn must_commit(&self) -> bool {
+        !self.dirty.is_empty() || !self.forgotten.is_empty() || self.is_save_due
+    }
+
     /// The next output. Everything that is to be committed comes first.
     pub fn poll_output(&mut self) -> Option<Output> {
-        if !self.dirty.is_empty() || !self.forgotten.is_empty() || self.is_save_due {
+        if self.must_commit() {
             let changes = std::mem::take(&mut self.dirty).into_iter();
             let changes = changes
                 .map(|(tree_key, encoded)| Change {
@@ -450,10 +427,19 @@ impl Replica {
                 saved,
             });
         }
+        let (to, frame) = self.poll_frame()?;
+        Some(Output::Send { to, frame })
+    }
+
+    /// The next frame to send, unless a commit has to come first.
+    pub(super) fn poll_frame(&mut self) -> Option<(NodeId, Bytes)> {
+        if self.must_commit() {
+            return None;
+        }
         let (to, frame) = self.out.pop_front()?;
         self.out_bytes -= frame.len();
         self.stats.frames_out += 1;
         self.stats.bytes_out += frame.len() as u64;
-        Some(Output::Send { to, frame })
+        Some((to, frame))
     }
 }

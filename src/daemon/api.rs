@@ -4,6 +4,7 @@
 //! method of `admin::client::Client`.
 
 use std::net::SocketAddr;
+use std::ops::Deref;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -13,35 +14,24 @@ use axum::response::IntoResponse;
 use axum::{Router, middleware};
 use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Uri};
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{mpsc, oneshot};
 use utoipa::OpenApi;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use crate::admin::api::{API_VERSION, ApiError, Code, List, VersionView};
 use crate::admin::server::{Json, Query, deadline};
-use crate::admission::Admission;
+use crate::config::Config;
 use crate::daemon::clock::Clock;
-use crate::daemon::cluster::Cluster;
-use crate::daemon::cluster::event_log::EventLog;
-use crate::daemon::node::cron_store::CronStore;
-use crate::daemon::node::deliveries::JobSearch;
+use crate::daemon::cluster::peer_request::PeerCall;
+use crate::daemon::node::Services;
 use crate::daemon::node::task::{Message, Status};
-use crate::daemon::registry::catalog::Catalog;
-use crate::daemon::registry::homes::HomeFinder;
-use crate::daemon::registry::node_mode::NodeModes;
-use crate::daemon::registry::writer::RegistryWriter;
 use crate::gossip::State as MemberState;
 use crate::id::{ComponentName, NodeId, NodeName};
 use crate::model::suggest::nearest;
-use crate::node::ClusterView;
-use crate::proxy::KeptFiles;
 use crate::rollout::Turns;
-use crate::runtime::Runtime;
-use crate::runtime::logs::LogBook;
-use crate::source::event_sender::EventSender;
 use crate::source::sqs::inspect::Queues;
-use crate::source::sqs::status::QueueStatuses;
+use crate::telemetry;
 use crate::time::Wall;
 
 mod backup;
@@ -66,39 +56,59 @@ mod settings;
 mod sources;
 mod volumes;
 
-pub(crate) use functions::invoke_router;
-pub(crate) use nodes::total_memory;
-pub(crate) use peer_calls::answer_peers;
-
-/// What handlers can reach.
+/// What handlers can reach: these fields, and those of [`Services`].
 #[derive(Debug)]
-pub(crate) struct ApiContext {
-    pub(crate) node: NodeId,
-    pub(crate) name: NodeName,
-    pub(crate) address: String,
-    pub(crate) started: Wall,
-    pub(crate) clock: Clock,
-    pub(crate) runtime: Arc<dyn Runtime>,
-    pub(crate) cron_store: Arc<CronStore>,
-    pub(crate) catalog: Arc<Catalog>,
-    pub(crate) registry_writer: RegistryWriter,
-    pub(crate) messages: mpsc::Sender<Message>,
-    pub(crate) logs: Arc<LogBook>,
-    pub(crate) admission: Arc<dyn Admission>,
-    pub(crate) event_sender: EventSender,
-    pub(crate) jobs: Arc<JobSearch>,
-    pub(crate) turns: Mutex<Turns>,
-    pub(crate) files: Arc<KeptFiles>,
-    pub(crate) queue_statuses: Arc<QueueStatuses>,
-    pub(crate) cluster: Cluster,
-    pub(crate) peer: SocketAddr,
-    pub(crate) view: Arc<ClusterView>,
-    pub(crate) event_log: Arc<EventLog>,
+struct ApiContext {
+    services: Arc<Services>,
+    node: NodeId,
+    name: NodeName,
+    /// The address of the HTTP listener.
+    address: String,
+    started: Wall,
+    turns: Mutex<Turns>,
     /// Where a backup is written before it is sent. Only one is made at a time.
-    pub(crate) backup_file: tokio::sync::Mutex<PathBuf>,
-    pub(crate) modes: watch::Receiver<NodeModes>,
-    pub(crate) homes: HomeFinder,
-    pub(crate) queues: Queues,
+    backup_file: tokio::sync::Mutex<PathBuf>,
+    queues: Queues,
+}
+
+impl Deref for ApiContext {
+    type Target = Services;
+
+    fn deref(&self) -> &Services {
+        &self.services
+    }
+}
+
+/// The handlers of the two APIs, for their servers.
+pub(crate) struct Routers {
+    pub(crate) admin: Router,
+    /// AWS Lambda's Invoke API.
+    pub(crate) invoke: Router,
+}
+
+/// Begins to answer the calls of other nodes. `http` is the address of the HTTP listener.
+pub(crate) fn start(
+    config: &Config,
+    services: &Arc<Services>,
+    calls: mpsc::Receiver<PeerCall>,
+    http: SocketAddr,
+) -> Routers {
+    let context = Arc::new(ApiContext {
+        services: Arc::clone(services),
+        node: services.me.node,
+        name: config.name.clone(),
+        address: http.to_string(),
+        started: Clock::wall(),
+        turns: Mutex::default(),
+        backup_file: tokio::sync::Mutex::new(config.data_dir.join("backup.tmp")),
+        queues: Queues::default(),
+    });
+    let answer = peer_calls::answer_peers(Arc::clone(&context), calls);
+    telemetry::spawn("peer calls", answer);
+    Routers {
+        invoke: functions::invoke_router(Arc::clone(&context)),
+        admin: router(context),
+    }
 }
 
 /// The first argument of handlers.
@@ -191,7 +201,7 @@ fn routes() -> OpenApiRouter<Arc<ApiContext>> {
 }
 
 /// The admin API of this node.
-pub(crate) fn router(context: Arc<ApiContext>) -> Router {
+fn router(context: Arc<ApiContext>) -> Router {
     let (router, document) = routes().split_for_parts();
     let paths: Arc<[String]> = document.paths.paths.into_keys().collect();
     router

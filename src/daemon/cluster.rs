@@ -21,8 +21,11 @@ pub(crate) mod identity;
 pub(crate) mod join_token;
 pub(crate) mod peer_logs;
 pub(crate) mod peer_request;
+pub(crate) mod saved_state;
+mod start;
 
 pub(crate) use discovery::Discovery;
+pub(crate) use start::{Joining, start};
 
 /// The note in the store with the addresses of peers to look for after a restart.
 pub(crate) const PEERS: &str = "peers";
@@ -74,13 +77,6 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
-    pub(crate) fn new(transport: Transport, members: Members) -> Self {
-        Self {
-            transport,
-            members: Arc::new(ArcSwap::from_pointee(members)),
-        }
-    }
-
     /// Where a member can be reached.
     pub(crate) fn address(&self, node: NodeId) -> Option<SocketAddr> {
         let members = self.members.load();

@@ -62,3 +62,19 @@ pub enum DaemonError {
         source: RuntimeError,
     },
 }
+
+impl DaemonError {
+    /// For `map_err`: `doing` continues "cannot".
+    pub(crate) fn io(doing: impl Into<String>) -> impl Fn(std::io::Error) -> Self {
+        let doing = doing.into();
+        move |source| Self::Io {
+            doing: doing.clone(),
+            source,
+        }
+    }
+
+    pub(crate) fn peer(address: SocketAddr, because: impl ToString) -> Self {
+        let because = because.to_string();
+        Self::Peer { address, because }
+    }
+}

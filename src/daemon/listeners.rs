@@ -371,10 +371,7 @@ fn receive(input: impl AsFd) -> io::Result<Vec<Open>> {
 /// Tries every port that a start with these settings needs. One that is in use is not an error if it
 /// can be that of the running node, which gives its sockets to the process that replaces it.
 pub(crate) async fn check(config: &Config) -> Result<(), DaemonError> {
-    let given = given().map_err(|source| DaemonError::Io {
-        doing: "take over the sockets of the running node".to_owned(),
-        source,
-    })?;
+    let given = given().map_err(DaemonError::io("take over the sockets of the running node"))?;
     // With no socket, or only that for requests, nothing is known about the others.
     let knows_all = given.len() > 1;
     for listener in all(config) {

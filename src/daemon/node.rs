@@ -6,9 +6,14 @@ pub(crate) mod deliveries;
 pub mod guard;
 pub(crate) mod images;
 pub(crate) mod instance_worker;
+pub(crate) mod memory;
 pub(crate) mod orphans;
 pub(crate) mod runtime_events;
 pub(crate) mod source_workers;
+mod start;
 pub(crate) mod streams;
 pub(crate) mod task;
 pub(crate) mod volumes;
+
+pub(crate) use runtime_events::open_runtime;
+pub(crate) use start::{Running, Services, start};

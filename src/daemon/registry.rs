@@ -1,22 +1,109 @@
 //! The registry on this node: the thread that changes it, the changes that are possible, and its rows
 //! as typed definitions.
 
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+
+use crate::config::Config;
+use crate::crdt::replica::{Options, Replica};
+use crate::daemon::DaemonError;
+use crate::daemon::clock::Clock;
+use crate::daemon::cluster::Cluster;
+use crate::daemon::cluster::saved_state::SavedState;
+use crate::rng::Rng;
+
 pub(crate) mod alone;
 pub(crate) mod audit;
 pub(crate) mod backup;
 pub(crate) mod catalog;
-pub(crate) mod cron_runs;
 pub(crate) mod edit;
-pub(crate) mod homes;
 pub(crate) mod image_digest;
-pub(crate) mod image_volumes;
-pub(crate) mod node_mode;
 pub(crate) mod removed_along;
-pub(crate) mod revisions;
 pub(crate) mod rollback;
 pub(crate) mod rollout_view;
-pub(crate) mod saved_state;
+pub(crate) mod rows;
 pub(crate) mod secrets;
-pub(crate) mod settings;
 pub(crate) mod workers;
 pub(crate) mod writer;
+
+use catalog::Catalog;
+use rows::Definitions;
+use secrets::ClusterKey;
+use writer::RegistryWriter;
+
+/// How long a node that is new to its cluster waits for the registry before it serves without it.
+const COPY_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How often the node checks whether the registry has arrived.
+const COPY_CHECK: Duration = Duration::from_millis(10);
+
+/// The running registry.
+#[derive(Debug)]
+pub(crate) struct Registry {
+    pub(crate) catalog: Arc<Catalog>,
+    pub(crate) writer: RegistryWriter,
+    /// Whether the last write to disk succeeded, and none hangs.
+    pub(crate) disk: watch::Receiver<bool>,
+    thread: JoinHandle<()>,
+}
+
+/// Reads the definitions and starts the registry writer.
+///
+/// # Errors
+/// The key for secrets cannot be derived.
+pub(crate) fn start(
+    config: &Config,
+    saved: SavedState,
+    cluster: &Cluster,
+    clock: Clock,
+    rng: Rng,
+) -> Result<Registry, DaemonError> {
+    let key = ClusterKey::new(saved.cluster, &saved.secret);
+    let key = key.map_err(|error| DaemonError::peer(config.peer, error))?;
+    let catalog = Arc::new(Catalog::new(Definitions::of(&saved.registry), key));
+    let (options, now) = (Options::default(), clock.now());
+    let mut replica = Replica::new(saved.registry, saved.node, saved.synced, options, rng, now);
+    // Nodes that were known before the start count as members at once.
+    replica.set_members(Default::default(), saved.known.others, now);
+    let (works, mut disk) = watch::channel(saved.disk_works);
+    // The node takes a disk for good until it hears of a change.
+    disk.mark_changed();
+    let (store, cluster) = (saved.store, cluster.clone());
+    let (writer, thread) =
+        RegistryWriter::start(replica, store, Arc::clone(&catalog), clock, cluster, works);
+    Ok(Registry {
+        catalog,
+        writer,
+        disk,
+        thread,
+    })
+}
+
+impl Registry {
+    /// Waits until another node has sent all that it has: without the event sources this node would
+    /// answer 404.
+    pub(crate) async fn first_copy(&self, cluster: &Cluster) {
+        let copied = async {
+            loop {
+                let peers = cluster.transport.connections().into_iter();
+                let lags = self.writer.lags(peers.map(|peer| peer.node).collect());
+                if lags.await.iter().any(|lag| lag.is_heard) {
+                    return;
+                }
+                tokio::time::sleep(COPY_CHECK).await;
+            }
+        };
+        if tokio::time::timeout(COPY_TIMEOUT, copied).await.is_err() {
+            tracing::warn!("serving without all definitions: other nodes have not sent them yet");
+        }
+    }
+
+    /// Closes the store. Abandoned runs of schedules may still hold a handle of the writer.
+    pub(crate) async fn close(&mut self) {
+        self.writer.close().await;
+        let _ = (&mut self.thread).await;
+    }
+}

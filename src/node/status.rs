@@ -35,7 +35,7 @@ pub const FORMAT: u16 = 1;
 const LISTED_MAX: usize = 128;
 
 /// What a node reports about itself.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct NodeInfo {
     pub name: String,
     /// `docker` or `process`.

@@ -313,7 +313,7 @@ impl World {
             if process.node.membership().is_frozen() {
                 return Err(format!("host {host} still waits for lost nodes"));
             }
-            let registry = process.replica.registry();
+            let registry = process.writer.replica().registry();
             copies.insert(registry.root());
             // Runs of schedules never stop.
             let is_other =
@@ -371,7 +371,7 @@ impl World {
         let rows = |host: Host| -> BTreeMap<_, _> {
             let process = self.machines[host].process.iter();
             process
-                .flat_map(|one| one.replica.registry().registers())
+                .flat_map(|one| one.writer.replica().registry().registers())
                 .map(|(key, row)| (key.clone(), row))
                 .collect()
         };
@@ -657,7 +657,7 @@ impl World {
             let Some(process) = &machine.process else {
                 continue;
             };
-            let registry = process.replica.registry();
+            let registry = process.writer.replica().registry();
             self.model.check(registry).map_err(|why| {
                 (
                     "what was acknowledged is kept, and what is gone stays gone",
@@ -704,7 +704,7 @@ impl World {
             }
         }
         if !self.machines[0].is_next_release {
-            let later = first.replica.registry().list(LATER).count();
+            let later = first.writer.replica().registry().list(LATER).count();
             self.seen
                 .count("row of the next release passed", later as u64);
         }

@@ -229,12 +229,14 @@ impl World {
                 _ = self.order(host, component, |orders| orders.end(now));
             }
             Act::Note { host, key, is_put } => {
-                self.count += 1;
-                let value = is_put.then(|| row(&json!(self.count)));
-                self.write(
-                    host,
-                    vec![(Key::new(NOTE, &key.to_string()).expect("a name"), value)],
-                );
+                // Several clients at once, whose edits share a commit.
+                let key = Key::new(NOTE, &key.to_string()).expect("a name");
+                let edits = (0..1 + self.chance.below(3)).map(|_| {
+                    self.count += 1;
+                    vec![(key.clone(), is_put.then(|| row(&json!(self.count))))]
+                });
+                let edits = edits.collect();
+                self.write_all(host, edits);
                 self.turn(host);
             }
             Act::Drain { host, of } => self.set_mode(host, of, NodeMode::Draining),
@@ -356,12 +358,12 @@ impl World {
             return;
         };
         self.note(host, || "the daemon is gone".to_owned());
-        let stats = process.replica.stats();
+        let stats = process.writer.replica().stats();
         self.seen.count("fetch finished", stats.repairs);
         self.seen.count("delete forgotten", stats.collected);
         self.seen.count(
             "conflict",
-            process.replica.registry().conflicts().count() as u64,
+            process.writer.replica().registry().conflicts().count() as u64,
         );
         self.book.left(host);
         let machine = &mut self.machines[host];
@@ -567,7 +569,7 @@ impl World {
         let has_conflict = |world: &Self| {
             let process = world.machines[host].process.as_ref();
             process
-                .and_then(|one| one.replica.registry().register(&key))
+                .and_then(|one| one.writer.replica().registry().register(&key))
                 .is_some_and(|one| one.siblings().len() > 1)
         };
         let had_conflict = has_conflict(self);

@@ -123,7 +123,7 @@ impl World {
         let Some(process) = self.process(host) else {
             return;
         };
-        let register = process.replica.registry().register(key).cloned();
+        let register = process.writer.replica().registry().register(key).cloned();
         let row = register.as_ref().and_then(Register::winner).cloned();
         let name = key.name();
         match key.kind() {

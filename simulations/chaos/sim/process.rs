@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use maelstrom::activation::{Activation, Fact};
-use maelstrom::crdt::replica::{Output as ReplicaOutput, Replica};
+use maelstrom::crdt::replica::Replica;
 use maelstrom::crdt::{Register, Row};
 use maelstrom::detour::Detour;
 use maelstrom::endpoints::{Endpoint, EndpointSets};
@@ -34,6 +34,7 @@ use super::deploy::Deploying;
 use super::queue::Poller;
 use super::request::{ForwardedRequest, Request};
 use super::schedule::ScheduleWorker;
+use crate::registry::model::Writer;
 
 /// The components in the registry, each with the version of its instances.
 #[derive(Debug, Default)]
@@ -69,9 +70,9 @@ pub struct Process {
     pub id: NodeId,
     pub start: u64,
     pub node: Node,
-    pub replica: Replica,
-    /// A write that the disk refused, and when to try it again.
-    pub stuck: Option<(ReplicaOutput, Mono)>,
+    pub writer: Writer,
+    /// How many edits the writer has acknowledged.
+    pub acknowledged: usize,
     /// The ways to peers that this node does not reach directly.
     pub detours: BTreeMap<NodeId, Detour>,
     /// The peers with a connection, and the start of each one's process.
@@ -158,8 +159,8 @@ impl Process {
             id: me.node,
             start: me.start,
             node: Node::new(start, now),
-            replica,
-            stuck: None,
+            writer: Writer::new(replica, true, now.mono),
+            acknowledged: 0,
             detours: BTreeMap::new(),
             met: BTreeMap::new(),
             epochs: BTreeMap::new(),

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 /// What must happen in at least one world of a long run. Otherwise the run does not test it.
-pub const SOMETIMES: [&str; 52] = [
+pub const SOMETIMES: [&str; 53] = [
     "answered",
     "a request failed",
     "hop",
@@ -20,6 +20,7 @@ pub const SOMETIMES: [&str; 52] = [
     "datagram too long for the way",
     "sent through a third host",
     "the disk was full",
+    "several edits were undone",
     "the disk hung",
     "fired although no disk had room",
     "memory lost",

@@ -1,11 +1,9 @@
-//! One turn of a node: carries out everything that the node and the replica want, until they want
-//! nothing more.
+//! One turn of a node: carries out everything that the node and the registry writer want, until they
+//! want nothing more.
 
 use std::time::Duration;
 
 use maelstrom::activation::{Effect, Fact};
-use maelstrom::crdt::replica::Output as ReplicaOutput;
-use maelstrom::crdt::{Change, Expect, Key, Kind, Row, Write};
 use maelstrom::failure::Phase;
 use maelstrom::gossip::Event;
 use maelstrom::id::ComponentName;
@@ -22,16 +20,13 @@ use super::wire::{Ask, Message, Waits};
 use super::world::{Todo, World};
 use crate::net::Host;
 
-/// The pause before a refused disk write is tried again.
-const DISK_AGAIN: Duration = Duration::from_secs(1);
-
 const MS: Duration = Duration::from_millis(1);
 
 impl Process {
-    /// When the node or the replica needs the next call.
+    /// When the node or the registry writer needs the next call.
     fn due(&self) -> Option<Mono> {
-        let replica = self.replica.poll_timeout().filter(|_| self.stuck.is_none());
-        replica.into_iter().chain(self.node.poll_timeout()).min()
+        let writer = self.writer.poll_timeout();
+        writer.into_iter().chain(self.node.poll_timeout()).min()
     }
 }
 
@@ -54,7 +49,7 @@ impl World {
             if self.failure.is_some() || self.machines[host].process.is_none() {
                 return;
             }
-            let mut is_quiet = !self.run_replica(host);
+            let mut is_quiet = !self.run_writer(host);
             let now = self.now(host);
             let Some(process) = self.process(host) else {
                 return;
@@ -111,7 +106,7 @@ impl World {
                 self.ask_within(host, to.node, ask, Waits::Node(number), timeout);
             }
             Output::Member(event) => self.member_event(host, event, now),
-            Output::Registry(change) => change.apply(&mut process.replica, now),
+            Output::Registry(change) => process.writer.handle_peer(change),
             Output::SaveKnown(known) => {
                 process.node.handle_known_saved(known.clone());
                 self.machines[host].disk.known = known;
@@ -194,162 +189,6 @@ impl World {
             }
             Assignment::Ready | Assignment::Announce(..) | Assignment::PartitionCount(..) => {}
         }
-    }
-
-    // ---- the registry ----
-
-    /// Returns whether anything was done.
-    fn run_replica(&mut self, host: Host) -> bool {
-        let mut has_worked = false;
-        loop {
-            let now = self.net.now();
-            let Some(process) = self.process(host) else {
-                return has_worked;
-            };
-            if process.stuck.as_ref().is_some_and(|(_, at)| *at > now) {
-                return has_worked;
-            }
-            let stuck = process.stuck.take().map(|(output, _)| output);
-            let Some(output) = stuck.or_else(|| process.replica.poll_output()) else {
-                return has_worked;
-            };
-            has_worked = true;
-            match output {
-                ReplicaOutput::Send { to, frame } => self.stream(host, to, Message::Frame(frame)),
-                ReplicaOutput::Commit {
-                    ref changes,
-                    ref forgotten,
-                    hlc,
-                    ref saved,
-                } => {
-                    if let Some((_, until)) = self.machines[host].hangs {
-                        if let Some(process) = self.process(host) {
-                            process.stuck = Some((output, until));
-                        }
-                        self.seen.note("the disk hung");
-                        self.later(host, until, Todo::Retry);
-                        return false;
-                    }
-                    if self.tear(host, false) {
-                        return true;
-                    }
-                    match self.machines[host].disk.rows.commit(
-                        changes,
-                        forgotten,
-                        hlc,
-                        saved.as_ref(),
-                    ) {
-                        Err(why) => {
-                            self.fail("what is gone stays gone, and clocks run forward", why)
-                        }
-                        Ok(false) => {
-                            let at = self.net.now().after(DISK_AGAIN);
-                            if let Some(process) = self.process(host) {
-                                process.stuck = Some((output, at));
-                            }
-                            self.seen.note("the disk was full");
-                            self.later(host, at, Todo::Retry);
-                            return false;
-                        }
-                        Ok(true) => {
-                            if self.tear(host, true) {
-                                return true;
-                            }
-                            let keys: Vec<Key> = changes
-                                .iter()
-                                .map(|change| change.key.clone())
-                                .chain(forgotten.clone())
-                                .collect();
-                            keys.iter().for_each(|key| self.define(host, key));
-                        }
-                    }
-                }
-            }
-        }
-    }
-
-    /// Writes rows on this host, as a request of an operator does. Returns true once they are
-    /// durable and published.
-    pub fn write(&mut self, host: Host, rows: Vec<(Key, Option<Row>)>) -> bool {
-        let now = self.now(host);
-        let is_kept = |key: &Key| key.kind() != Kind::RUNS;
-        if self.machines[host].hangs.is_some() {
-            return false;
-        }
-        let Some(process) = self.process(host).filter(|process| process.stuck.is_none()) else {
-            return false;
-        };
-        let writes = rows.iter().map(|(key, row)| Write {
-            key: key.clone(),
-            row: row.clone(),
-            expect: Expect::Any,
-        });
-        let registers: Vec<_> = rows
-            .iter()
-            .map(|(key, _)| process.replica.registry().register(key).cloned())
-            .collect();
-        let written = match process.replica.write(writes.collect(), now.wall) {
-            Ok(written) => written,
-            // Too many writes at the same moment, or an implausible clock.
-            Err(_) => return false,
-        };
-        if written.is_unchanged() {
-            return true;
-        }
-        let changes: Vec<Change> = written.changed.clone();
-        if self.tear(host, false) {
-            return false;
-        }
-        match self.machines[host]
-            .disk
-            .rows
-            .commit(&changes, &[], written.hlc, None)
-        {
-            Err(why) => {
-                self.fail("what is gone stays gone, and clocks run forward", why);
-                return false;
-            }
-            Ok(false) => {
-                if let Some(process) = self.process(host) {
-                    process.replica.undo(written);
-                }
-                return false;
-            }
-            Ok(true) => {}
-        }
-        for ((key, row), before) in rows
-            .iter()
-            .zip(&registers)
-            .filter(|((key, _), _)| is_kept(key))
-        {
-            let Some(dot) = self.process(host).and_then(|process| {
-                let me = process.id;
-                let siblings = process.replica.registry().register(key)?.siblings();
-                siblings
-                    .iter()
-                    .map(|sibling| sibling.dot)
-                    .find(|dot| dot.by == me)
-            }) else {
-                continue;
-            };
-            if before.as_ref().is_some_and(|before| before.has(dot)) {
-                continue;
-            }
-            let seen = self.model.seen(key, before.as_ref());
-            if let Err(why) = self.model.write(key, dot, seen, row.is_some()) {
-                self.fail("no moment is given out twice", why);
-            }
-        }
-        if self.tear(host, true) {
-            return false;
-        }
-        if let Some(process) = self.process(host) {
-            process.replica.publish(&changes, now);
-        }
-        changes
-            .iter()
-            .for_each(|change| self.define(host, &change.key));
-        true
     }
 
     // ---- instances ----

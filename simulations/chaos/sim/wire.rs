@@ -401,7 +401,7 @@ impl World {
         match letter {
             Message::Frame(bytes) => {
                 if let Some(process) = self.process(host) {
-                    let _ = process.replica.handle_frame(from, &bytes, now);
+                    process.writer.handle_frame(from, bytes);
                 }
             }
             Message::Ask(call, ask) => {

@@ -635,14 +635,6 @@ impl World {
         if let Some((node, _)) = silent {
             process.node.handle_silence(node, now);
         }
-        if process.stuck.is_none()
-            && process
-                .replica
-                .poll_timeout()
-                .is_some_and(|due| due <= now.mono)
-        {
-            process.replica.handle_timeout(now);
-        }
         self.turn(host);
     }
 }

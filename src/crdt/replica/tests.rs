@@ -3,6 +3,7 @@
 use proptest::prelude::*;
 
 use super::*;
+use crate::crdt::Register;
 use crate::crdt::registry::Expect;
 use crate::crdt::row::{Dot, Kind, Row};
 use crate::rng::Rng;
@@ -261,7 +262,7 @@ fn an_empty_node_gets_a_hundred_thousand_rows_in_few_large_commits() {
 }
 
 #[test]
-fn a_commit_comes_before_every_frame_that_shows_it_and_keeps_a_later_own_write() {
+fn a_commit_comes_before_every_frame_that_shows_it() {
     let mut cluster = Cluster::of(2);
     cluster.run_for(Duration::from_secs(1));
     cluster.put(0, "api", Some("v1"));
@@ -271,10 +272,6 @@ fn a_commit_comes_before_every_frame_that_shows_it_and_keeps_a_later_own_write()
     let (now, node) = (at(cluster.now), &mut cluster.nodes[1]);
     node.handle_frame(NodeId(1), &frame, now).expect("a frame");
     node.connected(NodeId(1), now);
-    // An own write follows before the merge is durable: the commit must not write the older state
-    // to disk.
-    cluster.put(1, "api", Some("v2"));
-    let node = &mut cluster.nodes[1];
     let Some(Output::Commit { changes, .. }) = node.poll_output() else {
         panic!("a commit first")
     };
@@ -283,30 +280,6 @@ fn a_commit_comes_before_every_frame_that_shows_it_and_keeps_a_later_own_write()
         Ok(node.registry.register(&key("api")).expect("there"))
     );
     assert!(matches!(node.poll_output(), Some(Output::Send { .. })));
-}
-
-#[test]
-fn a_reverted_write_leaves_what_a_peer_sent_to_be_committed() {
-    let mut cluster = Cluster::of(2);
-    cluster.run_for(Duration::from_secs(1));
-    cluster.put(0, "api", Some("v1"));
-    let Some(Output::Send { frame, .. }) = cluster.nodes[0].poll_output() else {
-        panic!("a push")
-    };
-    let (now, node) = (at(cluster.now), &mut cluster.nodes[1]);
-    node.handle_frame(NodeId(1), &frame, now).expect("a frame");
-    let write = Write {
-        key: key("api"),
-        row: None,
-        expect: Expect::Any,
-    };
-    let written = node.write(vec![write], Wall(WALL + 2000)).expect("a write");
-    node.undo(written);
-    let Some(Output::Commit { changes, .. }) = node.poll_output() else {
-        panic!("a commit")
-    };
-    let register = Register::decode(&changes[0].encoded).expect("a register");
-    assert!(register.winner().is_some() && changes.len() == 1);
 }
 
 #[test]

@@ -4,13 +4,13 @@ use super::ApiContext;
 use crate::admin::api::{ApiError, Change, Code, Expect, PutAnswer};
 use crate::crdt::{self, PutError};
 use crate::daemon::registry::audit;
-use crate::daemon::registry::catalog::Entry;
 use crate::daemon::registry::edit::{Edit, EditError, Edited};
+use crate::daemon::registry::rows::Entry;
 
 impl ApiContext {
     pub(super) async fn edit(&self, edit: Edit) -> Result<Edited, ApiError> {
         let (writer, catalog) = (&self.registry_writer, &self.catalog);
-        let edited = audit::edit(edit, writer, catalog, &self.view, &self.event_log);
+        let edited = audit::edit(edit, writer, catalog, &self.event_log);
         edited.await.map_err(refusal)
     }
 }

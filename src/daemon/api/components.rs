@@ -19,10 +19,9 @@ use crate::admin::server::{Document, Json, Name, Query, etag};
 use crate::crdt::Sibling;
 use crate::daemon::cluster::peer_request::PeerRequest;
 use crate::daemon::node::task::Status;
-use crate::daemon::registry::catalog::{Definitions, Entry};
-use crate::daemon::registry::edit::Edit;
 use crate::daemon::registry::image_digest::pin;
-use crate::daemon::registry::{revisions, workers};
+use crate::daemon::registry::rows::{Definitions, Entry, components, orders, revisions};
+use crate::daemon::registry::workers;
 use crate::id::{ComponentName, NodeId};
 use crate::model::Component;
 use crate::model::component::{Home, Kind};
@@ -177,10 +176,7 @@ pub(super) async fn delete_component(
     _: Query<()>,
     expect: Expect,
 ) -> Answer<Removed> {
-    let edit = Edit::RemoveComponent {
-        name: name.clone(),
-        expect: change::expected(expect)?,
-    };
+    let edit = components::remove(name.clone(), change::expected(expect)?);
     let edited = context.edit(edit).await?;
     // Another component may get the same name.
     context.forget_files(name.clone()).await;
@@ -202,7 +198,8 @@ enum Wanted {
 /// A definition that was checked.
 struct Checked {
     new: Component,
-    doc: Value,
+    /// Whether its author has set `kind`.
+    says_kind: bool,
     /// The home that it gets, if that is known before its first start.
     home: Option<Home>,
     notes: Vec<String>,
@@ -251,18 +248,17 @@ async fn put(
             checked.in_force()
         }
     };
-    let (doc, expect) = (checked.doc, change::expected(expect)?);
-    let edit = Edit::PutComponent {
-        serves: context.serves(&name),
-        name,
-        doc,
-        expect,
+    let put = components::Put {
+        component: checked.new,
+        says_kind: checked.says_kind,
+        expect: change::expected(expect)?,
         ends,
         home: checked.home,
+        serves: context.serves(&name),
     };
-    let edited = context.edit(edit).await?;
+    let edited = context.edit(put.into()).await?;
     drop(turn);
-    let answer = change::answer(checked.new.name.as_str(), edited);
+    let answer = change::answer(name.as_str(), edited);
     Ok(PutAnswer {
         notes: checked.notes,
         ..answer
@@ -285,10 +281,7 @@ impl ApiContext {
         name: ComponentName,
         is_stopped: bool,
     ) -> Result<PutAnswer, ApiError> {
-        let edit = Edit::StopComponent {
-            name: name.clone(),
-            is_stopped,
-        };
+        let edit = orders::stop(name.clone(), is_stopped);
         Ok(change::answer(name.as_str(), self.edit(edit).await?))
     }
 
@@ -363,15 +356,16 @@ impl ApiContext {
         let declared = self.catalog.read().image_volumes.of(name).to_vec();
         let new = Component::parse_with(name, &doc, &declared)
             .map_err(|invalid| ApiError::fields("the definition", invalid))?;
-        let new = workers::checked(&self.catalog.read(), new, workers::says_kind(&doc))
-            .map_err(change::refusal)?;
+        let says_kind = workers::says_kind(&doc);
+        let new =
+            workers::checked(&self.catalog.read(), new, says_kind).map_err(change::refusal)?;
         let (mut new, home) = self.bind(new)?;
-        new.orders = self.catalog.read().orders(name);
+        new.orders = self.catalog.read().orders.of(name);
         let notes = self.notes(&new, &doc, dry_run);
         Ok(Checked {
             notes: note.into_iter().chain(notes).collect(),
             new,
-            doc,
+            says_kind,
             home,
             old,
         })

@@ -22,9 +22,10 @@ use crate::admin::api::{ApiError, Code, INVOKE_BODY_MAX};
 use crate::admin::server::{Content, Json};
 use crate::crdt::Expect;
 use crate::daemon::clock::Clock;
-use crate::daemon::registry::edit::{Edit, EditError};
+use crate::daemon::registry::rows::sources;
 use crate::failure::{Failure, Phase};
 use crate::model::Component;
+use crate::model::Source;
 use crate::model::component::{Kind, Workload, function_arn};
 use crate::proxy::{self, EVENT, RUN_ID};
 use crate::source::event_sender::{Components as _, Event};
@@ -44,7 +45,7 @@ const VERSION: HeaderValue = HeaderValue::from_static("$LATEST");
 /// How long AWS tries an asynchronous event again.
 const GIVE_UP_AFTER: &str = "6h";
 
-pub(crate) fn invoke_router(context: Arc<ApiContext>) -> Router {
+pub(super) fn invoke_router(context: Arc<ApiContext>) -> Router {
     Router::new()
         .route("/2015-03-31/functions/{name}/invocations", post(invoke))
         .route("/2015-03-31/functions/{name}", get(get_function))
@@ -321,15 +322,15 @@ impl ApiContext {
             },
         });
         let name = id.parse().map_err(|_| Refusal::service("no name"))?;
-        let expect = Expect::Absent;
+        let source = Source::parse(&name, &doc)
+            .map_err(|invalid| Refusal::too_large(invalid.to_string()))?;
         let stored = self
             .registry_writer
-            .edit(Edit::PutSource { name, doc, expect });
-        match stored.await {
-            Ok(_) => Ok(()),
-            Err(error @ EditError::Invalid(_)) => Err(Refusal::too_large(error.to_string())),
-            Err(error) => Err(Refusal::service(error.to_string())),
-        }
+            .edit(sources::put(source, Expect::Absent))
+            .await;
+        stored
+            .map(drop)
+            .map_err(|error| Refusal::service(error.to_string()))
     }
 }
 

@@ -35,7 +35,7 @@ fn time_limit(request: &PeerRequest) -> Duration {
 }
 
 /// Answers the requests of other nodes until the node task has ended.
-pub(crate) async fn answer_peers(context: Arc<ApiContext>, mut calls: mpsc::Receiver<PeerCall>) {
+pub(super) async fn answer_peers(context: Arc<ApiContext>, mut calls: mpsc::Receiver<PeerCall>) {
     while let Some(call) = calls.recv().await {
         let context = Arc::clone(&context);
         telemetry::spawn("peer call", async move {

@@ -32,7 +32,7 @@ pub(super) async fn get_plan(
     let Plan { explanation, owner } = plan.ok_or_else(|| context.unknown_component(&component))?;
     let connections = context.connections(&component).await?;
     let counted_by = owner.map(|owner| context.view.status().node_name(owner));
-    let why = match context.catalog.read().orders(&component).is_stopped {
+    let why = match context.catalog.read().orders.of(&component).is_stopped {
         true => format!("it is stopped; `maelctl start {component}` starts it"),
         false => explanation.because.to_string(),
     };

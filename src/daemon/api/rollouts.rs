@@ -8,8 +8,8 @@ use super::{Answer, ApiContext, Context, change};
 use crate::admin::api::{ApiError, List, PutAnswer, RevisionView, RolloutView, UndoQuery};
 use crate::admin::server::{Json, Name, Query};
 use crate::daemon::node::cron_store::WARM;
-use crate::daemon::registry::edit::Edit;
 use crate::daemon::registry::rollout_view;
+use crate::daemon::registry::rows::components;
 use crate::id::ComponentName;
 
 /// Shows how far the rollout of a component is.
@@ -75,10 +75,7 @@ pub(super) async fn undo_component(
     Name(name): Name<ComponentName>,
     Query(UndoQuery { to }): Query<UndoQuery>,
 ) -> Result<PutAnswer, ApiError> {
-    let edit = Edit::UndoComponent {
-        name: name.clone(),
-        to,
-    };
+    let edit = components::undo(name.clone(), to);
     Ok(change::answer(name.as_str(), context.edit(edit).await?))
 }
 

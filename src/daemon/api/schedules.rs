@@ -9,8 +9,7 @@ use super::{Answer, ApiContext, Context, millis, sources};
 use crate::admin::api::{ApiError, Code, List, NextQuery, NextView, RunView, rfc3339};
 use crate::admin::server::{Json, Name, Query};
 use crate::daemon::clock::Clock;
-use crate::daemon::registry::cron_runs::LedgerChange;
-use crate::daemon::registry::edit::Edit;
+use crate::daemon::registry::rows::runs;
 use crate::id::SourceName;
 use crate::model::Source;
 use crate::model::source::{Cron, Trigger};
@@ -81,7 +80,13 @@ pub(super) async fn start_run(
         let error = ApiError::new(Code::Conflict, format!("event source {name} is disabled"));
         return Err(error.hint(format!("`maelctl cron resume {name}` enables it")));
     }
-    if context.catalog.read().orders(&source.component).is_stopped {
+    if context
+        .catalog
+        .read()
+        .orders
+        .of(&source.component)
+        .is_stopped
+    {
         let component = &source.component;
         let error = ApiError::new(Code::Conflict, format!("component {component} is stopped"));
         return Err(error.hint(format!("`maelctl start {component}` starts it")));
@@ -101,11 +106,7 @@ pub(super) async fn start_run(
         }
         let _ = told.send(may);
     };
-    let edit = Edit::Runs {
-        name: name.clone(),
-        act: LedgerChange(Box::new(act)),
-    };
-    context.edit(edit).await?;
+    context.edit(runs::change(name.clone(), act)).await?;
     if !is_taken.await.unwrap_or(false) {
         let message = format!(
             "too many runs of event source {name} were requested in the last {MANUAL_WAIT:?}"

@@ -10,9 +10,9 @@ use crate::admin::api::{
     Expect, List, PutAnswer, PutSettingQuery, Removed, rfc3339,
 };
 use crate::admin::server::{Content, Json, Name, Query, etag};
-use crate::crdt::{Key, Kind, Row};
-use crate::daemon::registry::catalog::{Definitions, Setting};
-use crate::daemon::registry::edit::Edit;
+use crate::crdt::Row;
+use crate::daemon::registry::rows::settings::{self, Setting, SettingRows};
+use crate::daemon::registry::rows::{Definitions, Rows as _};
 use crate::daemon::registry::secrets;
 use crate::model::cfg::{CfgKey, CfgName, VALUE_MAX};
 
@@ -85,7 +85,7 @@ pub(super) async fn put_setting(
         context.check_setting(&key, &row, &expect)?
     } else {
         let (name, expect) = (key.name.clone(), change::expected(expect)?);
-        let edited = context.edit(Edit::PutSetting { key, row, expect }).await?;
+        let edited = context.edit(settings::put(key, row, expect)).await?;
         change::answer(name.as_str(), edited)
     };
     answer.warnings.extend(warning);
@@ -106,11 +106,7 @@ pub(super) async fn delete_setting(
     expect: Expect,
 ) -> Answer<Removed> {
     let settings = vec![name.to_string()];
-    let edit = Edit::RemoveSetting {
-        key: CfgKey { component, name },
-        force,
-        expect: change::expected(expect)?,
-    };
+    let edit = settings::remove(CfgKey { component, name }, force, change::expected(expect)?);
     context.edit(edit).await?;
     Ok(Json(Removed {
         component: None,
@@ -168,9 +164,8 @@ impl ApiContext {
         if !is_secret && !was_secret {
             return Ok((secrets::plain(value), None));
         }
-        let place = Key::new(Kind::CONFIG, &key.row_name());
-        let place = place.map_err(|error| ApiError::invalid(format!("{key}: {error}")))?;
-        let sealed = self.catalog.seal().sealed(&place, value);
+        let place = SettingRows::key(&key.row_name()).map_err(change::refusal)?;
+        let sealed = self.catalog.cluster_key.encrypt(&place, value);
         let row =
             sealed.map_err(|error| ApiError::new(Code::Internal, format!("{key} {error}")))?;
         let stays = || {

@@ -8,8 +8,7 @@ use crate::admin::api::{
     ApiError, Expect, List, PutAnswer, PutQuery, Removed, SourceView, rfc3339,
 };
 use crate::admin::server::{Document, Json, Name, Query, etag};
-use crate::daemon::registry::catalog::{Definitions, Entry};
-use crate::daemon::registry::edit::Edit;
+use crate::daemon::registry::rows::{Definitions, Entry, sources};
 use crate::id::SourceName;
 use crate::model::Source;
 use crate::model::component::Kind;
@@ -78,7 +77,7 @@ pub(super) async fn put_source(
         change::dry_run(name.as_str(), &new, old, &expect)?
     } else {
         let expect = change::expected(expect)?;
-        let edited = context.edit(Edit::PutSource { name, doc, expect }).await?;
+        let edited = context.edit(sources::put(new.clone(), expect)).await?;
         change::answer(new.name.as_str(), edited)
     };
     answer.notes = schedules::notes(&new);
@@ -104,7 +103,7 @@ pub(super) async fn delete_source(
 ) -> Answer<Removed> {
     let sources = vec![name.to_string()];
     let expect = change::expected(expect)?;
-    context.edit(Edit::RemoveSource { name, expect }).await?;
+    context.edit(sources::remove(name, expect)).await?;
     Ok(Json(Removed {
         component: None,
         sources,
@@ -170,10 +169,7 @@ impl ApiContext {
     }
 
     async fn set_enabled(&self, name: SourceName, enabled: bool) -> Result<PutAnswer, ApiError> {
-        let edit = Edit::EnableSource {
-            name: name.clone(),
-            enabled,
-        };
+        let edit = sources::enable(name.clone(), enabled);
         Ok(change::answer(name.as_str(), self.edit(edit).await?))
     }
 
@@ -187,7 +183,7 @@ impl ApiContext {
             format!("event source {winner} has the same host and path, and gets the requests")
         });
         let component = &source.component;
-        let is_stopped = definitions.orders(component).is_stopped;
+        let is_stopped = definitions.orders.of(component).is_stopped;
         SourceView {
             name: source.name.to_string(),
             version: entry.version.to_string(),

@@ -9,7 +9,7 @@ use super::{Answer, ApiContext, Context};
 use crate::admin::api::{ApiError, Code, List, VolumeQuery, VolumeView};
 use crate::admin::server::{Json, Name, Query};
 use crate::daemon::cluster::peer_request::{GRANTED, PeerRequest};
-use crate::daemon::registry::edit::Edit;
+use crate::daemon::registry::rows::image_volumes;
 use crate::id::NodeId;
 use crate::model::component::VolumeKind;
 use crate::telemetry;
@@ -155,7 +155,7 @@ impl ApiContext {
         }
         if is_last {
             let name = volume.name.clone();
-            self.edit(Edit::ForgetVolume { name, node }).await?;
+            self.edit(image_volumes::forget(name, node)).await?;
         }
         Ok(())
     }

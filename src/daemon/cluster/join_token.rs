@@ -19,11 +19,8 @@ const PEERS: &str = "peers";
 /// No node has run in the directory yet, or the file cannot be read.
 pub fn token(data_dir: &Path) -> Result<Token, DaemonError> {
     let path = data_dir.join(TOKEN);
-    let io = |source| DaemonError::Io {
-        doing: format!("read {}", path.display()),
-        source,
-    };
-    let text = std::fs::read_to_string(&path).map_err(io)?;
+    let io = DaemonError::io(format!("read {}", path.display()));
+    let text = std::fs::read_to_string(&path).map_err(&io)?;
     text.trim()
         .parse()
         .map_err(|error| io(std::io::Error::new(std::io::ErrorKind::InvalidData, error)))
@@ -34,10 +31,7 @@ pub fn token(data_dir: &Path) -> Result<Token, DaemonError> {
 /// # Errors
 /// The system provides no randomness.
 pub fn new_token(seeds: Vec<String>) -> Result<Token, DaemonError> {
-    let io = |source| DaemonError::Io {
-        doing: "create a secret".to_owned(),
-        source,
-    };
+    let io = DaemonError::io("create a secret");
     let secret =
         Secret::generate().map_err(|error| io(std::io::Error::other(error.to_string())))?;
     Ok(Token {

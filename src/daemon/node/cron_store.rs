@@ -17,8 +17,8 @@ use crate::daemon::clock::Clock;
 use crate::daemon::cluster::Cluster;
 use crate::daemon::cluster::peer_request::{GRANTED, PeerRequest, RunClaim};
 use crate::daemon::registry::catalog::Catalog;
-use crate::daemon::registry::cron_runs::LedgerChange;
-use crate::daemon::registry::edit::{Edit, EditError};
+use crate::daemon::registry::edit::EditError;
+use crate::daemon::registry::rows::{runs, sources};
 use crate::daemon::registry::writer::RegistryWriter;
 use crate::hash::hash64;
 use crate::id::{ComponentName, NodeId, SourceName};
@@ -83,10 +83,7 @@ impl CronStore {
             }
             let _ = sender.send(is_current);
         };
-        let edit = Edit::Runs {
-            name: source.clone(),
-            act: LedgerChange(Box::new(act)),
-        };
+        let edit = runs::change(source.clone(), act);
         match self.registry_writer.edit(edit).await {
             Ok(_) => Input::Recorded(is_current.await.unwrap_or(false)),
             Err(error) => {
@@ -162,12 +159,16 @@ impl CronRecords for CronStore {
             let Ok(name) = format!("dead-letter-{:016x}", hash64(run.as_bytes())).parse() else {
                 return;
             };
-            let edit = Edit::PutSource {
-                name,
-                doc: json!({"component": to, "once": once}),
-                expect: Expect::Absent,
+            let source = Source::parse(&name, &json!({"component": to, "once": once}));
+            let stored = match source {
+                Ok(source) => {
+                    self.registry_writer
+                        .edit(sources::put(source, Expect::Absent))
+                        .await
+                }
+                Err(invalid) => Err(EditError::Invalid(invalid)),
             };
-            match self.registry_writer.edit(edit).await {
+            match stored {
                 Ok(_) | Err(EditError::Stale(_)) => {}
                 Err(error) => {
                     tracing::warn!(run, component = %to, %error, "cannot store a dead letter");

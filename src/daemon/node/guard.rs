@@ -202,14 +202,13 @@ pub fn guard(
             }
         }
     }
-    let failed = |source| DaemonError::Io {
-        doing: format!("kill instance {id}, whose singleton lease has ended"),
-        source,
-    };
+    let failed = DaemonError::io(format!(
+        "kill instance {id}, whose singleton lease has ended"
+    ));
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
-        .map_err(failed)?;
+        .map_err(&failed)?;
     let mut last = std::io::Error::other("not tried");
     for _ in 0..KILL_RETRY.0 {
         match runtime.block_on(kill(post, id)) {

@@ -21,6 +21,7 @@ use crate::daemon::cluster::event_log::EventLog;
 use crate::daemon::registry::audit;
 use crate::daemon::registry::catalog::Catalog;
 use crate::daemon::registry::edit::{Edit, EditError};
+use crate::daemon::registry::rows::{components, image_volumes};
 use crate::daemon::registry::writer::RegistryWriter;
 use crate::failure::Phase;
 use crate::id::{ComponentName, InstanceId};
@@ -202,7 +203,7 @@ impl WorkerContext {
         Subject {
             address,
             health: current.unwrap_or(component).health.clone(),
-            host: definitions.host(&component.name).map(str::to_owned),
+            host: definitions.sources.host(&component.name).map(str::to_owned),
         }
     }
 
@@ -212,16 +213,13 @@ impl WorkerContext {
         name: &ComponentName,
         volumes: BTreeMap<String, String>,
     ) -> Result<(), EditError> {
-        let edit = Edit::DeclareVolumes {
-            name: name.clone(),
-            volumes,
-        };
-        self.edit(edit).await
+        self.edit(image_volumes::declare(name.clone(), volumes))
+            .await
     }
 
     async fn edit(&self, edit: Edit) -> Result<(), EditError> {
         let (writer, catalog) = (&self.registry_writer, &self.catalog);
-        let edited = audit::edit(edit, writer, catalog, &self.view, &self.event_log);
+        let edited = audit::edit(edit, writer, catalog, &self.event_log);
         edited.await.map(drop)
     }
 
@@ -583,9 +581,7 @@ impl Work {
             return false;
         }
         for failures in 1.. {
-            let edit = Edit::TakeForWorker {
-                name: component.name.clone(),
-            };
+            let edit = components::take_for_worker(component.name.clone());
             match context.edit(edit).await {
                 Ok(()) => break,
                 // The program may be in the middle of its work, so it is not ended for that.

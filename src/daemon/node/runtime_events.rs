@@ -13,6 +13,7 @@ use crate::activation::Fact;
 use crate::config::{Config, RuntimeChoice};
 use crate::daemon::DaemonError;
 use crate::daemon::clock::Clock;
+use crate::daemon::registry::alone;
 use crate::daemon::registry::catalog::Catalog;
 use crate::daemon::registry::edit::EditError;
 use crate::id::{ComponentName, InstanceId};
@@ -34,7 +35,46 @@ const ADOPT_RETRY: Duration = Duration::from_secs(2);
 /// busy after a start.
 const DECLARE_RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
 
+/// How many runtime events can be queued. Each becomes one message to the node task.
+const RUNTIME_EVENTS: usize = 1024;
+
+/// The runtime, with what it finds of an earlier process.
+pub(crate) struct OpenRuntime {
+    pub(super) runtime: Arc<dyn Runtime>,
+    pub(super) owner: Owner,
+    pub(super) logs: Arc<LogBook>,
+    pub(super) events: mpsc::Receiver<RuntimeEvent>,
+    pub(super) found: Vec<Found>,
+    /// For how long a predecessor may still send requests to these instances.
+    pub(super) shared_for: Duration,
+}
+
+/// # Errors
+/// The logs or the runtime cannot be used.
 pub(crate) async fn open_runtime(
+    config: &Config,
+    owner: Owner,
+    has_predecessor: bool,
+) -> Result<OpenRuntime, DaemonError> {
+    let logs = LogBook::open(&config.data_dir);
+    let logs = Arc::new(logs.map_err(DaemonError::io("open the logs in the data directory"))?);
+    let (sender, events) = mpsc::channel(RUNTIME_EVENTS);
+    let runtime = connect(config, owner, &logs, sender).await?;
+    if config.alone {
+        alone::check_machine(&*runtime).await?;
+    }
+    let (name, found) = (runtime.name(), runtime.adopt().await);
+    Ok(OpenRuntime {
+        found: found.map_err(|source| DaemonError::Runtime { name, source })?,
+        shared_for: config.drain_timeout * u32::from(has_predecessor),
+        runtime,
+        owner,
+        logs,
+        events,
+    })
+}
+
+async fn connect(
     config: &Config,
     owner: Owner,
     logs: &Arc<LogBook>,

@@ -16,7 +16,8 @@ use tokio_util::task::TaskTracker;
 use crate::crdt::Expect;
 use crate::daemon::cluster::event_log::EventLog;
 use crate::daemon::registry::catalog::Catalog;
-use crate::daemon::registry::edit::{Edit, EditError};
+use crate::daemon::registry::edit::EditError;
+use crate::daemon::registry::rows::sources;
 use crate::daemon::registry::writer::RegistryWriter;
 use crate::id::SourceName;
 use crate::model::Source;
@@ -249,10 +250,7 @@ async fn remove(registry_writer: &RegistryWriter, catalog: &Catalog, done: &Sour
             .get(&done.name)
             .map(|entry| (is_it(&entry.value), entry.version));
         let Some((true, version)) = found else { return };
-        let edit = Edit::RemoveSource {
-            name: done.name.clone(),
-            expect: Expect::Version(version),
-        };
+        let edit = sources::remove(done.name.clone(), Expect::Version(version));
         match registry_writer.edit(edit).await {
             Ok(_) => return tracing::info!(source = %done.name, "removed a finished event source"),
             Err(EditError::NotFound { .. }) => return,

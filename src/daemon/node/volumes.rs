@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::task::{InfoChange, Message};
 use crate::daemon::registry::catalog::Catalog;
-use crate::daemon::registry::homes::HomeFinder;
+use crate::daemon::registry::rows::homes::HomeFinder;
 use crate::id::NodeId;
 use crate::node::home::formerly;
 use crate::runtime::Runtime;

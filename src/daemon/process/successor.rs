@@ -51,7 +51,7 @@ impl Daemon {
              running"
         );
         let limit = self.config.drain_timeout;
-        let _ = self.messages.send(Message::KeepInstances).await;
+        self.send(Message::KeepInstances).await;
         tokio::join!(
             self.http_source.close_connections(),
             self.invoke_api.close_connections()
@@ -67,8 +67,8 @@ impl Daemon {
             }
         })
         .await;
-        self.stop_serving.cancel();
-        self.source_workers.wait(limit).await;
+        self.shutdown.sources.cancel();
+        self.node.source_workers.wait(limit).await;
         if has_peers {
             // Connections to other nodes, and the requests under way over them, end when this
             // process leaves the cluster.
@@ -90,7 +90,7 @@ impl Daemon {
     /// Releases everything that the successor needs. New connections wait for the successor from
     /// now on, and instances keep running.
     pub async fn retire(mut self) -> Retired {
-        self.stop_http.cancel();
+        self.shutdown.servers.cancel();
         if self.has_peers() {
             let drained =
                 async { tokio::join!(self.http_source.drained(), self.invoke_api.drained()) };
@@ -98,7 +98,7 @@ impl Daemon {
         }
         self.wait_for_queued_requests(LAST_WAIT).await;
         self.end(OnShutdown::Leave).await;
-        if let Err(error) = self.cluster.transport.release_port() {
+        if let Err(error) = self.node.services.cluster.transport.release_port() {
             tracing::warn!(%error, "packets of other nodes may get lost until this process has ended");
         }
         Retired {
@@ -108,7 +108,7 @@ impl Daemon {
     }
 
     fn has_peers(&self) -> bool {
-        let members = self.cluster.members.load();
+        let members = self.node.services.cluster.members.load();
         members
             .all
             .iter()
@@ -118,13 +118,13 @@ impl Daemon {
     /// Waits until no request waits for an instance, at most for `limit`.
     async fn wait_for_queued_requests(&self, limit: Duration) {
         let nobody = async {
-            while self.endpoint_sets.waiting() > 0 {
+            while self.registry.catalog.endpoint_sets.waiting() > 0 {
                 tokio::time::sleep(WAITING_CHECK).await;
             }
         };
         if tokio::time::timeout(limit, nobody).await.is_err() {
             tracing::warn!(
-                waiting = self.endpoint_sets.waiting(),
+                waiting = self.registry.catalog.endpoint_sets.waiting(),
                 "requests are still waiting for an instance"
             );
         }

@@ -5,12 +5,10 @@
 //! and started runs after the backup, and may still be there.
 
 use std::cell::Cell;
-use std::collections::BTreeSet;
 use std::path::Path;
 
-use super::catalog::Definitions;
-use super::cron_runs;
-use super::edit::{Edit, EditError};
+use super::edit::EditError;
+use super::rows::{Definitions, orders, runs};
 use crate::crdt::{Registry, Write};
 use crate::daemon::cluster::identity::SECRET;
 use crate::daemon::{DaemonError, clock};
@@ -41,10 +39,7 @@ pub(crate) fn write(snapshot: &Snapshot, to: &Path) -> Result<(), StoreError> {
 /// The directory is not empty, the backup cannot be read, or the disk fails. The directory is then no
 /// node.
 pub fn restore(backup: &Path, data_dir: &Path) -> Result<Restored, DaemonError> {
-    let seed = clock::seed().map_err(|source| DaemonError::Io {
-        doing: "read randomness from the system".to_owned(),
-        source,
-    })?;
+    let seed = clock::seed().map_err(DaemonError::io("read randomness from the system"))?;
     restore_as(|_| NodeId(seed), false, backup, data_dir)
 }
 
@@ -76,7 +71,7 @@ pub(crate) fn restore_as(
             sources: definitions.sources.len(),
         };
         let now = clock::Clock::wall();
-        let writes = cron_runs::restored(&definitions, now);
+        let writes = runs::restored(&definitions, now);
         let refused = |error: &dyn std::fmt::Display| DaemonError::Io {
             doing: "continue the schedules of the backup".to_owned(),
             source: std::io::Error::other(error.to_string()),
@@ -108,11 +103,8 @@ fn stop_workers(definitions: &Definitions, now: Wall) -> Result<Vec<Write>, Edit
     let workers = definitions.components().map(|entry| &entry.value);
     let mut writes = Vec::new();
     for worker in workers.filter(|component| component.kind == Kind::Worker) {
-        let edit = Edit::StopComponent {
-            name: worker.name.clone(),
-            is_stopped: true,
-        };
-        writes.extend(edit.check(definitions, &BTreeSet::new(), now)?.1);
+        let edit = orders::stop(worker.name.clone(), true);
+        writes.extend(edit.check(definitions, now)?.writes);
     }
     Ok(writes)
 }

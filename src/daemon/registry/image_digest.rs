@@ -79,7 +79,7 @@ mod tests {
 
     use super::*;
     use crate::crdt::{Expect, Hlc, Kind, Registry};
-    use crate::daemon::registry::catalog::{Definitions, row};
+    use crate::daemon::registry::rows::{Definitions, json_row};
     use crate::id::{InstanceId, NodeId};
     use crate::runtime::{
         BoxFuture, Found, ImageDigest, InstanceSpec, OnProgress, RuntimeError, Started,
@@ -149,7 +149,7 @@ mod tests {
     fn catalog(before: Option<&Component>) -> Catalog {
         let mut registry = Registry::restore(NodeId(1), Hlc(1), []);
         if let Some(before) = before {
-            let row = row(&before.to_doc());
+            let row = json_row(&before.to_doc());
             registry
                 .put(Kind::COMPONENT, "api", row, Expect::Any, Wall(1))
                 .expect("written");
@@ -158,7 +158,7 @@ mod tests {
         let seal =
             crate::daemon::registry::secrets::ClusterKey::new(crate::id::ClusterId(1), &secret)
                 .expect("a key");
-        Catalog::new(Definitions::of(&registry), Arc::default(), seal)
+        Catalog::new(Definitions::of(&registry), seal)
     }
 
     fn runs(component: &Component) -> String {

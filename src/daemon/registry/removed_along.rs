@@ -9,11 +9,10 @@
 
 use std::collections::VecDeque;
 
-use super::catalog::Definitions;
 use super::edit::Edit;
-use crate::crdt::{Dot, Expect, Key, Kind, Registry};
-use crate::id::{ComponentName, SourceName};
-use crate::model::cfg::CfgKey;
+use super::rows::Definitions;
+use crate::crdt::{Dot, Key, Kind, Registry};
+use crate::id::ComponentName;
 
 /// How many deleted definitions are kept: more than the largest components have. They are needed
 /// until the other rows of the same removal have arrived, which takes seconds.
@@ -33,7 +32,7 @@ pub(crate) struct RemovedAlong(VecDeque<Removed>);
 
 impl RemovedAlong {
     /// Notes which of these changed rows are deletes. `definitions` are those before the change.
-    pub(super) fn note(&mut self, registry: &Registry, definitions: &Definitions, keys: &[&Key]) {
+    pub(super) fn note(&mut self, registry: &Registry, definitions: &Definitions, keys: &[Key]) {
         for key in keys {
             let Some(register) = registry.register(key) else {
                 continue;
@@ -42,7 +41,7 @@ impl RemovedAlong {
             let Some(deleted) = latest.filter(|latest| latest.row.is_none()) else {
                 continue;
             };
-            let Some((component, restores)) = restores(definitions, key) else {
+            let Some((component, restores)) = definitions.restore(key) else {
                 continue;
             };
             if self.0.len() == KEPT {
@@ -76,80 +75,45 @@ impl RemovedAlong {
     }
 }
 
-/// The edit that puts a definition back as it is now, if it belongs to a component.
-fn restores(definitions: &Definitions, key: &Key) -> Option<(ComponentName, Edit)> {
-    match key.kind() {
-        Kind::SOURCE => {
-            let name: SourceName = key.name().parse().ok()?;
-            let source = &definitions.sources.get(&name)?.value;
-            let edit = Edit::PutSource {
-                name,
-                doc: source.to_doc(),
-                expect: Expect::Absent,
-            };
-            Some((source.component.clone(), edit))
-        }
-        Kind::CONFIG => {
-            let key = CfgKey::from_row_name(key.name())?;
-            let row = definitions.settings.get(&key)?.row()?.clone();
-            let edit = Edit::PutSetting {
-                key: key.clone(),
-                row,
-                expect: Expect::Absent,
-            };
-            Some((key.component?, edit))
-        }
-        Kind::ORDERS => {
-            let name: ComponentName = key.name().parse().ok()?;
-            let is_stopped = definitions.orders(&name).is_stopped;
-            let edit = Edit::StopComponent {
-                name: name.clone(),
-                is_stopped,
-            };
-            is_stopped.then_some((name, edit))
-        }
-        _ => None,
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::crdt::{Hlc, Register};
+    use crate::crdt::{Expect, Hlc, Register};
+    use crate::daemon::registry::rows::{components, sources};
     use crate::id::NodeId;
+    use crate::model::{Component, Source};
     use crate::time::Wall;
 
     /// Makes the edits at these times, and returns the definitions afterwards.
     fn edit(registry: &mut Registry, edits: Vec<(u64, Edit)>) -> Definitions {
         for (at, edit) in edits {
             let definitions = Definitions::of(registry);
-            let checked = edit.check(&definitions, &Default::default(), Wall(at));
-            let (_, writes) = checked.expect("possible");
+            let checked = edit.check(&definitions, Wall(at));
+            let writes = checked.expect("possible").writes;
             registry.write(writes, Wall(at)).expect("written");
         }
         Definitions::of(registry)
     }
 
     fn component(command: &str) -> Edit {
-        Edit::PutComponent {
-            name: "shop".parse().expect("a name"),
-            doc: serde_json::json!({ "command": command }),
+        let (name, doc) = ("shop".parse(), serde_json::json!({ "command": command }));
+        Edit::from(components::Put {
+            component: Component::parse(&name.expect("a name"), &doc).expect("valid"),
+            says_kind: false,
             expect: Expect::Any,
             ends: false,
             home: None,
             serves: false,
-        }
+        })
     }
 
     fn source(name: &str) -> Edit {
-        Edit::PutSource {
-            name: name.parse().expect("a name"),
-            doc: serde_json::json!({
-                "component": "shop",
-                "http": { "host": format!("{name}.test") },
-            }),
-            expect: Expect::Any,
-        }
+        let doc = serde_json::json!({
+            "component": "shop",
+            "http": { "host": format!("{name}.test") },
+        });
+        let source = Source::parse(&name.parse().expect("a name"), &doc);
+        sources::put(source.expect("valid"), Expect::Any)
     }
 
     fn rows(registry: &Registry) -> Vec<(Key, Register)> {
@@ -175,17 +139,11 @@ mod tests {
             let removals = vec![
                 (
                     200,
-                    Edit::RemoveSource {
-                        name: "old".parse().expect("a name"),
-                        expect: Expect::Any,
-                    },
+                    sources::remove("old".parse().expect("a name"), Expect::Any),
                 ),
                 (
                     400,
-                    Edit::RemoveComponent {
-                        name: "shop".parse().expect("a name"),
-                        expect: Expect::Any,
-                    },
+                    components::remove("shop".parse().expect("a name"), Expect::Any),
                 ),
             ];
             edit(&mut one, removals);
@@ -194,15 +152,12 @@ mod tests {
             let mut back = Vec::new();
             for (key, register) in rows(&one) {
                 two.merge(key.clone(), register);
-                removed.note(&two, &before, &[&key]);
+                removed.note(&two, &before, &[key]);
                 back.extend(removed.restore(&two));
             }
-            let names = back.iter().map(|(_, edit)| {
-                let Edit::PutSource { name, .. } = edit else {
-                    panic!("{edit:?}")
-                };
-                name.as_str()
-            });
+            let back = back.into_iter().map(|(_, edit)| (600, edit));
+            let after = edit(&mut two, back.collect());
+            let names = after.sources.keys().map(|name| name.as_str());
             assert_eq!(names.collect::<Vec<_>>(), expected);
         }
     }

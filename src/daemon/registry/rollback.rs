@@ -13,8 +13,8 @@ use tokio_util::sync::CancellationToken;
 use super::audit;
 use super::catalog::Catalog;
 use super::edit::Edit;
-use super::homes::HomeFinder;
-use super::revisions;
+use super::rows::homes::{self, HomeFinder};
+use super::rows::{components, revisions};
 use super::writer::RegistryWriter;
 use crate::crdt::Version;
 use crate::daemon::clock::Clock;
@@ -112,7 +112,7 @@ pub(crate) async fn run(
             continue;
         }
         for edit in watch.check(now.mono) {
-            let edited = audit::edit(edit, &registry_writer, &catalog, &view, &event_log);
+            let edited = audit::edit(edit, &registry_writer, &catalog, &event_log);
             if let Err(error) = edited.await {
                 tracing::info!(
                     %error,
@@ -162,11 +162,9 @@ impl Watch {
             return None;
         }
         let home = self.homes.with(|places| places.new_home(&component))?;
-        self.acts_for(name).then(|| Edit::SetHome {
-            name: name.clone(),
-            from: component.home.as_ref().map(|home| home.node),
-            home,
-        })
+        let from = component.home.as_ref().map(|home| home.node);
+        self.acts_for(name)
+            .then(|| homes::bind(name.clone(), from, home))
     }
 
     fn check_component(&mut self, name: ComponentName, now: Mono) -> Option<Edit> {
@@ -205,12 +203,12 @@ impl Watch {
         ) {
             // A failed instance may still start.
             Verdict::Open | Verdict::Settled => None,
-            Verdict::Healthy => Some(Edit::Judge {
+            Verdict::Healthy => Some(components::judge(
                 name,
-                number: revision.number,
-                outcome: Outcome::Healthy,
-                back_to: None,
-            }),
+                revision.number,
+                Outcome::Healthy,
+                None,
+            )),
             Verdict::Failed {
                 mut problem,
                 mut back_to,
@@ -234,12 +232,7 @@ impl Watch {
                 }
                 tracing::warn!(component = %name, revision = revision.number, back_to, problem, "a rollout failed");
                 let outcome = Outcome::Failed { problem };
-                Some(Edit::Judge {
-                    name,
-                    number: revision.number,
-                    outcome,
-                    back_to,
-                })
+                Some(components::judge(name, revision.number, outcome, back_to))
             }
         }
     }

@@ -5,8 +5,8 @@
 
 use std::sync::Arc;
 
-use super::catalog::{Catalog, Definitions};
-use super::revisions;
+use super::catalog::Catalog;
+use super::rows::{Definitions, revisions};
 use crate::admin::api::{RevisionView, RolloutNode, RolloutView, rfc3339};
 use crate::id::ComponentName;
 use crate::model::Component;

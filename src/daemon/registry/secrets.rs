@@ -64,7 +64,7 @@ pub(crate) struct ClusterKey(LessSafeKey);
 
 impl fmt::Debug for ClusterKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Seal(hidden)")
+        f.write_str("ClusterKey(hidden)")
     }
 }
 
@@ -85,7 +85,7 @@ impl ClusterKey {
     ///
     /// # Errors
     /// The system provides no randomness.
-    pub(crate) fn sealed(&self, key: &Key, value: &[u8]) -> Result<Row, SecretError> {
+    pub(crate) fn encrypt(&self, key: &Key, value: &[u8]) -> Result<Row, SecretError> {
         let mut nonce = [0; NONCE_LEN];
         SystemRandom::new()
             .fill(&mut nonce)
@@ -105,7 +105,7 @@ impl ClusterKey {
     ///
     /// # Errors
     /// Says what is wrong with the row.
-    pub(crate) fn open(&self, key: &Key, row: &Row) -> Result<Vec<u8>, SecretError> {
+    pub(crate) fn decrypt(&self, key: &Key, row: &Row) -> Result<Vec<u8>, SecretError> {
         match decode(row)? {
             StoredValue::Plain(value) => Ok(value),
             StoredValue::Sealed { nonce, mut bytes } => {
@@ -167,38 +167,38 @@ mod tests {
 
     #[test]
     fn every_node_of_the_cluster_opens_a_secret_and_no_other_does() {
-        let row = seal(1, 2).sealed(&key("A"), b"hush").expect("sealed");
-        assert_eq!(seal(1, 2).open(&key("A"), &row), Ok(b"hush".to_vec()));
+        let row = seal(1, 2).encrypt(&key("A"), b"hush").expect("sealed");
+        assert_eq!(seal(1, 2).decrypt(&key("A"), &row), Ok(b"hush".to_vec()));
         for other in [seal(1, 3), seal(2, 2)] {
-            assert_eq!(other.open(&key("A"), &row), Err(SecretError::Sealed));
+            assert_eq!(other.decrypt(&key("A"), &row), Err(SecretError::Sealed));
         }
     }
 
     #[test]
     fn a_secret_in_another_row_does_not_open() {
         let seal = seal(1, 2);
-        let row = seal.sealed(&key("api/A"), b"hush").expect("sealed");
+        let row = seal.encrypt(&key("api/A"), b"hush").expect("sealed");
         for other in ["api/B", "A", "apiA", "web/A"] {
             assert_eq!(
-                seal.open(&key(other), &row),
+                seal.decrypt(&key(other), &row),
                 Err(SecretError::Sealed),
                 "{other}"
             );
         }
         let other = Key::new(Kind::SOURCE, "api/A").expect("a key");
-        assert_eq!(seal.open(&other, &row), Err(SecretError::Sealed));
+        assert_eq!(seal.decrypt(&other, &row), Err(SecretError::Sealed));
     }
 
     #[test]
     fn a_secret_that_is_cut_or_altered_does_not_open() {
         let seal = seal(1, 2);
-        let row = seal.sealed(&key("A"), b"hush").expect("sealed");
+        let row = seal.encrypt(&key("A"), b"hush").expect("sealed");
         for end in 0..row.bytes.len() {
             let cut = Row {
                 format: row.format,
                 bytes: row.bytes.slice(..end),
             };
-            assert!(seal.open(&key("A"), &cut).is_err(), "{end}");
+            assert!(seal.decrypt(&key("A"), &cut).is_err(), "{end}");
             let mut altered = row.bytes.to_vec();
             altered[end] ^= 1;
             let altered = Row {
@@ -206,7 +206,7 @@ mod tests {
                 bytes: altered.into(),
             };
             assert_ne!(
-                seal.open(&key("A"), &altered),
+                seal.decrypt(&key("A"), &altered),
                 Ok(b"hush".to_vec()),
                 "{end}"
             );
@@ -220,13 +220,13 @@ mod tests {
     #[test]
     fn the_same_secret_never_looks_the_same_and_never_like_itself() {
         let seal = seal(1, 2);
-        let rows = [(); 2].map(|()| seal.sealed(&key("A"), b"hush-hush").expect("sealed"));
+        let rows = [(); 2].map(|()| seal.encrypt(&key("A"), b"hush-hush").expect("sealed"));
         assert_ne!(rows[0], rows[1]);
         for row in &rows {
             assert!(!row.bytes.windows(4).any(|four| four == b"hush"));
             assert_eq!(shown(row), None);
         }
-        assert_eq!(format!("{seal:?}"), "Seal(hidden)");
+        assert_eq!(format!("{seal:?}"), "ClusterKey(hidden)");
     }
 
     #[test]
@@ -234,7 +234,7 @@ mod tests {
         let row = plain(b"ab");
         assert_eq!((row.format, &*row.bytes), (1, &[1, 0, 2, b'a', b'b'][..]));
         assert_eq!(
-            (shown(&row), seal(1, 2).open(&key("A"), &row)),
+            (shown(&row), seal(1, 2).decrypt(&key("A"), &row)),
             (Some(b"ab".to_vec()), Ok(b"ab".to_vec()))
         );
     }
@@ -246,7 +246,7 @@ mod tests {
             ..plain(b"ab")
         };
         assert_eq!(
-            (shown(&newer), seal(1, 2).open(&key("A"), &newer)),
+            (shown(&newer), seal(1, 2).decrypt(&key("A"), &newer)),
             (None, Err(SecretError::Newer))
         );
     }
@@ -254,16 +254,16 @@ mod tests {
     #[test]
     fn the_largest_value_fits_a_row() {
         let value = vec![7; VALUE_MAX];
-        let row = seal(1, 2).sealed(&key("A"), &value).expect("sealed");
+        let row = seal(1, 2).encrypt(&key("A"), &value).expect("sealed");
         assert!(row.bytes.len() <= ROW_MAX, "{}", row.bytes.len());
-        assert_eq!(seal(1, 2).open(&key("A"), &row), Ok(value));
+        assert_eq!(seal(1, 2).decrypt(&key("A"), &row), Ok(value));
     }
 
     proptest! {
         #[test]
         fn no_bytes_make_it_panic(format in 0..3_u16, bytes in proptest::collection::vec(any::<u8>(), 0..80)) {
             let row = Row { format, bytes: bytes.into() };
-            let _ = seal(1, 2).open(&key("A"), &row);
+            let _ = seal(1, 2).decrypt(&key("A"), &row);
             let _ = shown(&row);
         }
     }

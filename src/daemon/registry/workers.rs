@@ -3,21 +3,11 @@
 
 use serde_json::Value;
 
-use super::catalog::Definitions;
 use super::edit::EditError;
-use crate::id::ComponentName;
+use super::rows::Definitions;
+use crate::id::SourceName;
 use crate::model::Component;
 use crate::model::component::Kind;
-
-/// The sources of a component, by name.
-fn sources<'a>(
-    definitions: &'a Definitions,
-    name: &'a ComponentName,
-) -> impl Iterator<Item = &'a str> {
-    let all = definitions.sources.values().map(|entry| &entry.value);
-    all.filter(|source| source.component == *name)
-        .map(|source| source.name.as_str())
-}
 
 /// Whether a definition says so. Others are services, or what they were before.
 pub(crate) fn says_kind(doc: &Value) -> bool {
@@ -31,7 +21,8 @@ pub(crate) fn checked(
     new: Component,
     says_kind: bool,
 ) -> Result<Component, EditError> {
-    let sources: Vec<&str> = sources(definitions, &new.name).collect();
+    let sources = definitions.sources.of(&new.name);
+    let sources: Vec<&str> = sources.map(SourceName::as_str).collect();
     if new.kind == Kind::Worker && !sources.is_empty() {
         let (name, sources) = (&new.name, sources.join(" "));
         return Err(EditError::Refused(format!(
@@ -54,19 +45,16 @@ pub(crate) fn taken(definitions: &Definitions, service: &Component) -> Option<Co
             revision.is_healthy() && kind.is_none_or(|kind| kind != "worker")
         })
     });
-    if has_served || sources(definitions, &service.name).next().is_some() {
+    if has_served || definitions.sources.of(&service.name).next().is_some() {
         return None;
     }
     service.as_worker()
 }
 
 /// Refuses an event source for a worker.
-pub(super) fn refuse_source(
-    definitions: &Definitions,
-    name: &ComponentName,
-) -> Result<(), EditError> {
-    let component = definitions.component(name);
-    if component.is_none_or(|found| found.value.kind != Kind::Worker) {
+pub(super) fn refuse_source(component: &Component) -> Result<(), EditError> {
+    let name = &component.name;
+    if component.kind != Kind::Worker {
         return Ok(());
     }
     Err(EditError::Refused(format!(

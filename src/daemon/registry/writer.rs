@@ -1,10 +1,8 @@
-//! The only thread that changes the registry. It checks a change and makes it durable, and only
-//! then sends it to peers, applies it on this node and acknowledges it. Changes from peers are
-//! handled in the same way.
+//! The only thread that changes the registry. It drives [`Writer`], which decides the order of writes,
+//! commits, frames and answers, and carries out its outputs: on the disk, the network and the catalog.
 //!
-//! Changes that wait at the same time share one write to disk. Knows nothing of HTTP and sockets:
-//! `api` and `node` call it. `edit` says which changes are possible and which rows they
-//! write.
+//! Knows nothing of HTTP and sockets: `api` and `node` call it. The files in `rows` say which changes
+//! are possible and which rows they write.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -14,26 +12,21 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot, watch};
 
-use super::catalog::{Catalog, Definition, Definitions, FEW, on_all_cores, run_both};
-use super::cron_runs;
+use super::catalog::{Catalog, FEW, on_all_cores, run_both};
 use super::edit::{Edit, EditError, Edited};
-use super::node_mode::{self, NodeModes};
 use super::removed_along::RemovedAlong;
-use crate::crdt::replica::{Lag, Output, Replica, SyncState};
-use crate::crdt::{Change, Key, Kind, Registry, Written};
+use super::rows::{Definition, Definitions, runs};
+use crate::crdt::replica::{Lag, Replica, SyncState};
+use crate::crdt::writer::{BATCH_MAX, Commit, Output};
+use crate::crdt::{Key, Kind, PeerChange, Registry, Writer, Written};
 use crate::daemon::clock::Clock;
 use crate::daemon::cluster::Cluster;
 use crate::daemon::cluster::peer_request::RunClaim;
 use crate::id::{ComponentName, NodeId, SourceName};
-use crate::model::cfg::CfgKey;
-use crate::node::PeerChange;
 use crate::store::{Snapshot, Store, StoreError};
 use crate::telemetry;
 use crate::time::Mono;
 use crate::wire;
-
-/// The pause before a failed write to disk is repeated. A full disk is not emptied faster.
-const DISK_RETRY: Duration = Duration::from_secs(1);
 
 /// A write that takes longer counts as failed until it returns: the disk hangs, and may do so for
 /// minutes. The slowest healthy disks, SD cards, take half a second.
@@ -58,13 +51,14 @@ const ROUTE_PAUSE_FACTOR: u32 = 4;
 /// each write to disk.
 const REQUESTS: usize = 256;
 
-/// How many requests share one write to disk at most. With more, the first of them would wait
-/// longer without making the disk faster.
-const BATCH_MAX: usize = 64;
+type Reply = oneshot::Sender<Result<Edited, EditError>>;
+
+/// Who waits for an edit, and the answer if it becomes durable.
+type Receipt = (Option<Reply>, Edited);
 
 /// A request to the thread.
 enum Request {
-    Edit(Edit, oneshot::Sender<Result<Edited, EditError>>),
+    Edit(Edit, Reply),
     /// A frame from a peer.
     Frame(NodeId, Bytes),
     /// The members of the cluster have changed.
@@ -86,30 +80,35 @@ enum Request {
 #[derive(Debug, Clone)]
 pub(crate) struct RegistryWriter(mpsc::Sender<Request>);
 
-impl std::fmt::Debug for Request {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(match self {
-            Self::Edit(..) => "edit",
-            Self::Frame(..) => "frame",
-            Self::Peer(_) => "peer",
-            Self::Lags(..) => "lags",
-            Self::Note(..) => "note",
-            Self::Grant(..) => "grant",
-            Self::Snapshot(_) => "snapshot",
-            Self::Close => "close",
-        })
-    }
-}
-
 impl RegistryWriter {
     /// Starts the thread. The returned task ends when the thread has ended and the store is closed.
-    pub(crate) fn start(state: WriterState) -> (Self, tokio::task::JoinHandle<()>) {
+    /// `disk` says whether the last write to disk succeeded, and none hangs.
+    pub(crate) fn start(
+        replica: Replica,
+        store: Store,
+        catalog: Arc<Catalog>,
+        clock: Clock,
+        cluster: Cluster,
+        disk: watch::Sender<bool>,
+    ) -> (Self, tokio::task::JoinHandle<()>) {
         let (sender, requests) = mpsc::channel(REQUESTS);
         let handle = tokio::runtime::Handle::current();
-        let watch = watch_disk(state.store.steps(), state.disk.clone());
-        let watch = telemetry::spawn("disk", watch);
+        let watch = telemetry::spawn("disk", watch_disk(store.steps(), disk.clone()));
+        let writer = Writer::new(replica, *disk.borrow(), clock.mono());
+        let thread = Thread {
+            writer,
+            store,
+            catalog,
+            clock,
+            cluster,
+            disk,
+            parsed: Vec::new(),
+            disk_error: String::new(),
+            removed_along: RemovedAlong::default(),
+            routes: Routes::default(),
+        };
         let run = move || {
-            state.run(requests, &handle);
+            thread.run(requests, &handle);
             watch.abort();
         };
         (Self(sender), tokio::task::spawn_blocking(run))
@@ -207,316 +206,215 @@ fn check_progress(before: u64, steps: &AtomicU64, disk: &watch::Sender<bool>) ->
 }
 
 /// The state of the thread.
-pub(crate) struct WriterState {
-    pub(crate) replica: Replica,
-    pub(crate) store: Store,
-    pub(crate) catalog: Arc<Catalog>,
-    pub(crate) clock: Clock,
-    pub(crate) cluster: Cluster,
-    /// The nodes that were removed for good.
-    pub(crate) removed: watch::Sender<BTreeSet<NodeId>>,
-    pub(crate) modes: watch::Sender<NodeModes>,
-    /// Whether the last write to disk succeeded, and none hangs.
-    pub(crate) disk: watch::Sender<bool>,
-    /// Changes from peers that could not be written to disk, and when that is tried again.
-    /// Everything that follows them has to wait.
-    pub(crate) stuck: Option<(Output, Mono)>,
-    /// When a disk that failed is tested again.
-    pub(crate) trial: Option<Mono>,
-    pub(crate) removed_along: RemovedAlong,
+struct Thread {
+    writer: Writer<Receipt>,
+    store: Store,
+    catalog: Arc<Catalog>,
+    clock: Clock,
+    cluster: Cluster,
+    disk: watch::Sender<bool>,
+    /// The rows of peers that were parsed during their commit.
+    parsed: Vec<Option<Definition>>,
+    /// Why the last commit failed.
+    disk_error: String,
+    removed_along: RemovedAlong,
+    routes: Routes,
 }
 
-type Pending = (oneshot::Sender<Result<Edited, EditError>>, Edited, Written);
-
 /// The last build of the routing table, and whether the table is out of date.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, Clone, Copy)]
 struct Routes {
     stale: bool,
     built: Mono,
     took: Duration,
 }
 
-impl WriterState {
+impl Thread {
     fn run(mut self, mut requests: mpsc::Receiver<Request>, handle: &tokio::runtime::Handle) {
-        let mut routes = Routes::default();
         loop {
-            let due = match (&self.stuck, self.trial) {
-                (Some((_, again)), _) => Some(*again),
-                (None, trial) => self.replica.poll_timeout().into_iter().chain(trial).min(),
-            };
-            let first = match due {
-                None => requests.blocking_recv().map(Some),
-                Some(due) => {
-                    let until = self.clock.instant(due);
-                    // The timer must be created within the runtime.
-                    let next = async { tokio::time::timeout_at(until, requests.recv()).await };
-                    match handle.block_on(next) {
-                        Ok(request) => request.map(Some),
-                        Err(_) => Some(None),
-                    }
+            let timer = self.clock.sleep_until(self.writer.poll_timeout());
+            let mut batch = Vec::new();
+            let is_closed = handle.block_on(async {
+                tokio::select! {
+                    count = requests.recv_many(&mut batch, BATCH_MAX) => count == 0,
+                    () = timer => false,
                 }
-            };
-            let Some(first) = first else { break };
-            if matches!(first, Some(Request::Close)) {
+            });
+            if is_closed {
                 break;
             }
-            let mut batch: Vec<Request> = first.into_iter().collect();
-            while batch.len() < BATCH_MAX {
-                let Ok(next) = requests.try_recv() else { break };
-                if matches!(next, Request::Close) {
-                    requests.close();
-                    break;
-                }
-                batch.push(next);
+            for request in batch {
+                self.handle(request, &mut requests);
             }
-            self.serve(batch, &mut routes);
-            if self.stuck.is_none()
-                && self
-                    .replica
-                    .poll_timeout()
-                    .is_some_and(|due| due <= self.clock.mono())
-            {
-                self.replica.handle_timeout(self.clock.now());
-            }
-            self.drain(&mut routes);
-            self.test_disk();
-            self.restore(&mut routes);
-            let has_more = !requests.is_empty();
-            if routes.stale
-                && (!has_more
-                    || self.clock.mono().since(routes.built) >= routes.took * ROUTE_PAUSE_FACTOR)
-            {
-                self.route(&mut routes);
-            }
-        }
-        if routes.stale {
-            self.route(&mut routes);
-        }
-    }
-
-    fn record_write(&mut self, is_durable: bool) {
-        self.disk
-            .send_if_modified(|known| std::mem::replace(known, is_durable) != is_durable);
-        self.trial = (!is_durable).then(|| self.clock.mono().after(DISK_RETRY));
-    }
-
-    /// Tests a disk that failed. Without this nobody would notice that it works again, because
-    /// nothing is written until then.
-    fn test_disk(&mut self) {
-        // Without a time for the test, the write that was too slow has just returned.
-        let is_due = match self.trial {
-            Some(due) => due <= self.clock.mono(),
-            None => !*self.disk.borrow(),
-        };
-        if self.stuck.is_none() && is_due {
-            let written = self
-                .store
-                .set_note(TEST_NOTE.0, Some(&TEST_NOTE.1))
-                .and_then(|()| self.store.set_note(TEST_NOTE.0, None));
-            self.record_write(written.is_ok());
-        }
-    }
-
-    fn route(&self, routes: &mut Routes) {
-        let started_at = self.clock.mono();
-        self.catalog.route();
-        routes.built = self.clock.mono();
-        routes.took = routes.built.since(started_at);
-        routes.stale = false;
-    }
-
-    fn serve(&mut self, batch: Vec<Request>, routes: &mut Routes) {
-        let mut pending: Vec<Pending> = Vec::new();
-        // Edits come last: nothing else may change the replica between an edit and its write to
-        // disk.
-        let (edits, others): (Vec<_>, Vec<_>) = batch
-            .into_iter()
-            .partition(|request| matches!(request, Request::Edit(..)));
-        for request in others.into_iter().chain(edits) {
-            match request {
-                Request::Edit(_, reply) if self.stuck.is_some() => {
-                    let problem = "cannot write to the disk of this node; free some space";
-                    let _ = reply.send(Err(EditError::Disk(problem.to_owned())));
-                }
-                // The next comparison with the peer makes up for it.
-                Request::Frame(..) if self.stuck.is_some() => {}
-                Request::Edit(edit, reply) => match self.write(edit) {
-                    // The change is kept even if its caller has gone: it may have been seen as
-                    // accepted elsewhere.
-                    Ok((edited, written)) => pending.push((reply, edited, written)),
-                    Err(error) => drop(reply.send(Err(error))),
-                },
-                Request::Frame(from, bytes) => {
-                    if let Err(error) = self.replica.handle_frame(from, &bytes, self.clock.now()) {
-                        tracing::debug!(%from, %error, "refused a frame of a peer");
-                    }
-                }
-                Request::Peer(change) => change.apply(&mut self.replica, self.clock.now()),
-                Request::Lags(peers, reply) => {
-                    let _ = reply.send(
-                        peers
-                            .into_iter()
-                            .map(|peer| self.replica.lag(peer))
-                            .collect(),
-                    );
-                }
-                Request::Grant(claim, reply) => drop(reply.send(self.grant(&claim))),
-                Request::Snapshot(reply) => drop(reply.send(self.store.snapshot())),
-                // Handled by `run`.
-                Request::Close => {}
-                Request::Note(name, bytes, done) => {
-                    if let Err(error) = self.store.set_note(name, Some(&bytes)) {
-                        tracing::warn!(%error, name, "cannot write a note to disk");
-                    }
-                    let _ = done.send(());
-                }
-            }
-        }
-        let changes: Vec<Change> = pending
-            .iter()
-            .flat_map(|(.., written)| written.changed.clone())
-            .collect();
-        if changes.is_empty() {
-            return acknowledge(pending);
-        }
-        match self.store.commit(&changes, self.replica.registry().hlc()) {
-            Ok(()) => {
-                self.record_write(true);
-                self.replica.publish(&changes, self.clock.now());
-                // Peers get the change first, so that they write to disk while this node builds its
-                // routing table.
-                self.drain(routes);
-                self.announce(&changes.iter().map(|change| &change.key).collect::<Vec<_>>());
-                // Runs of schedules begin and end many times a second, and no route depends on
-                // them.
-                if changes.iter().any(|change| change.key.kind() != Kind::RUNS) {
-                    self.route(routes);
-                }
-                acknowledge(pending);
-            }
-            Err(error) => {
-                self.record_write(false);
-                self.undo(pending, &error);
+            self.carry_out();
+            self.restore();
+            let Routes { stale, built, took } = self.routes;
+            let is_rested = self.clock.mono().since(built) >= took * ROUTE_PAUSE_FACTOR;
+            if stale && (requests.is_empty() || is_rested) {
+                self.route();
             }
         }
     }
 
-    /// Carries out the outputs of the replica, in order.
-    fn drain(&mut self, routes: &mut Routes) {
-        if self
-            .stuck
-            .as_ref()
-            .is_some_and(|(_, again)| *again > self.clock.mono())
-        {
-            return;
+    fn handle(&mut self, request: Request, requests: &mut mpsc::Receiver<Request>) {
+        match request {
+            Request::Edit(edit, reply) => self.edit(edit, Some(reply)),
+            Request::Frame(from, bytes) => self.writer.handle_frame(from, bytes),
+            Request::Peer(change) => self.writer.handle_peer(change),
+            Request::Lags(peers, reply) => {
+                // The answer must describe what is durable.
+                self.carry_out();
+                let replica = self.writer.replica();
+                let _ = reply.send(peers.into_iter().map(|peer| replica.lag(peer)).collect());
+            }
+            Request::Grant(claim, reply) => {
+                self.carry_out();
+                let _ = reply.send(self.grant(&claim));
+            }
+            Request::Snapshot(reply) => drop(reply.send(self.store.snapshot())),
+            Request::Note(name, bytes, done) => {
+                if let Err(error) = self.store.set_note(name, Some(&bytes)) {
+                    tracing::warn!(%error, name, "cannot write a note to disk");
+                }
+                let _ = done.send(());
+            }
+            Request::Close => requests.close(),
         }
-        while let Some(output) = self
-            .stuck
-            .take()
-            .map(|(output, _)| output)
-            .or_else(|| self.replica.poll_output())
-        {
+    }
+
+    /// Checks a change and makes it in memory. The definitions are updated at once, so that the next
+    /// change of the batch is checked against them. The change is kept even if its caller has gone.
+    fn edit(&mut self, edit: Edit, mut reply: Option<Reply>) {
+        let now = self.clock.now();
+        let checked = edit.check(&self.catalog.read(), now.wall);
+        let written = checked.and_then(|mut edited| {
+            let writes = std::mem::take(&mut edited.writes);
+            let receipt = |written: &Written, _: &Replica| {
+                edited.version = written.version;
+                edited.changed = !written.is_unchanged();
+                edited.created &= edited.changed;
+                (reply.take(), edited)
+            };
+            Ok(self.writer.write(writes, now, receipt)?)
+        });
+        match written {
+            Ok(keys) => self.define(read(self.writer.replica().registry(), &keys), &keys),
+            Err(error) => answer(reply, Err(error)),
+        }
+    }
+
+    /// Carries out the outputs of the writer, in order.
+    fn carry_out(&mut self) {
+        while let Some(output) = self.writer.poll_output(self.clock.now()) {
             match output {
                 Output::Send { to, frame } => {
                     if !self.cluster.push(to, frame) {
-                        self.replica.unreachable(to, self.clock.now());
+                        self.writer.handle_peer(PeerChange::Unreachable(to));
                     }
                 }
-                Output::Commit {
-                    ref changes,
-                    ref forgotten,
-                    hlc,
-                    ref saved,
-                } => {
-                    let saved = saved.as_ref().map(SyncState::encode);
-                    // A forgotten row may have been in effect, if a peer proved that it was
-                    // deleted.
-                    let keys: Vec<&Key> = changes
-                        .iter()
-                        .map(|change| &change.key)
-                        .chain(forgotten)
-                        .collect();
-                    let (registry, store, mut kept) =
-                        (self.replica.registry(), &mut self.store, Ok(()));
-                    // Parsing many rows takes as long as writing them, so both are done at the same
-                    // time. Nothing takes effect before it is durable.
-                    let read = run_both(
-                        keys.len() > FEW,
-                        || read(registry, &keys),
-                        || kept = store.commit_with(changes, forgotten, hlc, saved.as_deref()),
-                    );
-                    let did_work = *self.disk.borrow();
-                    self.record_write(kept.is_ok());
-                    if let Err(error) = kept {
-                        if did_work {
-                            tracing::error!(%error, "cannot write the registry to disk; retrying");
-                        }
-                        self.stuck = Some((output, self.clock.mono().after(DISK_RETRY)));
-                        return;
-                    }
-                    let registry = self.replica.registry();
-                    self.removed_along
-                        .note(registry, &self.catalog.read(), &keys);
-                    self.define(read);
+                Output::Commit(commit) => self.commit(commit),
+                Output::TestDisk => {
+                    let (name, bytes) = &TEST_NOTE;
+                    let written = self.store.set_note(name, Some(bytes));
+                    let removed = written.and_then(|()| self.store.set_note(name, None));
+                    self.writer.handle_test(removed.is_ok(), self.clock.mono());
+                }
+                Output::Merged(keys) => {
+                    let registry = self.writer.replica().registry();
+                    (self.removed_along).note(registry, &self.catalog.read(), &keys);
+                    let parsed = std::mem::take(&mut self.parsed);
+                    self.define(parsed, &keys);
                     self.announce(&keys);
-                    routes.stale |= keys.iter().any(|key| key.kind() != Kind::RUNS);
+                    self.routes.stale |= !are_runs(&keys);
+                }
+                Output::Acknowledge { keys, edits } => {
+                    self.announce(&keys);
+                    if !are_runs(&keys) {
+                        self.route();
+                    }
+                    for (reply, edited) in edits {
+                        answer(reply, Ok(edited));
+                    }
+                }
+                Output::Undone { keys, edits } => {
+                    // Readers may have used definitions that are undone now.
+                    self.define(read(self.writer.replica().registry(), &keys), &keys);
+                    self.announce(&keys);
+                    for (reply, _) in edits {
+                        answer(reply, Err(EditError::Disk(self.disk_error.clone())));
+                    }
                 }
             }
         }
+        self.report_disk();
+    }
+
+    fn commit(&mut self, commit: Commit<Receipt>) {
+        // Parsing many rows of peers takes as long as writing them, so both are done at the same time.
+        let is_of_peers = commit.edits().len() == 0;
+        let keys: Vec<Key> = commit.keys().filter(|_| is_of_peers).cloned().collect();
+        let (registry, mut stored) = (self.writer.replica().registry(), Ok(()));
+        let saved = commit.saved.as_ref().map(SyncState::encode);
+        let (changes, forgotten) = (&commit.changes, &commit.forgotten);
+        self.parsed = run_both(
+            keys.len() > FEW,
+            || read(registry, &keys),
+            || stored = (self.store).commit_with(changes, forgotten, commit.hlc, saved.as_deref()),
+        );
+        if let Err(error) = &stored {
+            self.disk_error = error.to_string();
+            if self.writer.disk_works() || !is_of_peers {
+                tracing::error!(%error, "cannot write changes of the registry to disk");
+            }
+        }
+        (self.writer).handle_commit(commit, stored.is_ok(), self.clock.now());
+        self.report_disk();
+    }
+
+    /// This also withdraws what [`watch_disk`] has reported of a write that has returned since.
+    fn report_disk(&self) {
+        let works = self.writer.disk_works();
+        (self.disk).send_if_modified(|known| std::mem::replace(known, works) != works);
+    }
+
+    fn route(&mut self) {
+        let started_at = self.clock.mono();
+        self.catalog.route();
+        let built = self.clock.mono();
+        self.routes = Routes {
+            stale: false,
+            built,
+            took: built.since(started_at),
+        };
     }
 
     /// Brings back what peers removed along with components that live on.
-    fn restore(&mut self, routes: &mut Routes) {
-        if self.stuck.is_some() {
+    fn restore(&mut self) {
+        if self.writer.is_blocked() {
             return;
         }
-        let restored = self.removed_along.restore(self.replica.registry());
-        if restored.is_empty() {
-            return;
+        let restored = self.removed_along.restore(self.writer.replica().registry());
+        let mut components = BTreeSet::<ComponentName>::new();
+        for (component, edit) in restored {
+            if components.insert(component.clone()) {
+                tracing::warn!(
+                    %component,
+                    "a component was removed on one node and changed on another at the same time: it \
+                     stays, with its event sources and settings; `maelctl comp rm` removes it"
+                );
+            }
+            // Nobody waits for the answer. If another node was faster, the edit is refused.
+            self.edit(edit, None);
         }
-        let components: BTreeSet<&ComponentName> =
-            restored.iter().map(|(component, _)| component).collect();
-        for component in components {
-            tracing::warn!(
-                %component,
-                "a component was removed on one node and changed on another at the same time: it \
-                 stays, with its event sources and settings; `maelctl comp rm` removes it"
-            );
-        }
-        // Nobody waits for the answers. If another node was faster, the edit is refused.
-        let requests = restored
-            .into_iter()
-            .map(|(_, edit)| Request::Edit(edit, oneshot::channel().0));
-        self.serve(requests.collect(), routes);
-    }
-
-    /// Checks a change and makes it in memory. The definitions are updated at once, so that the
-    /// next change of the batch is checked against them.
-    fn write(&mut self, edit: Edit) -> Result<(Edited, Written), EditError> {
-        let now = Clock::wall();
-        let (mut edited, writes) = edit.check(&self.catalog.read(), &self.removed.borrow(), now)?;
-        let written = self.replica.write(writes, now)?;
-        edited.version = written.version;
-        edited.changed = !written.is_unchanged();
-        edited.created &= edited.changed;
-        let keys: Vec<&Key> = written.changed.iter().map(|change| &change.key).collect();
-        self.define(read(self.replica.registry(), &keys));
-        Ok((edited, written))
+        self.carry_out();
     }
 
     /// Replaces definitions in the catalog. Readers are blocked no longer than that takes.
-    fn define(&self, read: Vec<Definition>) {
-        let are_runs = read
-            .iter()
-            .all(|definition| matches!(definition, Definition::Runs(..)));
-        let set = |definitions: &mut Definitions| {
-            read.into_iter()
-                .for_each(|definition| definitions.set(definition))
-        };
-        if are_runs {
-            self.catalog.note(set)
-        } else {
-            self.catalog.change(set)
+    fn define(&self, read: Vec<Option<Definition>>, keys: &[Key]) {
+        let set = |all: &mut Definitions| read.into_iter().flatten().for_each(|one| all.set(one));
+        match are_runs(keys) {
+            true => self.catalog.note(set),
+            false => self.catalog.change(set),
         }
     }
 
@@ -525,7 +423,7 @@ impl WriterState {
         let Some(ledger) = self.catalog.read().ledger(&claim.source) else {
             return false;
         };
-        cron_runs::grant(&mut self.store, &ledger, claim, Clock::wall()).unwrap_or_else(|error| {
+        runs::grant(&mut self.store, &ledger, claim, Clock::wall()).unwrap_or_else(|error| {
             tracing::warn!(
                 %error, source = %claim.source,
                 "refused a claim, because it cannot be written to disk"
@@ -534,40 +432,13 @@ impl WriterState {
         })
     }
 
-    /// Announces durable changes on this node: to the node task, and to those who follow the runs of
-    /// schedules.
-    fn announce(&mut self, keys: &[&Key]) {
-        if keys.iter().any(|key| key.kind() == Kind::NODE) {
-            self.removed
-                .send_replace(node_mode::removed_nodes(self.replica.registry()));
-            self.modes
-                .send_replace(node_mode::node_modes(self.replica.registry()));
-        }
-        let mut components: Vec<ComponentName> = keys
-            .iter()
-            .filter(|key| {
-                let kind = key.kind();
-                matches!(kind, Kind::COMPONENT | Kind::ORDERS | Kind::VOLUMES)
-            })
-            .inspect(|key| {
-                tracing::debug!(
-                    component = key.name(),
-                    "a changed component is in effect here"
-                )
-            })
-            .filter_map(|key| key.name().parse().ok())
-            .collect();
-        for key in keys.iter().filter(|key| key.kind() == Kind::RUNS) {
-            if let Ok(name) = key.name().parse() {
-                self.catalog.tell_runs(&name);
-            }
-        }
-        for key in keys.iter().filter(|key| key.kind() == Kind::SOURCE) {
-            let Ok(name) = key.name().parse::<SourceName>() else {
-                continue;
-            };
+    /// Announces changes on this node, and deletes the grants of schedules that were removed.
+    fn announce(&mut self, keys: &[Key]) {
+        self.catalog.announce(keys);
+        let sources = keys.iter().filter(|key| key.kind() == Kind::SOURCE);
+        for name in sources.filter_map(|key| key.name().parse::<SourceName>().ok()) {
             if !self.catalog.read().sources.contains_key(&name)
-                && let Err(error) = cron_runs::forget(&mut self.store, &name)
+                && let Err(error) = runs::forget(&mut self.store, &name)
             {
                 tracing::warn!(
                     %error, source = %name,
@@ -575,53 +446,23 @@ impl WriterState {
                 );
             }
         }
-        let settings = keys.iter().filter(|key| key.kind() == Kind::CONFIG);
-        let settings: Vec<CfgKey> = settings
-            .filter_map(|key| CfgKey::from_row_name(key.name()))
-            .collect();
-        if !settings.is_empty() {
-            let definitions = self.catalog.read();
-            components.extend(
-                settings
-                    .iter()
-                    .flat_map(|key| definitions.settings.users(key))
-                    .cloned(),
-            );
-        }
-        if keys.iter().any(|key| key.kind() == Kind::HOME) {
-            components.extend(self.catalog.take_rehomed());
-        }
-        if !components.is_empty() {
-            self.catalog.announce(components);
-        }
-    }
-
-    fn undo(&mut self, pending: Vec<Pending>, error: &StoreError) {
-        tracing::error!(%error, "cannot write changes to disk");
-        let (mut replies, mut keys) = (Vec::new(), Vec::new());
-        for (reply, _, written) in pending.into_iter().rev() {
-            keys.extend(written.changed.iter().map(|change| change.key.clone()));
-            self.replica.undo(written);
-            replies.push(reply);
-        }
-        // Readers may have used definitions that are undone now.
-        let keys: Vec<&Key> = keys.iter().collect();
-        self.define(read(self.replica.registry(), &keys));
-        self.announce(&keys);
-        for reply in replies {
-            let _ = reply.send(Err(EditError::Disk(error.to_string())));
-        }
     }
 }
 
-/// Parses the definitions under these keys.
-fn read(registry: &Registry, keys: &[&Key]) -> Vec<Definition> {
-    on_all_cores(keys, |key| Definition::new(key, registry.register(key)))
+/// Runs of schedules begin and end many times a second. They are no definitions, and no route depends on
+/// them.
+fn are_runs(keys: &[Key]) -> bool {
+    keys.iter().all(|key| key.kind() == Kind::RUNS)
 }
 
-fn acknowledge(pending: Vec<Pending>) {
-    for (reply, edited, _) in pending {
-        let _ = reply.send(Ok(edited));
+/// Parses the rows under these keys.
+fn read(registry: &Registry, keys: &[Key]) -> Vec<Option<Definition>> {
+    on_all_cores(keys, |key| Definition::read(key, registry.register(key)))
+}
+
+fn answer(reply: Option<Reply>, result: Result<Edited, EditError>) {
+    if let Some(reply) = reply {
+        let _ = reply.send(result);
     }
 }
 

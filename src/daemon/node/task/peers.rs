@@ -7,13 +7,14 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::{Message, NodeContext, NodeTask};
+use crate::crdt::PeerChange;
 use crate::daemon::clock::Clock;
 use crate::daemon::cluster::peer_request::{PeerCall, PeerRequest};
 use crate::daemon::cluster::{Members, REMOVED};
 use crate::gossip::{Event, Evidence, Member, Peer, State};
 use crate::id::NodeId;
 use crate::model::event_kind::EventKind;
-use crate::node::{Answer, Output, PeerChange, Request};
+use crate::node::{Answer, Output, Request};
 use crate::time::{Mono, Wall};
 use crate::transport::{Ending, Incoming};
 use crate::{telemetry, wire};

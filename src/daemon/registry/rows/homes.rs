@@ -8,10 +8,12 @@ use std::sync::Arc;
 
 use tokio::sync::watch;
 
-use super::catalog::ROW_FORMAT;
-use super::edit::EditError;
-use crate::crdt::{Expect, Key, Kind, Register, Row, Write};
+use super::{Definitions, Rows, json_row};
+use crate::crdt::{Kind, Register, Write};
 use crate::daemon::cluster::Cluster;
+use crate::daemon::registry::audit::AuditEntry;
+use crate::daemon::registry::catalog::Catalog;
+use crate::daemon::registry::edit::{Edit, EditError, Edited};
 use crate::id::{ComponentName, NodeId};
 use crate::model::Component;
 use crate::model::component::Home;
@@ -21,24 +23,69 @@ use crate::node::home::Places;
 /// The homes by component, and the components by volume: a change of one home must not look at all
 /// components, of which there may be 100,000.
 #[derive(Debug, Default)]
-pub(crate) struct Homes {
+pub(crate) struct HomeRows {
     all: BTreeMap<ComponentName, Arc<Home>>,
     /// The components whose home has a volume.
     having: ByVolume,
     /// The components whose definition mounts a volume.
     mounting: ByVolume,
+    /// The components that may have got another home, until that is announced.
+    changed: BTreeSet<ComponentName>,
 }
 
 type ByVolume = BTreeMap<String, BTreeSet<ComponentName>>;
 
-impl Homes {
+impl Rows for HomeRows {
+    const KIND: Kind = Kind::HOME;
+    type Name = ComponentName;
+    type Value = Home;
+
+    fn read(_: &ComponentName, register: &Register) -> Option<Home> {
+        serde_json::from_slice(&register.winner()?.bytes).ok()
+    }
+
+    fn set(definitions: &mut Definitions, name: ComponentName, home: Option<Home>) {
+        for name in definitions.homes.insert(name, home) {
+            definitions.components.parse_again(&name);
+            definitions.homes.changed.insert(name);
+        }
+    }
+
+    fn announce(catalog: &Catalog, _: ComponentName, changed: &mut Vec<ComponentName>) {
+        catalog.note(|definitions| changed.extend(definitions.homes.take_changed()));
+    }
+}
+
+/// Binds a component to a node. `from` is the node to which it was bound.
+pub(crate) fn bind(name: ComponentName, from: Option<NodeId>, home: Home) -> Edit {
+    Edit::new(move |definitions, _| {
+        let current = definitions.require_component(&name)?.home.as_ref();
+        if current.map(|home| home.node) != from {
+            // Another node was faster, or the definition was changed.
+            return Ok(Edited::default());
+        }
+        let edited = Edited::of([write(&name, Some(&home))?]);
+        let text = match from {
+            // A constraint names the node, so this is no news for the author of the definition.
+            _ if home.volumes.is_empty() => return Ok(edited),
+            Some(from) => format!(
+                "it stays on node {}, the machine of the removed node {from}: its volume is there",
+                home.name
+            ),
+            None => format!("it stays on node {}, which has its volume", home.name),
+        };
+        Ok(edited.logged(AuditEntry::put(definitions, &name, text)))
+    })
+}
+
+impl HomeRows {
+    pub(super) fn take_changed(&mut self) -> BTreeSet<ComponentName> {
+        std::mem::take(&mut self.changed)
+    }
+
     /// Replaces the home of a component. Returns the components whose own home may change by that: this
     /// one, and those that mount one of its volumes.
-    pub(super) fn set(
-        &mut self,
-        name: ComponentName,
-        home: Option<Home>,
-    ) -> BTreeSet<ComponentName> {
+    fn insert(&mut self, name: ComponentName, home: Option<Home>) -> BTreeSet<ComponentName> {
         let before = self.all.remove(&name);
         let before = before.iter().flat_map(|home| &home.volumes);
         let after = home.iter().flat_map(|home| &home.volumes);
@@ -85,7 +132,7 @@ impl Homes {
 
     /// The components that may have their home on one of these nodes: those for which it was stored, and
     /// those that mount a volume of such a component.
-    pub(super) fn on(&self, nodes: &BTreeSet<NodeId>) -> BTreeSet<ComponentName> {
+    pub(crate) fn on(&self, nodes: &BTreeSet<NodeId>) -> BTreeSet<ComponentName> {
         let there = self.iter().filter(|(_, home)| nodes.contains(&home.node));
         let concerned = there.flat_map(|(name, home)| {
             let volumes = home.volumes.iter();
@@ -96,7 +143,7 @@ impl Homes {
     }
 
     /// The writes that bind to another node what is bound to this one.
-    pub(super) fn moved(&self, from: NodeId, to: NodeId) -> Result<Vec<Write>, EditError> {
+    pub(crate) fn moved(&self, from: NodeId, to: NodeId) -> Result<Vec<Write>, EditError> {
         let there = self.iter().filter(|(_, home)| home.node == from);
         let moved = there.map(|(name, home)| {
             let home = Home {
@@ -110,7 +157,7 @@ impl Homes {
 
     /// The writes that remove the homes without data, which constraints have chosen by name: another
     /// machine may have the name of a lost one.
-    pub(super) fn forgotten(&self) -> Result<Vec<Write>, EditError> {
+    pub(crate) fn forgotten(&self) -> Result<Vec<Write>, EditError> {
         let named = self.iter().filter(|(_, home)| home.volumes.is_empty());
         named.map(|(name, _)| write(name, None)).collect()
     }
@@ -170,24 +217,9 @@ fn replace<'a>(
     }
 }
 
-/// `None` if the row is deleted or of a later release.
-pub(super) fn read(register: &Register) -> Option<Home> {
-    serde_json::from_slice(&register.winner()?.bytes).ok()
-}
-
 /// The write for the home of a component. `None` removes it.
 pub(super) fn write(name: &ComponentName, home: Option<&Home>) -> Result<Write, EditError> {
-    let key = Key::new(Kind::HOME, name.as_str());
-    let row = home.map(|home| Row {
-        format: ROW_FORMAT,
-        // Strings can always be serialized.
-        bytes: serde_json::to_vec(home).unwrap_or_default().into(),
-    });
-    Ok(Write {
-        key: key.map_err(|error| EditError::Refused(error.to_string()))?,
-        row,
-        expect: Expect::Any,
-    })
+    HomeRows::write(name, home.map(json_row))
 }
 
 /// Finds homes with what this node knows of the others.
@@ -235,9 +267,9 @@ mod tests {
 
     #[test]
     fn who_uses_the_volume_of_another_component_has_the_same_home() {
-        let mut homes = Homes::default();
-        homes.set("db".parse().expect("a name"), home(1, "data"));
-        let of = |homes: &Homes, name: &str, more: &Value| {
+        let mut homes = HomeRows::default();
+        homes.insert("db".parse().expect("a name"), home(1, "data"));
+        let of = |homes: &HomeRows, name: &str, more: &Value| {
             homes.of(&component(name, more)).map(|home| home.node.0)
         };
         let written = json!({"volumes": ["data:/data"]});
@@ -250,7 +282,7 @@ mod tests {
         assert_eq!(of(&homes, "db", &elsewhere), None);
 
         // Two databases of different nodes may have called their volumes alike.
-        homes.set("db2".parse().expect("a name"), home(2, "data"));
+        homes.insert("db2".parse().expect("a name"), home(2, "data"));
         assert_eq!(of(&homes, "db2", &written), Some(2));
         assert_eq!(of(&homes, "backup", &read), None);
     }
@@ -259,26 +291,26 @@ mod tests {
     fn a_change_of_a_home_concerns_who_mounts_its_volumes() {
         let name = |text: &str| text.parse::<ComponentName>().expect("a name");
         let volume = |text: &str| [text.to_owned()];
-        let mut homes = Homes::default();
+        let mut homes = HomeRows::default();
         homes.set_mounts(&name("backup"), &[], &volume("data"));
         homes.set_mounts(&name("cache"), &[], &volume("other"));
         assert!(homes.has_users("other") && !homes.has_users("third"));
         let both = BTreeSet::from([name("backup"), name("db")]);
-        assert_eq!(homes.set(name("db"), home(1, "data")), both);
+        assert_eq!(homes.insert(name("db"), home(1, "data")), both);
         assert_eq!(homes.on(&[NodeId(1)].into()), both);
-        assert_eq!(homes.set(name("db"), None), both);
+        assert_eq!(homes.insert(name("db"), None), both);
         homes.set_mounts(&name("backup"), &volume("data"), &[]);
-        let alone = homes.set(name("db"), home(1, "data"));
+        let alone = homes.insert(name("db"), home(1, "data"));
         assert_eq!(alone, BTreeSet::from([name("db")]));
     }
 
     #[test]
     fn a_volume_that_was_removed_from_one_node_still_binds_to_another() {
-        let mut homes = Homes::default();
-        homes.set("db".parse().expect("a name"), home(1, "data"));
-        homes.set("other".parse().expect("a name"), home(1, "files"));
+        let mut homes = HomeRows::default();
+        homes.insert("db".parse().expect("a name"), home(1, "data"));
+        homes.insert("other".parse().expect("a name"), home(1, "files"));
         // Perhaps it is down, and has all data of this component.
-        homes.set("db2".parse().expect("a name"), home(2, "data"));
+        homes.insert("db2".parse().expect("a name"), home(2, "data"));
         let removed = homes.without("data", NodeId(1)).expect("rows");
         let rows = removed.iter().map(|write| (write.key.name(), &write.row));
         assert_eq!(rows.collect::<Vec<_>>(), [("db", &None)]);
@@ -286,9 +318,9 @@ mod tests {
 
     #[test]
     fn what_is_bound_to_a_node_can_be_bound_to_its_copy() {
-        let mut homes = Homes::default();
-        homes.set("db".parse().expect("a name"), home(1, "data"));
-        homes.set("other".parse().expect("a name"), home(2, "data"));
+        let mut homes = HomeRows::default();
+        homes.insert("db".parse().expect("a name"), home(1, "data"));
+        homes.insert("other".parse().expect("a name"), home(2, "data"));
         let moved = homes.moved(NodeId(1), NodeId(3)).expect("rows");
         let rows = moved.iter().map(|write| {
             let bytes = &write.row.as_ref().expect("a home").bytes;

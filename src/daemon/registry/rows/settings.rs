@@ -6,22 +6,23 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::crdt::{Dot, Register, Row, Sibling, Version};
+use super::{Definitions, Rows};
+use crate::crdt::{Dot, Expect, Kind, Register, Row, Sibling, Version};
+use crate::daemon::registry::audit::{AuditEntry, verb};
+use crate::daemon::registry::catalog::Catalog;
+use crate::daemon::registry::edit::{Edit, EditError, Edited, not_found};
 use crate::id::ComponentName;
 use crate::model::Component;
 use crate::model::cfg::{CfgKey, CfgName, CfgUse};
+use crate::model::event_kind::EventKind;
 use crate::time::Wall;
+use crate::timeline::Subject;
 
 /// One setting. It always has a value: deleted ones are not kept.
 #[derive(Debug, Clone)]
 pub(crate) struct Setting(Register);
 
 impl Setting {
-    /// `None` if it is deleted.
-    pub(crate) fn new(register: &Register) -> Option<Self> {
-        register.winner().map(|_| Self(register.clone()))
-    }
-
     pub(crate) fn row(&self) -> Option<&Row> {
         self.0.winner()
     }
@@ -52,7 +53,7 @@ impl Setting {
 
 /// All settings, and which components name them.
 #[derive(Debug, Default)]
-pub(crate) struct Settings {
+pub(crate) struct SettingRows {
     global: BTreeMap<CfgName, Setting>,
     own: BTreeMap<ComponentName, BTreeMap<CfgName, Setting>>,
     users: BTreeMap<CfgName, BTreeSet<ComponentName>>,
@@ -67,8 +68,85 @@ pub(crate) struct Resolved<'a> {
     pub(crate) setting: Option<&'a Setting>,
 }
 
-impl Settings {
-    pub(crate) fn set(&mut self, key: CfgKey, setting: Option<Setting>) {
+impl Rows for SettingRows {
+    const KIND: Kind = Kind::CONFIG;
+    /// [`CfgKey::row_name`].
+    type Name = String;
+    type Value = Setting;
+
+    fn read(_: &String, register: &Register) -> Option<Setting> {
+        register.winner().map(|_| Setting(register.clone()))
+    }
+
+    fn set(definitions: &mut Definitions, name: String, setting: Option<Setting>) {
+        if let Some(key) = CfgKey::from_row_name(&name) {
+            definitions.settings.insert(key, setting);
+        }
+    }
+
+    fn announce(catalog: &Catalog, name: String, changed: &mut Vec<ComponentName>) {
+        if let Some(key) = CfgKey::from_row_name(&name) {
+            changed.extend(catalog.read().settings.users(&key).cloned());
+        }
+    }
+
+    fn restore(definitions: &Definitions, name: String) -> Option<(ComponentName, Edit)> {
+        let key = CfgKey::from_row_name(&name)?;
+        let row = definitions.settings.get(&key)?.row()?.clone();
+        Some((key.component.clone()?, put(key, row, Expect::Absent)))
+    }
+}
+
+/// Creates or replaces a setting. The row holds the value, encrypted if it is a secret.
+pub(crate) fn put(key: CfgKey, row: Row, expect: Expect) -> Edit {
+    Edit::new(move |definitions, _| {
+        let created = definitions.settings.get(&key).is_none();
+        let users = definitions.settings.users(&key).map(ComponentName::as_str);
+        let users = Some(users.collect::<Vec<_>>().join(", ")).filter(|users| !users.is_empty());
+        let component = key.component.as_ref();
+        let text = format!(
+            "{}, for {}: {}",
+            verb(created),
+            component.map_or("all", ComponentName::as_str),
+            users.as_deref().unwrap_or("not used")
+        );
+        let absent = component.filter(|name| definitions.component(name).is_none());
+        let warning = absent.map(|name| format!("component {name} does not exist yet"));
+        let write = SettingRows::write_if(&key.row_name(), Some(row), expect)?;
+        Ok(Edited {
+            created,
+            warnings: warning.into_iter().collect(),
+            ..Edited::of([write]).logged(audit(EventKind::Put, &key, text))
+        })
+    })
+}
+
+/// Removes a setting. `force`: even if components could not start without it.
+pub(crate) fn remove(key: CfgKey, force: bool, expect: Expect) -> Edit {
+    Edit::new(move |definitions, _| {
+        let settings = &definitions.settings;
+        if settings.get(&key).is_none() {
+            let known: Vec<CfgKey> = settings.iter().map(|(known, _)| known).collect();
+            let alike = known.iter().filter(|one| one.component == key.component);
+            let alike = alike.map(|one| one.name.as_str());
+            return Err(not_found("setting", key.name.as_str(), alike));
+        }
+        let users = settings.needed_by(&key);
+        if !force && !users.is_empty() {
+            return Err(EditError::InUse { key, users });
+        }
+        let write = SettingRows::write_if(&key.row_name(), None, expect)?;
+        Ok(Edited::of([write]).logged(audit(EventKind::Removed, &key, "removed".to_owned())))
+    })
+}
+
+fn audit(what: EventKind, key: &CfgKey, text: String) -> AuditEntry {
+    let subject = Subject::Setting(key.name.to_string());
+    AuditEntry::new(what, subject, key.component.as_ref(), text)
+}
+
+impl SettingRows {
+    fn insert(&mut self, key: CfgKey, setting: Option<Setting>) {
         match (key.component, setting) {
             (None, Some(setting)) => drop(self.global.insert(key.name, setting)),
             (None, None) => drop(self.global.remove(&key.name)),
@@ -244,7 +322,10 @@ mod tests {
             at: Hlc(at),
             by: NodeId(1),
         };
-        Setting::new(&Register::write(None, dot, Some(secrets::plain(b"same"))))
+        SettingRows::read(
+            &String::new(),
+            &Register::write(None, dot, Some(secrets::plain(b"same"))),
+        )
     }
 
     fn component(name: &str, cfg: serde_json::Value) -> Component {
@@ -252,14 +333,14 @@ mod tests {
         Component::parse(&name.parse().expect("a name"), &doc).expect("a component")
     }
 
-    fn settings(rows: &[&str]) -> Settings {
-        let mut settings = Settings::default();
+    fn settings(rows: &[&str]) -> SettingRows {
+        let mut settings = SettingRows::default();
         rows.iter()
-            .for_each(|row| settings.set(key(row), setting(1)));
+            .for_each(|row| settings.insert(key(row), setting(1)));
         settings
     }
 
-    fn found(settings: &Settings, component: &Component) -> Vec<String> {
+    fn found(settings: &SettingRows, component: &Component) -> Vec<String> {
         let resolved = settings.resolve(component);
         resolved
             .iter()
@@ -290,8 +371,8 @@ mod tests {
         let mut settings = settings(&["A", "B"]);
         let api = component("api", json!(["A"]));
         let before = settings.mark(&api);
-        settings.set(key("B"), setting(2));
-        settings.set(key("web/A"), setting(2));
+        settings.insert(key("B"), setting(2));
+        settings.insert(key("web/A"), setting(2));
         assert_eq!(settings.mark(&api), before);
         for (change, at) in [
             ("A", Some(2)),
@@ -301,7 +382,7 @@ mod tests {
             ("A", None),
         ] {
             let before = settings.mark(&api);
-            settings.set(key(change), at.and_then(setting));
+            settings.insert(key(change), at.and_then(setting));
             assert_ne!(settings.mark(&api), before, "{change} {at:?}");
         }
         assert!(!settings.mark(&api).expect("a mark").contains("same"));
@@ -320,7 +401,7 @@ mod tests {
         for one in [&api, &web] {
             settings.set_uses(&one.name, &[], &names(one));
         }
-        let users = |settings: &Settings, row: &str| {
+        let users = |settings: &SettingRows, row: &str| {
             settings
                 .users(&key(row))
                 .map(ToString::to_string)
@@ -335,9 +416,9 @@ mod tests {
             ),
             ("web".into(), "api".into(), "web".into())
         );
-        let needed = |settings: &Settings, row: &str| settings.needed_by(&key(row)).len();
+        let needed = |settings: &SettingRows, row: &str| settings.needed_by(&key(row)).len();
         assert_eq!((needed(&settings, "A"), needed(&settings, "api/A")), (1, 0));
-        settings.set(key("A"), None);
+        settings.insert(key("A"), None);
         assert_eq!(needed(&settings, "api/A"), 1);
         settings.set_uses(&web.name, &names(&web), &[]);
         assert_eq!(

@@ -1,46 +1,56 @@
 //! Stores the revisions of components as rows of the registry. A revision is written together with
 //! the definition that replaces it. `rollout::revisions` says what is kept.
 
+use std::collections::BTreeMap;
+
 use serde_json::Value;
 
-use super::catalog::{Definitions, ROW_FORMAT};
-use super::edit::EditError;
+use super::{Definitions, Rows, row, values};
 use crate::crdt::row::ROW_MAX;
-use crate::crdt::{Expect, Key, Kind, Register, Row, Write};
+use crate::crdt::{Kind, Register, Version, Write};
+use crate::daemon::registry::edit::EditError;
 use crate::id::ComponentName;
 use crate::model::Component;
 use crate::rollout::{ChangeReason, Outcome, Revision, Revisions};
 use crate::time::Wall;
 
-/// The revisions in a register, merged from all siblings.
-pub(crate) fn read(register: &Register) -> Revisions {
-    let rows = register
-        .siblings()
-        .iter()
-        .filter_map(|sibling| sibling.row.as_ref());
-    let copies = rows
-        .filter(|row| row.format == ROW_FORMAT)
-        .filter_map(|row| Revisions::parse(&row.bytes));
-    Revisions::merge(copies)
-}
+/// Only for components that changed since they were created. A row is parsed when it is needed.
+#[derive(Debug, Default)]
+pub(crate) struct RevisionRows(BTreeMap<ComponentName, Register>);
 
-fn row(revisions: &Revisions) -> Row {
-    Row {
-        format: ROW_FORMAT,
-        bytes: revisions.encode(ROW_MAX).into(),
+impl Rows for RevisionRows {
+    const KIND: Kind = Kind::REVISIONS;
+    type Name = ComponentName;
+    type Value = Register;
+
+    fn read(_: &ComponentName, register: &Register) -> Option<Register> {
+        (!register.is_tombstone()).then(|| register.clone())
+    }
+
+    fn set(definitions: &mut Definitions, name: ComponentName, register: Option<Register>) {
+        super::set(&mut definitions.revisions.0, name, register);
     }
 }
 
-fn key(name: &ComponentName) -> Result<Key, EditError> {
-    Key::new(Kind::REVISIONS, name.as_str()).map_err(|error| EditError::Refused(error.to_string()))
+impl RevisionRows {
+    pub(super) fn version(&self, name: &ComponentName) -> Option<Version> {
+        self.0.get(name).map(Register::version)
+    }
+}
+
+impl Definitions {
+    /// All revisions of a component with the one in force. `None` if there is no definition that
+    /// this version can read.
+    pub(crate) fn revisions(&self, name: &ComponentName) -> Option<Revisions> {
+        let entry = self.component(name)?;
+        let copies = self.revisions.0.get(name).into_iter().flat_map(values);
+        let kept = Revisions::merge(copies.filter_map(Revisions::parse));
+        Some(kept.with(self.fingerprint(&entry.value), entry.updated))
+    }
 }
 
 fn write(name: &ComponentName, revisions: &Revisions) -> Result<Write, EditError> {
-    Ok(Write {
-        key: key(name)?,
-        row: Some(row(revisions)),
-        expect: Expect::Any,
-    })
+    RevisionRows::write(name, Some(row(revisions.encode(ROW_MAX))))
 }
 
 /// The additional write for a definition that replaces the one in force. `None` if no instance has
@@ -88,15 +98,6 @@ pub(crate) fn replaced(
         new.to_doc(),
     );
     write(&new.name, &revisions).map(Some)
-}
-
-/// The additional write for the removal of a component.
-pub(crate) fn removed(name: &ComponentName) -> Result<Write, EditError> {
-    Ok(Write {
-        key: key(name)?,
-        row: None,
-        expect: Expect::Any,
-    })
 }
 
 /// The write that records the outcome of a revision. `None` if it is recorded already.

@@ -55,10 +55,8 @@ impl SavedState {
             let opened = Store::open(dir, 0, Clock::wall());
             original = opened.ok().map(|(_, loaded)| loaded.node);
             let kept = Store::put_aside(dir, "copied", Clock::wall())?;
-            copied::remove_note(dir).map_err(|source| DaemonError::Io {
-                doing: format!("write to {}", dir.display()),
-                source,
-            })?;
+            copied::remove_note(dir)
+                .map_err(DaemonError::io(format!("write to {}", dir.display())))?;
             tracing::warn!(
                 kept = %kept.display(),
                 "this data directory is a copy, so the node takes a new ID; the registry that was \
@@ -87,18 +85,15 @@ impl SavedState {
     /// Reads the data directory. Joins the cluster of the token if that loses nothing, or the one to
     /// which the node belonged before its registry was lost.
     async fn read(config: &Config, rng: &mut Rng) -> Result<Self, DaemonError> {
-        let io = |doing: &str, source| DaemonError::Io {
-            doing: doing.to_owned(),
-            source,
-        };
         let (data_dir, seed) = (config.data_dir.clone(), rng.next_u64());
         let opened = tokio::task::spawn_blocking(move || {
             Reserve::new(&data_dir).give_up_if_full();
             Store::open(&data_dir, seed, Clock::wall())
         })
         .await;
-        let (mut store, mut loaded) =
-            opened.map_err(|error| io("open the store", std::io::Error::other(error)))??;
+        let (mut store, mut loaded) = opened
+            .map_err(std::io::Error::other)
+            .map_err(DaemonError::io("open the store"))??;
         for row in &loaded.quarantined {
             tracing::warn!(
                 key = row.key,

@@ -1,50 +1,52 @@
 //! Stores the runs of schedules as rows of the registry, and the grants that this node gave for
 //! runs that must not start twice as notes in its store. `schedule` says what they mean.
 
-use super::catalog::{Definitions, ROW_FORMAT};
-use super::edit::EditError;
-use crate::crdt::{Expect, Key, Kind, Register, Row, Write};
+use std::collections::BTreeMap;
+
+use super::{Definitions, Rows, row, values};
+use crate::crdt::{Kind, Register, Write};
 use crate::daemon::cluster::peer_request::RunClaim;
-use crate::id::SourceName;
+use crate::daemon::registry::catalog::Catalog;
+use crate::daemon::registry::edit::{Edit, EditError, Edited};
+use crate::id::{ComponentName, SourceName};
 use crate::model::Source;
 use crate::model::source::{Cron, Delivery, Trigger};
 use crate::schedule::{Ledger, claim};
 use crate::store::{Store, StoreError};
 use crate::time::Wall;
 
-/// A change of the recorded runs of a schedule.
-pub(crate) struct LedgerChange(pub(crate) Box<dyn FnOnce(&mut Ledger) + Send>);
+/// A row is parsed when it is needed, which on most nodes is never.
+#[derive(Debug, Default)]
+pub(crate) struct RunRows(BTreeMap<SourceName, Register>);
 
-impl std::fmt::Debug for LedgerChange {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Act")
+impl Rows for RunRows {
+    const KIND: Kind = Kind::RUNS;
+    type Name = SourceName;
+    type Value = Register;
+
+    fn read(_: &SourceName, register: &Register) -> Option<Register> {
+        (!register.is_tombstone()).then(|| register.clone())
+    }
+
+    fn set(definitions: &mut Definitions, name: SourceName, register: Option<Register>) {
+        super::set(&mut definitions.runs.0, name, register);
+    }
+
+    fn announce(catalog: &Catalog, name: SourceName, _: &mut Vec<ComponentName>) {
+        catalog.tell_runs(&name);
     }
 }
 
-/// The recorded runs in a register, merged from all siblings.
-pub(crate) fn read(register: &Register) -> Ledger {
-    let rows = register
-        .siblings()
-        .iter()
-        .filter_map(|sibling| sibling.row.as_ref());
-    Ledger::merge(
-        rows.filter(|row| row.format == ROW_FORMAT)
-            .filter_map(|row| Ledger::parse(&row.bytes)),
-    )
+impl Definitions {
+    /// The recorded runs of a schedule, if there are any.
+    pub(crate) fn ledger(&self, name: &SourceName) -> Option<Ledger> {
+        let copies = values(self.runs.0.get(name)?);
+        Some(Ledger::merge(copies.filter_map(Ledger::parse)))
+    }
 }
 
 fn write(name: &SourceName, ledger: Option<&Ledger>) -> Result<Write, EditError> {
-    let key = Key::new(Kind::RUNS, name.as_str())
-        .map_err(|error| EditError::Refused(error.to_string()))?;
-    let row = ledger.map(|ledger| Row {
-        format: ROW_FORMAT,
-        bytes: ledger.encode().into(),
-    });
-    Ok(Write {
-        key,
-        row,
-        expect: Expect::Any,
-    })
+    RunRows::write(name, ledger.map(|ledger| row(ledger.encode())))
 }
 
 /// The additional write for a schedule that is new, enabled again or planned for other times: runs
@@ -86,21 +88,23 @@ pub(crate) fn begun(
     write(&new.name, Some(&ledger)).map(Some)
 }
 
-/// The write for a change of the recorded runs. `None` if nothing changes.
-pub(crate) fn acted(
-    definitions: &Definitions,
-    name: &SourceName,
-    change: LedgerChange,
-    now: Wall,
-) -> Result<Option<Write>, EditError> {
-    let before = definitions.ledger(name);
-    // A release that did not record runs may have written the schedule.
-    let mut ledger = before.clone().unwrap_or_else(|| Ledger::starting_at(now));
-    change.0(&mut ledger);
-    if before.as_ref() == Some(&ledger) {
-        return Ok(None);
-    }
-    write(name, Some(&ledger)).map(Some)
+/// Changes the recorded runs of a schedule. They are a history of their own, so the event log gets no
+/// entry.
+pub(crate) fn change(
+    name: SourceName,
+    change: impl FnOnce(&mut Ledger) + Send + Sync + 'static,
+) -> Edit {
+    Edit::new(move |definitions, now| {
+        definitions.sources.require(&name)?;
+        let before = definitions.ledger(&name);
+        // A release that did not record runs may have written the schedule.
+        let mut ledger = before.clone().unwrap_or_else(|| Ledger::starting_at(now));
+        change(&mut ledger);
+        if before.as_ref() == Some(&ledger) {
+            return Ok(Edited::default());
+        }
+        Ok(Edited::of([write(&name, Some(&ledger))?]))
+    })
 }
 
 /// The additional write for the removal of a schedule.

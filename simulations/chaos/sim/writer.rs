@@ -1,0 +1,104 @@
+//! The registry writer of a node: carries out its outputs with a disk that may be full, hang or lose
+//! its power.
+
+use maelstrom::crdt::writer::{Commit, Output};
+use maelstrom::crdt::{Key, Row};
+
+use super::wire::Message;
+use super::world::World;
+use crate::net::Host;
+use crate::registry::model::{self, Made};
+
+impl World {
+    /// Writes rows on this host, as a request of an operator does. Returns true if the edit was
+    /// acknowledged.
+    pub fn write(&mut self, host: Host, rows: Vec<(Key, Option<Row>)>) -> bool {
+        self.write_all(host, vec![rows])
+    }
+
+    /// The same for edits that arrive at the same time. Returns true if any was acknowledged.
+    pub fn write_all(&mut self, host: Host, edits: Vec<Vec<(Key, Option<Row>)>>) -> bool {
+        let now = self.now(host);
+        let Some(process) = self.process(host) else {
+            return false;
+        };
+        let before = process.acknowledged;
+        for rows in edits {
+            // It fails if the disk blocks the writer, or with an implausible clock.
+            _ = model::edit(&mut process.writer, rows, now);
+        }
+        self.run_writer(host);
+        let process = self.process(host);
+        process.is_some_and(|process| process.acknowledged > before)
+    }
+
+    /// Returns whether anything was done.
+    pub fn run_writer(&mut self, host: Host) -> bool {
+        let (now, mut has_worked) = (self.now(host), false);
+        let machine = &self.machines[host];
+        let disk_works = !machine.disk.rows.refuses && machine.hangs.is_none();
+        while let Some(process) = self.process(host)
+            && let Some(output) = process.writer.poll_output(now)
+        {
+            has_worked = true;
+            match output {
+                Output::Send { to, frame } => self.stream(host, to, Message::Frame(frame)),
+                Output::Commit(commit) => {
+                    let is_durable = self.commit(host, &commit);
+                    if let Some(process) = self.process(host) {
+                        process.writer.handle_commit(commit, is_durable, now);
+                    }
+                }
+                Output::TestDisk => process.writer.handle_test(disk_works, now.mono),
+                Output::Merged(keys) => keys.iter().for_each(|key| self.define(host, key)),
+                Output::Acknowledge { keys, edits } => {
+                    process.acknowledged += edits.len();
+                    keys.iter().for_each(|key| self.define(host, key));
+                }
+                Output::Undone { keys, edits } => self.judge_undone(host, &keys, edits.len()),
+            }
+        }
+        has_worked
+    }
+
+    /// Returns whether the rows are durable. A disk that hangs counts as one that refuses them.
+    fn commit(&mut self, host: Host, commit: &Commit<Vec<Made>>) -> bool {
+        if self.machines[host].hangs.is_some() {
+            self.seen.note("the disk hung");
+            return false;
+        }
+        if self.tear(host, false) {
+            return false;
+        }
+        match self.machines[host].disk.rows.commit(commit) {
+            Err(why) => self.fail("what is gone stays gone, and clocks run forward", why),
+            Ok(false) => self.seen.note("the disk was full"),
+            Ok(true) => {
+                if let Err(why) = self.model.commit(commit) {
+                    self.fail("no moment is given out twice", why);
+                }
+                self.tear(host, true);
+                return true;
+            }
+        }
+        false
+    }
+
+    fn judge_undone(&mut self, host: Host, keys: &[Key], edits: usize) {
+        if edits > 1 {
+            self.seen.note("several edits were undone");
+        }
+        let machine = &self.machines[host];
+        let Some(process) = &machine.process else {
+            return;
+        };
+        let (memory, disk) = (process.writer.replica().registry(), &machine.disk.rows.rows);
+        if let Some(key) = keys
+            .iter()
+            .find(|key| memory.register(key) != disk.get(key))
+        {
+            let text = format!("host {host} has another {key} in memory than on its disk");
+            self.fail("a refused edit leaves nothing behind", text);
+        }
+    }
+}

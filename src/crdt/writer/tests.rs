@@ -1,0 +1,151 @@
+//! The order of commits, frames and answers, with a disk that takes or refuses what the test says.
+
+use super::*;
+use crate::crdt::{Expect, Kind, Options, Registry, Row};
+use crate::rng::Rng;
+use crate::time::Wall;
+
+const ME: NodeId = NodeId(1);
+const PEER: NodeId = NodeId(2);
+
+fn at(seconds: u64) -> Now {
+    Now {
+        mono: Mono(seconds * 1_000_000_000),
+        wall: Wall(1_000_000 + seconds * 1000),
+    }
+}
+
+fn writer(node: NodeId) -> Writer<&'static str> {
+    let registry = Registry::restore(node, Hlc::default(), []);
+    let (saved, rng) = (SyncState::default(), Rng::from_seed(node.0));
+    let replica = Replica::new(registry, node, saved, Options::default(), rng, at(0));
+    let mut writer = Writer::new(replica, true, at(0).mono);
+    let (alive, known) = ([ME, PEER].into(), [ME, PEER].into());
+    writer.handle_peer(PeerChange::Members { alive, known });
+    assert!(writer.poll_output(at(0)).is_none());
+    writer
+}
+
+fn key() -> Key {
+    Key::new(Kind::CONFIG, "greeting").expect("a key")
+}
+
+fn put(writer: &mut Writer<&'static str>, value: &'static str) -> Result<Vec<Key>, WriteError> {
+    let write = Write {
+        key: key(),
+        row: Some(Row {
+            format: 1,
+            bytes: value.into(),
+        }),
+        expect: Expect::Any,
+    };
+    writer.write(vec![write], at(0), |_, _| value)
+}
+
+fn value(writer: &Writer<&'static str>) -> Option<Bytes> {
+    let register = writer.replica().registry().register(&key())?;
+    Some(register.winner()?.bytes.clone())
+}
+
+/// Carries out all outputs, and describes them.
+fn run(writer: &mut Writer<&'static str>, disk_works: bool, now: Now) -> Vec<String> {
+    let mut done = Vec::new();
+    while let Some(output) = writer.poll_output(now) {
+        done.push(match output {
+            Output::Send { .. } => "send".to_owned(),
+            Output::Commit(commit) => {
+                let text = format!("commit {}", commit.edits().len());
+                writer.handle_commit(commit, disk_works, now);
+                text
+            }
+            Output::TestDisk => {
+                writer.handle_test(disk_works, now.mono);
+                "test".to_owned()
+            }
+            Output::Merged(_) => "merged".to_owned(),
+            Output::Acknowledge { edits, .. } => format!("acknowledge {}", edits.join(" ")),
+            Output::Undone { edits, .. } => format!("undone {}", edits.join(" ")),
+        });
+    }
+    done
+}
+
+/// The frame with which a peer pushes a value.
+fn pushed(value: &'static str) -> Bytes {
+    let mut peer = writer(PEER);
+    put(&mut peer, value).expect("written");
+    loop {
+        match peer.poll_output(at(0)) {
+            Some(Output::Commit(commit)) => peer.handle_commit(commit, true, at(0)),
+            Some(Output::Send { frame, .. }) => return frame,
+            other => panic!("{other:?}"),
+        }
+    }
+}
+
+#[test]
+fn edits_share_one_commit_and_are_sent_and_acknowledged_after_it() {
+    let mut writer = writer(ME);
+    for value in ["a", "b"] {
+        put(&mut writer, value).expect("written");
+    }
+    let done = run(&mut writer, true, at(0));
+    assert_eq!(done, ["commit 2", "send", "acknowledge a b"]);
+}
+
+#[test]
+fn edits_that_the_disk_refuses_leave_nothing_behind_even_one_that_changed_nothing() {
+    let mut writer = writer(ME);
+    put(&mut writer, "old").expect("written");
+    run(&mut writer, true, at(0));
+    for value in ["a", "b", "b"] {
+        put(&mut writer, value).expect("written");
+    }
+    assert_eq!(run(&mut writer, false, at(0)), ["commit 3", "undone a b b"]);
+    assert_eq!(value(&writer), Some("old".into()));
+}
+
+#[test]
+fn a_frame_waits_until_the_edits_are_published_or_undone() {
+    let mut writer = writer(ME);
+    writer.handle_frame(PEER, pushed("theirs"));
+    put(&mut writer, "mine").expect("written");
+    let Some(Output::Commit(commit)) = writer.poll_output(at(0)) else {
+        panic!("no commit");
+    };
+    assert!(writer.poll_output(at(0)).is_none());
+    writer.handle_commit(commit, false, at(0));
+    let done = run(&mut writer, true, at(0));
+    assert_eq!(done, ["undone mine", "commit 0", "merged"]);
+    let register = writer.replica().registry().register(&key());
+    assert!(!register.expect("the row of the peer").is_conflict());
+    assert_eq!(value(&writer), Some("theirs".into()));
+}
+
+#[test]
+fn rows_of_a_peer_block_everything_until_the_disk_takes_them() {
+    let mut writer = writer(ME);
+    writer.handle_frame(PEER, pushed("theirs"));
+    assert_eq!(run(&mut writer, false, at(0)), ["commit 0"]);
+    assert_eq!(put(&mut writer, "mine"), Err(WriteError::Blocked));
+    assert_eq!(writer.poll_timeout(), Some(at(1).mono));
+    assert_eq!(run(&mut writer, false, at(1)), ["commit 0"]);
+    assert_eq!(run(&mut writer, true, at(2))[..2], ["commit 0", "merged"]);
+    assert!(writer.disk_works() && put(&mut writer, "mine").is_ok());
+}
+
+#[test]
+fn a_disk_that_failed_is_tested_until_it_works() {
+    let mut writer = writer(ME);
+    put(&mut writer, "a").expect("written");
+    writer.handle_test(false, at(0).mono);
+    run(&mut writer, true, at(0));
+    assert!(writer.disk_works(), "a commit is a test too");
+    put(&mut writer, "b").expect("written");
+    run(&mut writer, false, at(0));
+    for (now, works) in [(at(1), false), (at(2), true)] {
+        assert!(!writer.disk_works());
+        assert!(run(&mut writer, works, now).contains(&"test".to_owned()));
+    }
+    assert!(writer.disk_works());
+}

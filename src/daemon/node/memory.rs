@@ -1,0 +1,76 @@
+//! The memory of this machine, within the limits of the control groups that the daemon is in.
+
+use std::path::Path;
+
+use crate::admin::api::NodeMemory;
+
+/// `reserved`: the bytes that instances have reserved. `None` if the system does not say.
+pub(crate) fn memory(reserved: u64) -> Option<NodeMemory> {
+    let text = std::fs::read_to_string("/proc/meminfo").ok()?;
+    let field = |name: &str| {
+        let line = text.lines().find(|line| line.starts_with(name))?;
+        Some(line.split_whitespace().nth(1)?.parse::<u64>().ok()? * 1024)
+    };
+    // The daemon's own limit, as in a container or a systemd slice, also holds for its instances.
+    let limit = cgroup_limit(Path::new("/sys/fs/cgroup"), "/proc/self/cgroup");
+    let total = field("MemTotal:")?.min(limit.unwrap_or(u64::MAX));
+    Some(NodeMemory {
+        total,
+        available: field("MemAvailable:")?.min(total),
+        reserved,
+    })
+}
+
+/// The lowest memory limit of the control groups that this process is in, in bytes. `root` is where
+/// they are mounted, `own` the file that lists them.
+fn cgroup_limit(root: &Path, own: &str) -> Option<u64> {
+    let own = std::fs::read_to_string(own).ok()?;
+    let limits = own.lines().flat_map(|line| {
+        let mut parts = line.splitn(3, ':');
+        let (controllers, path) = (parts.nth(1).unwrap_or_default(), parts.next());
+        let (mount, file) = match controllers {
+            "" => (root.to_owned(), "memory.max"),
+            "memory" => (root.join("memory"), "memory.limit_in_bytes"),
+            _ => return Vec::new(),
+        };
+        let path = path.unwrap_or_default().trim_start_matches('/');
+        let groups = mount.join(path);
+        let groups = groups
+            .ancestors()
+            .take_while(|group| group.starts_with(&mount));
+        let limit = |group: &Path| -> Option<u64> {
+            let text = std::fs::read_to_string(group.join(file)).ok()?;
+            text.trim().parse().ok()
+        };
+        groups.filter_map(limit).collect()
+    });
+    limits.min()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_lowest_limit_of_the_own_control_groups_counts() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let (root, own) = (dir.path(), dir.path().join("own"));
+        let write = |path: &str, text: &str| {
+            let path = root.join(path);
+            std::fs::create_dir_all(path.parent().expect("one")).expect("created");
+            std::fs::write(path, text).expect("written");
+        };
+        write("system.slice/maelstrom.service/memory.max", "max\n");
+        write("system.slice/memory.max", "1073741824\n");
+        write("memory/docker/abc/memory.limit_in_bytes", "536870912\n");
+        write("memory/memory.limit_in_bytes", "9223372036854771712\n");
+        for (text, limit) in [
+            ("0::/system.slice/maelstrom.service\n", Some(1 << 30)),
+            ("5:cpu:/x\n4:memory:/docker/abc\n0::/\n", Some(512 << 20)),
+            ("0::/other\n", None),
+        ] {
+            std::fs::write(&own, text).expect("written");
+            assert_eq!(cgroup_limit(root, &own.to_string_lossy()), limit, "{text}");
+        }
+    }
+}

@@ -1,0 +1,379 @@
+//! Starts the node: the way of an event, the workers of event sources, the node task, and the tasks that
+//! look after the machine.
+
+use std::num::NonZeroUsize;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::task::JoinHandle;
+use tokio_util::task::TaskTracker;
+
+use super::admission::AdmissionHandle;
+use super::cron_store::CronStore;
+use super::deliveries::JobSearch;
+use super::guard::{GuardConfig, Guards};
+use super::instance_worker::WorkerContext;
+use super::runtime_events::{self, OpenRuntime};
+use super::source_workers::{Leaving, SourceWorkers};
+use super::streams::{self, Streams};
+use super::task::{MESSAGES, Message, NodeContext, NodeTask, RegistryNews};
+use super::{images, memory, orphans, volumes};
+use crate::admission::Admission;
+use crate::config::Config;
+use crate::daemon::clock::Clock;
+use crate::daemon::cluster::event_log::EventLog;
+use crate::daemon::cluster::peer_request::PeerCall;
+use crate::daemon::cluster::{Cluster, Joining};
+use crate::daemon::registry::catalog::Catalog;
+use crate::daemon::registry::rows::homes::HomeFinder;
+use crate::daemon::registry::writer::RegistryWriter;
+use crate::daemon::registry::{Registry, rollback};
+use crate::daemon::shutdown::Shutdown;
+use crate::gossip::Peer;
+use crate::id::ComponentName;
+use crate::model::event_kind::EventKind;
+use crate::node::status::NodeInfo;
+use crate::node::{ClusterView, Node, Start};
+use crate::proxy::{self, Forwarder, KeptFiles};
+use crate::rng::Rng;
+use crate::runtime::logs::LogBook;
+use crate::runtime::reserve::Reserve;
+use crate::runtime::{Owner, Runtime};
+use crate::schedule::ledger::Holder;
+use crate::source::cron::Schedules;
+use crate::source::event_sender::EventSender;
+use crate::source::once::OneShot;
+use crate::source::sqs::SqsSource;
+use crate::source::sqs::status::QueueStatuses;
+use crate::source::worker::SourceWorker;
+use crate::telemetry;
+use crate::timeline::Subject;
+
+/// How many requests of other nodes can wait until a task answers them. That takes microseconds.
+const PEER_CALLS: usize = 256;
+
+/// The fraction of the machine's memory that can be allocated to instances unless the operator sets
+/// a limit. The rest is for the system, the container engine and the page cache: some 800 MiB of 4
+/// GiB, about what Debian with Docker needs.
+const MEMORY_SHARE: (u64, u64) = (4, 5);
+
+/// What the running node offers to its own tasks, to the admin API and to the servers.
+#[derive(Debug)]
+pub(crate) struct Services {
+    pub(crate) me: Peer,
+    pub(crate) clock: Clock,
+    pub(crate) cluster: Cluster,
+    pub(crate) catalog: Arc<Catalog>,
+    pub(crate) registry_writer: RegistryWriter,
+    pub(crate) event_log: Arc<EventLog>,
+    pub(crate) runtime: Arc<dyn Runtime>,
+    pub(crate) logs: Arc<LogBook>,
+    pub(crate) messages: mpsc::Sender<Message>,
+    pub(crate) view: Arc<ClusterView>,
+    pub(crate) homes: HomeFinder,
+    pub(crate) admission: Arc<dyn Admission>,
+    pub(crate) forwarder: Arc<Forwarder>,
+    pub(crate) files: Arc<KeptFiles>,
+    pub(crate) jobs: Arc<JobSearch>,
+    pub(crate) event_sender: EventSender,
+    pub(crate) cron_store: Arc<CronStore>,
+    pub(crate) queue_statuses: Arc<QueueStatuses>,
+}
+
+/// The running node.
+#[derive(Debug)]
+pub(crate) struct Running {
+    pub(crate) services: Arc<Services>,
+    pub(crate) task: JoinHandle<()>,
+    /// Answered when the first plan is made.
+    pub(crate) is_planned: oneshot::Receiver<()>,
+    /// Has the reason if the daemon must not go on.
+    pub(crate) fatal: watch::Receiver<Option<String>>,
+    /// The requests that other nodes have forwarded.
+    pub(crate) peer_requests: TaskTracker,
+    pub(crate) source_workers: Leaving,
+}
+
+/// Returns also the calls of other nodes, which the admin API answers.
+pub(crate) fn start(
+    config: &Config,
+    (cluster, joining): (Cluster, Joining),
+    registry: &Registry,
+    runtime: OpenRuntime,
+    shutdown: &Shutdown,
+    clock: Clock,
+    mut rng: Rng,
+) -> (Running, mpsc::Receiver<PeerCall>) {
+    let catalog = &registry.catalog;
+    let mut node = new_node(
+        config,
+        &cluster,
+        &joining,
+        catalog,
+        &*runtime.runtime,
+        clock,
+        &mut rng,
+    );
+    let earlier_volumes = runtime_events::earlier_volumes(&runtime.found);
+    let shared_until = clock.mono().after(runtime.shared_for);
+    node.adopt(
+        runtime_events::adopted(runtime.found, shared_until),
+        clock.now(),
+    );
+
+    // The way of an event.
+    let (me, view) = (joining.me, Arc::clone(node.view()));
+    let (messages, inbox) = mpsc::channel(MESSAGES);
+    let missed = Arc::new(AtomicBool::new(false));
+    let admission: Arc<dyn Admission> = Arc::new(AdmissionHandle::new(
+        messages.clone(),
+        Arc::clone(&missed),
+        clock,
+        rng.next_u64(),
+        Arc::clone(&view),
+        Arc::clone(catalog),
+    ));
+    let files = KeptFiles::open(config.data_dir.join("files"), Clock::wall);
+    let forwarder = Forwarder::new(proxy::Options::default())
+        .with_peers(Arc::new(Streams(cluster.clone())))
+        .with_files(Arc::clone(&files));
+    let forwarder = Arc::new(forwarder);
+    let jobs = Arc::new(JobSearch {
+        node: me.node,
+        clock,
+        catalog: Arc::clone(catalog),
+        cluster: cluster.clone(),
+    });
+    let event_sender = EventSender::new(
+        Arc::clone(&admission),
+        Arc::clone(&forwarder),
+        Arc::clone(catalog) as Arc<_>,
+        Arc::clone(&jobs) as Arc<_>,
+        shutdown.jobs.clone(),
+    );
+    let services = Services {
+        cron_store: Arc::new(CronStore {
+            clock,
+            catalog: Arc::clone(catalog),
+            registry_writer: registry.writer.clone(),
+            cluster: cluster.clone(),
+            event_sender: event_sender.clone(),
+            stop: shutdown.sources.clone(),
+        }),
+        homes: HomeFinder {
+            view: Arc::clone(&view),
+            cluster: cluster.clone(),
+            removed: catalog.removed.subscribe(),
+        },
+        catalog: Arc::clone(catalog),
+        registry_writer: registry.writer.clone(),
+        event_log: Arc::new(EventLog::new(me.node, me.start, config.name.as_str())),
+        runtime: runtime.runtime,
+        logs: runtime.logs,
+        queue_statuses: Arc::default(),
+        me,
+        clock,
+        cluster,
+        messages,
+        view,
+        admission,
+        forwarder,
+        files,
+        jobs,
+        event_sender,
+    };
+    let (version, name) = (env!("CARGO_PKG_VERSION"), services.runtime.name());
+    let text = format!("maelstromd {version} started with runtime {name}");
+    let subject = Subject::Node(config.name.to_string());
+    services.event_log.note(EventKind::Up, subject, None, &text);
+
+    let workers = services.worker_context(config, runtime.owner);
+    let declare = runtime_events::declare_volumes(earlier_volumes, Arc::clone(&workers));
+    telemetry::spawn("earlier volumes", declare);
+    let follow = runtime_events::follow_runtime(runtime.events, Arc::clone(&workers));
+    telemetry::spawn("runtime events", follow);
+    services.look_after_machine(config, shutdown);
+    let inbox = Inbox {
+        messages: inbox,
+        missed,
+        disk: registry.disk.clone(),
+    };
+    services.run(config, node, joining, inbox, workers, shutdown)
+}
+
+/// How news reach the node task, beside those of other nodes and of the catalog.
+struct Inbox {
+    messages: mpsc::Receiver<Message>,
+    missed: Arc<AtomicBool>,
+    disk: watch::Receiver<bool>,
+}
+
+fn new_node(
+    config: &Config,
+    cluster: &Cluster,
+    joining: &Joining,
+    catalog: &Arc<Catalog>,
+    runtime: &dyn Runtime,
+    clock: Clock,
+    rng: &mut Rng,
+) -> Node {
+    let total = || memory::memory(0).map_or(u64::MAX, |memory| memory.total);
+    let share = || total() / MEMORY_SHARE.1 * MEMORY_SHARE.0;
+    let start = Start {
+        me: joining.me,
+        info: NodeInfo {
+            name: config.name.to_string(),
+            runtime: runtime.name().to_owned(),
+            memory: config.memory.unwrap_or_else(share),
+            labels: config.labels.iter().cloned().collect(),
+            ..NodeInfo::default()
+        },
+        starts_max: std::thread::available_parallelism().map_or(1, NonZeroUsize::get),
+        known: cluster.members.load().known.clone(),
+        has_peers: joining.has_peers,
+        is_newcomer: joining.is_newcomer,
+        definitions: Arc::clone(catalog) as Arc<_>,
+        endpoint_sets: Arc::clone(&catalog.endpoint_sets),
+        rng: rng.child("node"),
+    };
+    let mut node = Node::new(start, clock.now());
+    let kept: Vec<ComponentName> = catalog.read().kept().cloned().collect();
+    node.handle_changed(kept, clock.now());
+    node
+}
+
+impl Services {
+    /// Starts the node task, and serves the requests that other nodes forward.
+    fn run(
+        self,
+        config: &Config,
+        node: Node,
+        joining: Joining,
+        inbox: Inbox,
+        worker_context: Arc<WorkerContext>,
+        shutdown: &Shutdown,
+    ) -> (Running, mpsc::Receiver<PeerCall>) {
+        let (source_workers, leaving) = self.source_workers(config, shutdown);
+        let (peer_calls, calls) = mpsc::channel(PEER_CALLS);
+        let (planned, is_planned) = oneshot::channel();
+        let fatal = joining.fatal.subscribe();
+        let context = NodeContext {
+            clock: self.clock,
+            data_dir: config.data_dir.clone(),
+            registry_news: RegistryNews {
+                definitions: self.catalog.changes(),
+                removed: self.catalog.removed.subscribe(),
+                modes: self.catalog.modes.subscribe(),
+                disk: inbox.disk,
+            },
+            catalog: Arc::clone(&self.catalog),
+            registry_writer: self.registry_writer.clone(),
+            event_log: Arc::clone(&self.event_log),
+            cluster: self.cluster.clone(),
+            incoming: joining.incoming,
+            peer_calls,
+            discovery: joining.discovery,
+            names: self.cluster.members.load().names.clone(),
+            guards: Arc::clone(&worker_context.guards),
+            worker_context,
+            source_workers,
+            messages: inbox.messages,
+            missed: inbox.missed,
+            stop_serving: shutdown.sources.clone(),
+            fatal: joining.fatal,
+            is_alone: config.alone,
+        };
+        let task = telemetry::spawn("node", NodeTask::new(node, context, planned).run());
+        let peer_requests = self.cluster.transport.peer_streams();
+        let server = Arc::new(streams::Server {
+            catalog: Arc::clone(&self.catalog),
+            core: Arc::clone(&self.admission),
+            forwarder: Arc::clone(&self.forwarder),
+            logs: Arc::clone(&self.logs),
+            name: config.name.clone(),
+        });
+        let serve = streams::serve(self.cluster.clone(), server, peer_requests.clone());
+        telemetry::spawn("peer requests", serve);
+        let running = Running {
+            services: Arc::new(self),
+            task,
+            is_planned,
+            fatal,
+            peer_requests,
+            source_workers: leaving,
+        };
+        (running, calls)
+    }
+
+    /// Every kind of event source that is divided into partitions has an entry here.
+    fn source_workers(&self, config: &Config, shutdown: &Shutdown) -> (SourceWorkers, Leaving) {
+        let sender = || self.event_sender.clone();
+        let holder = Holder {
+            node: self.me.node,
+            incarnation: self.me.start,
+        };
+        let workers: Vec<Arc<dyn SourceWorker>> = vec![
+            Arc::new(OneShot::new(sender(), Clock::wall)),
+            Arc::new(Schedules::new(
+                holder,
+                sender(),
+                Arc::clone(&self.cron_store) as Arc<_>,
+            )),
+            Arc::new(SqsSource::new(
+                sender(),
+                Clock::wall,
+                Arc::clone(&self.queue_statuses),
+                shutdown.sources.clone(),
+                config.drain_timeout,
+            )),
+        ];
+        let (catalog, event_log) = (Arc::clone(&self.catalog), Arc::clone(&self.event_log));
+        SourceWorkers::new(catalog, self.registry_writer.clone(), event_log, workers)
+    }
+
+    fn worker_context(&self, config: &Config, owner: Owner) -> Arc<WorkerContext> {
+        let guards = GuardConfig {
+            data_dir: config.data_dir.clone(),
+            runtime: self.runtime.name().to_owned(),
+            docker_host: config.docker_host.clone().unwrap_or_default(),
+            node: owner.node,
+            cluster: owner.cluster,
+        };
+        Arc::new(WorkerContext {
+            guards: Guards::new(guards, self.clock),
+            runtime: Arc::clone(&self.runtime),
+            catalog: Arc::clone(&self.catalog),
+            view: Arc::clone(&self.view),
+            logs: Arc::clone(&self.logs),
+            forwarder: Arc::clone(&self.forwarder),
+            messages: self.messages.clone(),
+            registry_writer: self.registry_writer.clone(),
+            event_log: Arc::clone(&self.event_log),
+        })
+    }
+
+    /// Starts the tasks that clean up, and those that watch images, volumes and rollouts.
+    fn look_after_machine(&self, config: &Config, shutdown: &Shutdown) {
+        let (runtime, catalog) = (|| Arc::clone(&self.runtime), || Arc::clone(&self.catalog));
+        let (messages, stop) = (|| self.messages.clone(), || shutdown.tasks.clone());
+        let (reserve, logs) = (Reserve::new(&config.data_dir), Arc::clone(&self.logs));
+        let sweep = runtime_events::sweep_logs(reserve, logs, catalog(), stop());
+        telemetry::spawn("log clean-up", sweep);
+        let images = images::watch(runtime(), catalog(), messages(), self.clock, stop());
+        telemetry::spawn("images", images);
+        let orphans = orphans::clear(runtime(), self.catalog.removed.subscribe(), stop());
+        telemetry::spawn("orphans", orphans);
+        let volumes = volumes::watch(runtime(), catalog(), self.homes.clone(), messages(), stop());
+        telemetry::spawn("volumes", volumes);
+        let rollouts = rollback::run(
+            Arc::clone(&self.event_log),
+            catalog(),
+            self.registry_writer.clone(),
+            self.homes.clone(),
+            self.clock,
+            shutdown.sources.clone(),
+        );
+        telemetry::spawn("rollouts", rollouts);
+    }
+}

@@ -1,0 +1,210 @@
+//! The edits that put, undo, judge and remove the definition of a component.
+
+use super::ComponentRows;
+use crate::crdt::{Expect, Write};
+use crate::daemon::registry::audit::{AuditEntry, verb};
+use crate::daemon::registry::edit::{Edit, EditError, Edited};
+use crate::daemon::registry::rows::{
+    Definitions, OrderRows, RevisionRows, Rows as _, SettingRows, homes, json_row, orders,
+    revisions, sources,
+};
+use crate::daemon::registry::workers;
+use crate::id::ComponentName;
+use crate::model::Component;
+use crate::model::cfg::CfgKey;
+use crate::model::component::Home;
+use crate::model::event_kind::EventKind;
+use crate::rollout::{ChangeReason, Outcome};
+use crate::time::Wall;
+
+/// A new definition of a component.
+#[derive(Debug)]
+pub(crate) struct Put {
+    pub(crate) component: Component,
+    /// Whether its author has set `kind`.
+    pub(crate) says_kind: bool,
+    pub(crate) expect: Expect,
+    /// Whether the instances end that run now.
+    pub(crate) ends: bool,
+    /// A new home, if the definition leads to one.
+    pub(crate) home: Option<Home>,
+    /// Whether instances of the definition in force serve.
+    pub(crate) serves: bool,
+}
+
+impl From<Put> for Edit {
+    fn from(new: Put) -> Self {
+        Self::new(move |definitions, now| {
+            let component = workers::checked(definitions, new.component, new.says_kind)?;
+            let name = &component.name;
+            let mut writes = Vec::new();
+            if new.ends {
+                writes.push(orders::write(name, definitions.orders.of(name).end(now))?);
+            }
+            if let Some(home) = &new.home {
+                writes.push(homes::write(name, Some(home))?);
+            }
+            let why = ChangeReason::Put;
+            writes.extend(put(
+                definitions,
+                &component,
+                new.expect,
+                why,
+                new.serves,
+                now,
+            )?);
+            let created = definitions.component(name).is_none();
+            let entry = AuditEntry::put(definitions, name, verb(created));
+            Ok(Edited {
+                created,
+                ..Edited::of(writes).logged(entry)
+            })
+        })
+    }
+}
+
+/// Restores an earlier definition: that of a revision, or the last one that did not fail.
+pub(crate) fn undo(name: ComponentName, to: Option<u32>) -> Edit {
+    Edit::new(move |definitions, now| {
+        definitions.require_component(&name)?;
+        let text = match to {
+            Some(to) => format!("undone to revision {to}"),
+            None => "undone to the previous revision".to_owned(),
+        };
+        let writes = go_back(definitions, &name, to, |to| ChangeReason::Undo { to }, now)?;
+        Ok(Edited::of(writes).logged(AuditEntry::put(definitions, &name, text)))
+    })
+}
+
+/// Records the outcome of a revision, and goes back to an earlier one if it failed.
+pub(crate) fn judge(
+    name: ComponentName,
+    number: u32,
+    outcome: Outcome,
+    back_to: Option<u32>,
+) -> Edit {
+    Edit::new(move |definitions, now| {
+        if revisions::in_force(definitions, &name).is_none_or(|one| one.number != number) {
+            // Another node was faster.
+            return Ok(Edited::default());
+        }
+        let (what, text) = judged(number, &outcome, back_to);
+        let edited = match outcome {
+            Outcome::Failed { problem } if back_to.is_some() => {
+                let of = number;
+                let why = |to| ChangeReason::Rollback { of, to, problem };
+                Edited::of(go_back(definitions, &name, back_to, why, now)?)
+            }
+            Outcome::Failed { .. } | Outcome::Healthy => {
+                Edited::of(revisions::marked(definitions, &name, number, outcome)?)
+            }
+        };
+        Ok(edited.logged(AuditEntry::component(what, &name, text)))
+    })
+}
+
+fn judged(number: u32, outcome: &Outcome, back_to: Option<u32>) -> (EventKind, String) {
+    match (outcome, back_to) {
+        (Outcome::Healthy, _) => (
+            EventKind::RolledOut,
+            format!("revision {number} is healthy"),
+        ),
+        (Outcome::Failed { problem }, Some(to)) => (
+            EventKind::RolledBack,
+            format!("revision {number} failed and revision {to} is in force again: {problem}"),
+        ),
+        (Outcome::Failed { problem }, None) => (
+            EventKind::RolloutFailed,
+            format!("revision {number} failed: {problem}"),
+        ),
+    }
+}
+
+/// Makes a service that never listened on a port a worker, unless something shows that it is a server.
+pub(crate) fn take_for_worker(name: ComponentName) -> Edit {
+    Edit::new(move |definitions, _| {
+        let Some(worker) = workers::taken(definitions, definitions.require_component(&name)?)
+        else {
+            return Ok(Edited::default());
+        };
+        let write = ComponentRows::write(&name, Some(json_row(&worker.to_doc())))?;
+        let text = "it runs and listens on no port, so it is a worker now";
+        Ok(Edited::of([write]).logged(AuditEntry::put(definitions, &name, text)))
+    })
+}
+
+/// Removes a component with its sources, revisions and own settings.
+pub(crate) fn remove(name: ComponentName, expect: Expect) -> Edit {
+    Edit::new(move |definitions, _| {
+        definitions.require_component(&name)?;
+        let users = definitions.components().map(|entry| &entry.value);
+        let users = users.filter(|one| one.before.as_ref() == Some(&name));
+        let users: Vec<ComponentName> = users.map(|one| one.name.clone()).collect();
+        if !users.is_empty() {
+            return Err(EditError::RunsBefore { users });
+        }
+        let mut edited = Edited::default();
+        let (writes, mut along) = (&mut edited.writes, Vec::new());
+        for source in definitions.sources.of(&name) {
+            writes.extend(sources::removed(definitions, source, Expect::Any)?);
+            edited.sources.push(source.clone());
+            along.push(format!("source {source}"));
+        }
+        writes.push(RevisionRows::write(&name, None)?);
+        writes.push(OrderRows::write(&name, None)?);
+        // Volumes outlive their component, and another one may use them.
+        if (definitions.homes.own(&name)).is_some_and(|home| home.volumes.is_empty()) {
+            writes.push(homes::write(&name, None)?);
+        }
+        for setting in definitions.settings.own(&name) {
+            let key = CfgKey {
+                component: Some(name.clone()),
+                name: setting.clone(),
+            };
+            writes.push(SettingRows::write(&key.row_name(), None)?);
+            edited.settings.push(setting.clone());
+            along.push(format!("setting {setting}"));
+        }
+        writes.push(ComponentRows::write_if(&name, None, expect)?);
+        let text = match along.is_empty() {
+            true => "removed".to_owned(),
+            false => format!("removed, with {}", along.join(", ")),
+        };
+        Ok(edited.logged(AuditEntry::component(EventKind::Removed, &name, text)))
+    })
+}
+
+/// The writes that bring back an earlier revision. `why` gets its number.
+fn go_back(
+    definitions: &Definitions,
+    name: &ComponentName,
+    to: Option<u32>,
+    why: impl FnOnce(u32) -> ChangeReason,
+    now: Wall,
+) -> Result<Vec<Write>, EditError> {
+    let (to, doc) = revisions::earlier(definitions, name, to)?;
+    let declared = definitions.image_volumes.of(name);
+    let component = Component::parse_stored(name, &doc, declared).map_err(EditError::Invalid)?;
+    put(definitions, &component, Expect::Any, why(to), false, now)
+}
+
+/// The writes for a new definition, with the revision that it replaces.
+fn put(
+    definitions: &Definitions,
+    component: &Component,
+    expect: Expect,
+    why: ChangeReason,
+    serves: bool,
+    now: Wall,
+) -> Result<Vec<Write>, EditError> {
+    let before = definitions.component(&component.name);
+    let before = before.map(|entry| &*entry.value);
+    let mut component = before.map_or_else(|| component.clone(), |one| component.bound_like(one));
+    if let Some(before) = before.filter(|_| why != ChangeReason::Put) {
+        component.take_login(before);
+    }
+    let replaced = revisions::replaced(definitions, &component, why, serves, now)?;
+    let row = Some(json_row(&component.to_doc()));
+    let put = ComponentRows::write_if(&component.name, row, expect)?;
+    Ok(replaced.into_iter().chain([put]).collect())
+}

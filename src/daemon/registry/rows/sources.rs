@@ -1,0 +1,161 @@
+//! Event sources, as rows of the registry.
+
+use std::collections::BTreeMap;
+use std::ops::Deref;
+
+use super::{Definitions, Entry, Rows, entry, json_row, runs};
+use crate::crdt::{Expect, Kind, Register, Write};
+use crate::daemon::registry::audit::{AuditEntry, verb};
+use crate::daemon::registry::edit::{Edit, EditError, Edited, not_found};
+use crate::daemon::registry::workers;
+use crate::id::{ComponentName, SourceName};
+use crate::model::Source;
+use crate::model::event_kind::EventKind;
+use crate::model::source::Trigger;
+use crate::router::table::conflict;
+use crate::time::Wall;
+use crate::timeline::Subject;
+
+/// It is read like the map of all sources.
+#[derive(Debug, Default)]
+pub(crate) struct SourceRows {
+    all: BTreeMap<SourceName, Entry<Source>>,
+    /// The hosts in the routes of each component.
+    hosts: BTreeMap<ComponentName, BTreeMap<SourceName, String>>,
+}
+
+impl Deref for SourceRows {
+    type Target = BTreeMap<SourceName, Entry<Source>>;
+
+    fn deref(&self) -> &Self::Target {
+        &self.all
+    }
+}
+
+impl Rows for SourceRows {
+    const KIND: Kind = Kind::SOURCE;
+    type Name = SourceName;
+    type Value = Entry<Source>;
+
+    fn read(name: &SourceName, register: &Register) -> Option<Entry<Source>> {
+        entry(register, |doc| Source::parse(name, doc), name.as_str())
+    }
+
+    fn set(definitions: &mut Definitions, name: SourceName, entry: Option<Entry<Source>>) {
+        let Self { all, hosts } = &mut definitions.sources;
+        if let Some(before) = all.remove(&name)
+            && let Some(own) = hosts.get_mut(&before.value.component)
+        {
+            own.remove(&name);
+            if own.is_empty() {
+                hosts.remove(&before.value.component);
+            }
+        }
+        let Some(entry) = entry else { return };
+        if let Trigger::Http(http) = &entry.value.trigger
+            && let Some(host) = &http.host
+        {
+            let host = host.strip_prefix("*.").unwrap_or(host).to_owned();
+            let own = hosts.entry(entry.value.component.clone());
+            own.or_default().insert(name.clone(), host);
+        }
+        all.insert(name, entry);
+    }
+
+    fn restore(definitions: &Definitions, name: SourceName) -> Option<(ComponentName, Edit)> {
+        let source = Source::clone(&definitions.sources.get(&name)?.value);
+        Some((source.component.clone(), put(source, Expect::Absent)))
+    }
+}
+
+impl SourceRows {
+    /// The sources of a component, ordered by name.
+    pub(crate) fn of(&self, component: &ComponentName) -> impl Iterator<Item = &SourceName> {
+        let all = self.all.iter();
+        all.filter_map(move |(name, one)| (one.value.component == *component).then_some(name))
+    }
+
+    /// A host name under which clients reach a component. `None` if it has no route, or only routes
+    /// for any host. For `*.example.com` it is `example.com`, which frameworks that allow all
+    /// subdomains accept too.
+    pub(crate) fn host(&self, name: &ComponentName) -> Option<&str> {
+        let hosts = self.hosts.get(name)?;
+        hosts.values().next().map(String::as_str)
+    }
+
+    /// The source for an edit, which is refused if there is none.
+    pub(super) fn require(&self, name: &SourceName) -> Result<&Source, EditError> {
+        let found = self.all.get(name).map(|entry| &*entry.value);
+        let names = self.all.keys().map(SourceName::as_str);
+        found.ok_or_else(|| not_found("source", name.as_str(), names))
+    }
+}
+
+/// Creates or replaces an event source.
+pub(crate) fn put(source: Source, expect: Expect) -> Edit {
+    Edit::new(move |definitions, now| {
+        let created = !definitions.sources.contains_key(&source.name);
+        let edited = replaced(definitions, &source, expect, now)?;
+        Ok(Edited {
+            created,
+            ..edited.logged(audit(EventKind::Put, &source, verb(created)))
+        })
+    })
+}
+
+/// Switches an event source on or off.
+pub(crate) fn enable(name: SourceName, enabled: bool) -> Edit {
+    Edit::new(move |definitions, now| {
+        let mut source = definitions.sources.require(&name)?.clone();
+        source.enabled = enabled;
+        let (what, text) = match enabled {
+            true => (EventKind::Enabled, "switched on"),
+            false => (EventKind::Disabled, "switched off"),
+        };
+        Ok(replaced(definitions, &source, Expect::Any, now)?.logged(audit(what, &source, text)))
+    })
+}
+
+/// Removes an event source with its recorded runs.
+pub(crate) fn remove(name: SourceName, expect: Expect) -> Edit {
+    Edit::new(move |definitions, _| {
+        let entry = audit(
+            EventKind::Removed,
+            definitions.sources.require(&name)?,
+            "removed",
+        );
+        Ok(Edited::of(removed(definitions, &name, expect)?).logged(entry))
+    })
+}
+
+/// The writes of [`remove`].
+pub(super) fn removed(
+    definitions: &Definitions,
+    name: &SourceName,
+    expect: Expect,
+) -> Result<Vec<Write>, EditError> {
+    let source = SourceRows::write_if(name, None, expect)?;
+    let runs = runs::removed(definitions, name)?;
+    Ok(runs.into_iter().chain([source]).collect())
+}
+
+fn replaced(
+    definitions: &Definitions,
+    source: &Source,
+    expect: Expect,
+    now: Wall,
+) -> Result<Edited, EditError> {
+    workers::refuse_source(definitions.require_component(&source.component)?)?;
+    let all = definitions.sources.values().map(|entry| &*entry.value);
+    if let Some(other) = conflict(source, all).cloned() {
+        return Err(EditError::Taken { other });
+    }
+    let begun = runs::begun(definitions, source, now)?;
+    let put = SourceRows::write_if(&source.name, Some(json_row(&source.to_doc())), expect)?;
+    Ok(Edited::of(begun.into_iter().chain([put])))
+}
+
+fn audit(what: EventKind, source: &Source, text: &str) -> AuditEntry {
+    let subject = Subject::Source(source.name.to_string());
+    AuditEntry::new(what, subject, Some(&source.component), text)
+}
