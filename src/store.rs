@@ -31,7 +31,10 @@ mod file;
 pub use error::StoreError;
 
 /// The format of the file. It is increased when older releases could no longer read the file.
-pub const FORMAT: u64 = 2;
+pub const FORMAT: u64 = 3;
+
+/// The format before it, which is not converted: no release had it.
+const LAST_FORMAT: u64 = 2;
 
 /// The name of the database in the data directory.
 const DATABASE: &str = "registry.redb";
@@ -150,6 +153,28 @@ impl Store {
     /// Another process uses the directory, or there is none.
     pub fn lock(dir: &Path) -> Result<Lock, StoreError> {
         lock(dir)
+    }
+
+    /// Checks that this version could take over the database of the process that has it open.
+    ///
+    /// # Errors
+    /// That process writes another format.
+    pub fn check_holder(dir: &Path) -> Result<(), StoreError> {
+        let Ok(mut file) = File::open(dir.join("lock")) else {
+            return Ok(());
+        };
+        let mut text = String::new();
+        if file.try_lock_shared().is_ok() || file.read_to_string(&mut text).unwrap_or(0) == 0 {
+            return Ok(());
+        }
+        let found = text.lines().nth(1).and_then(|line| line.parse().ok());
+        match found.unwrap_or(LAST_FORMAT) {
+            FORMAT => Ok(()),
+            found => Err(StoreError::Format {
+                path: Self::database(dir),
+                found,
+            }),
+        }
     }
 
     /// Removes the database, if there is one.
@@ -410,8 +435,7 @@ fn lock(dir: &Path) -> Result<Lock, StoreError> {
             let mut holder = String::new();
             // Only for the error message. The holder may be writing at this moment.
             let _ = file.take(20).read_to_string(&mut holder);
-            let holder = holder
-                .trim()
+            let holder = (holder.lines().next().unwrap_or_default())
                 .parse::<u32>()
                 .map(|id| format!(" (process {id})"))
                 .unwrap_or_default();
@@ -422,11 +446,11 @@ fn lock(dir: &Path) -> Result<Lock, StoreError> {
         }
         Err(TryLockError::Error(source)) => return Err(StoreError::from_io(&path, "lock", source)),
     }
-    // The process id only helps other processes' error messages: the node must start even if the
-    // disk is full.
+    // The process id and the format only inform other processes: the node must start even if the disk is
+    // full.
     let _ = file
         .set_len(0)
-        .and_then(|()| writeln!(file, "{}", std::process::id()));
+        .and_then(|()| writeln!(file, "{}\n{FORMAT}", std::process::id()));
     Ok(Lock(file))
 }
 

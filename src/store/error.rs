@@ -19,11 +19,12 @@ pub enum StoreError {
         holder: String,
     },
     #[error(
-        "{} was written by a newer maelstromd (format {found}, this one knows {FORMAT}): \
-         upgrade this node, or start with an empty --data-dir",
-        path.display()
+        "{} was written by {} maelstromd (format {found}, this one knows {FORMAT}): use that \
+         version, or start with an empty --data-dir",
+        path.display(),
+        if *found > FORMAT { "a newer" } else { "an older" }
     )]
-    Newer {
+    Format {
         path: PathBuf,
         /// The format of the file.
         found: u64,

@@ -14,7 +14,7 @@ use crate::crdt::tree;
 use crate::hash::Hash64;
 use crate::id::{ClusterId, NodeId};
 use crate::store::error::StoreError;
-use crate::store::{FORMAT, Loaded, Quarantined, SYNCED};
+use crate::store::{FORMAT, LAST_FORMAT, Loaded, Quarantined, SYNCED};
 use crate::time::Wall;
 
 type Bytes = &'static [u8];
@@ -36,7 +36,7 @@ const CACHE: usize = 4 << 20;
 pub(super) enum Failure {
     Engine(redb::Error),
     Damaged(String),
-    Newer(u64),
+    Format(u64),
 }
 
 impl<E: Into<redb::Error>> From<E> for Failure {
@@ -67,7 +67,7 @@ impl Failure {
                 path: owned,
                 why: error.to_string(),
             },
-            Self::Newer(found) => StoreError::Newer { path: owned, found },
+            Self::Format(found) => StoreError::Format { path: owned, found },
         }
     }
 }
@@ -132,10 +132,7 @@ pub(super) fn copy(
     notes: &[&str],
 ) -> Result<(), Failure> {
     let meta = from.open_table(META)?;
-    let format = number(&meta, "format")?;
-    if format != FORMAT {
-        return Err(Failure::Newer(format));
-    }
+    check_format(&meta)?;
     let node = node(NodeId(number(&meta, "node")?));
     let cluster = ClusterId(number(&meta, "cluster")?);
     let hlc = number(&meta, "hlc")?;
@@ -160,19 +157,26 @@ pub(super) fn copy(
     Ok(())
 }
 
+/// Refuses a file of another format, which must not be taken for a damaged one and put aside.
+fn check_format(meta: &impl ReadableTable<&'static str, Bytes>) -> Result<(), Failure> {
+    // The checksums of the last format were made with another hash.
+    let stored = meta.get("format")?;
+    let is_last = stored.is_some_and(|bytes| bytes.value().ends_with(&LAST_FORMAT.to_le_bytes()));
+    match number(meta, "format") {
+        Ok(FORMAT) => Ok(()),
+        Ok(found) => Err(Failure::Format(found)),
+        Err(_) if is_last => Err(Failure::Format(LAST_FORMAT)),
+        Err(damage) => Err(damage),
+    }
+}
+
 /// Reads everything, increases the epoch and quarantines damaged rows, in one transaction. It is
 /// only written if `is_durable`.
 pub(super) fn load(database: &Database, now: Wall, is_durable: bool) -> Result<Loaded, Failure> {
     let transaction = database.begin_write()?;
     let loaded = {
         let mut meta = transaction.open_table(META)?;
-        let format = number(&meta, "format")?;
-        if format > FORMAT {
-            return Err(Failure::Newer(format));
-        }
-        if format < FORMAT {
-            return Err(Failure::Damaged(format!("it has format {format}")));
-        }
+        check_format(&meta)?;
         // An epoch that could not be written was the time of its start.
         let epoch = number(&meta, "epoch")?.saturating_add(1).max(now.0);
         set_number(&mut meta, "epoch", epoch)?;

@@ -37,13 +37,13 @@ const VALID_BEFORE: Duration = Duration::from_hours(2 * 24);
 const VALID_AFTER: Duration = Duration::from_hours(30 * 24);
 
 /// The ALPN protocol name of control connections.
-pub(super) const CONTROL: &[u8] = b"maelstrom-control/1";
+pub(super) const CONTROL: &[u8] = b"maelstrom-control/2";
 
 /// The ALPN protocol name of data connections.
-pub(super) const DATA: &[u8] = b"maelstrom-data/1";
+pub(super) const DATA: &[u8] = b"maelstrom-data/2";
 
 /// The ALPN protocol name of connections whose streams are relayed to a third node.
-pub(super) const RELAY: &[u8] = b"maelstrom-relay/1";
+pub(super) const RELAY: &[u8] = b"maelstrom-relay/2";
 
 /// The DER encoding of an Ed25519 private key (RFC 8410), up to the 32 bytes of its seed.
 const ED25519_PKCS8: [u8; 16] = [

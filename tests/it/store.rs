@@ -127,8 +127,8 @@ fn a_file_of_a_newer_release_is_refused_and_left_as_it_is() {
         let error = Store::open(dir.path(), 1, Wall(0))
             .expect_err("newer")
             .to_string();
-        let expected = "was written by a newer maelstromd (format 7, this one knows 2): \
-                        upgrade this node, or start with an empty --data-dir";
+        let expected = "was written by a newer maelstromd (format 7, this one knows 3): \
+                        use that version, or start with an empty --data-dir";
         assert!(error.ends_with(expected), "{error}");
     }
 }
@@ -523,6 +523,38 @@ fn row_of(change: &redb::WriteTransaction, name: &str) -> (Vec<u8>, Vec<u8>) {
         .find(|(place, _)| place.value().ends_with(name.as_bytes()))
         .expect("it is there");
     (row.0.value().to_vec(), row.1.value().to_vec())
+}
+
+#[test]
+fn a_database_with_the_checksums_of_the_last_format_is_not_taken_for_a_damaged_one() {
+    let dir = tempfile::tempdir().expect("a directory");
+    drop(Store::open(dir.path(), 1, Wall(1)).expect("a first start"));
+    raw(dir.path(), |change| {
+        let table = redb::TableDefinition::<&str, &[u8]>::new("meta");
+        let mut meta = change.open_table(table).expect("the table");
+        let sealed = [[7; 8], 2_u64.to_le_bytes()].concat();
+        meta.insert("format", &sealed[..]).expect("written");
+    });
+    let refused = Store::open(dir.path(), 1, Wall(2)).err();
+    assert!(
+        matches!(refused, Some(StoreError::Format { found: 2, .. })),
+        "{refused:?}"
+    );
+}
+
+#[test]
+fn a_successor_sees_whether_it_could_read_the_database_of_the_running_node() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let store = Store::open(dir.path(), 1, Wall(1)).expect("a first start");
+    Store::check_holder(dir.path()).expect("the same format");
+    std::fs::write(dir.path().join("lock"), "4711\n").expect("written");
+    let refused = Store::check_holder(dir.path()).err();
+    assert!(
+        matches!(refused, Some(StoreError::Format { found: 2, .. })),
+        "{refused:?}"
+    );
+    drop(store);
+    Store::check_holder(dir.path()).expect("no node runs");
 }
 
 /// Writes the format number with its checksum.

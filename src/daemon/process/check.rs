@@ -8,6 +8,7 @@ use crate::config::{Config, RuntimeChoice};
 use crate::daemon::cluster::copied;
 use crate::daemon::{DaemonError, ServeError, listeners};
 use crate::runtime::docker::DockerRuntime;
+use crate::store::Store;
 use crate::telemetry;
 
 /// Bytes that must be free in the data directory: the registry writes new pages before it frees old
@@ -25,6 +26,7 @@ pub fn check(config: &Config) -> Result<(), ServeError> {
         .enable_all()
         .build()?;
     copied::check_note(&config.data_dir, config.new_id || config.alone)?;
+    Store::check_holder(&config.data_dir).map_err(DaemonError::from)?;
     runtime.block_on(async {
         check_free_space(&config.data_dir).map_err(|source| DaemonError::Io {
             doing: format!(
