@@ -11,13 +11,13 @@ use crate::exit::{Exit, Failure};
 const PAUSE: Duration = Duration::from_millis(200);
 
 #[derive(Debug, Clone, Copy, clap::Args)]
-pub(crate) struct For {
+pub(crate) struct WaitOptions {
     /// The longest time to wait (then exit code 7)
     #[arg(long, value_name = "DURATION", default_value = "15m", value_parser = cli::duration)]
     timeout: Duration,
 }
 
-impl For {
+impl WaitOptions {
     /// Asks until there is an answer. After the timeout, `problem` says what is not done yet, and
     /// `hint` what happens to it now.
     pub(crate) async fn until<T>(

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
 
-use super::packet::Sum;
+use super::packet::GroupDigest;
 use super::times::{KEEP_GONE, KEEP_GONE_MAX};
 use super::{Member, Peer, State};
 use crate::hash::Hash64;
@@ -56,7 +56,7 @@ impl MemberList {
     }
 
     /// The same digest for each group of members; `groups` is a power of two.
-    pub(super) fn sums(&self, me: &Peer, groups: usize) -> Vec<Sum> {
+    pub(super) fn sums(&self, me: &Peer, groups: usize) -> Vec<GroupDigest> {
         let mut sums = vec![0_u32; groups];
         let live = self
             .members

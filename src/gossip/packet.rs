@@ -31,7 +31,7 @@ pub(super) struct View {
 }
 
 /// The digest of a group of members, in bytes because numbers take one more on the wire.
-pub(super) type Sum = [u8; 4];
+pub(super) type GroupDigest = [u8; 4];
 
 /// New kinds are only added at the end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -68,7 +68,7 @@ pub(super) enum Packet {
     /// those of the receiver.
     Sums {
         answer: bool,
-        sums: Vec<Sum>,
+        sums: Vec<GroupDigest>,
     },
     Leave(Peer),
 }

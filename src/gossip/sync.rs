@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::member_list::group;
-use super::packet::{ENTRIES_MAX, GROUPS_MAX, Packet, Sum};
+use super::packet::{ENTRIES_MAX, GROUPS_MAX, GroupDigest, Packet};
 use super::probe::Cause;
 use super::times::CONTACT_DOWN_EVERY;
 use super::{BadPacket, Event, Member, Membership, Peer, State};
@@ -317,7 +317,13 @@ impl Membership {
 
     /// Lists the members in groups whose sums differ, and sends our sums so that the other node can
     /// do the same.
-    pub(super) fn handle_sums(&mut self, from: NodeId, answer: bool, theirs: &[Sum], now: Mono) {
+    pub(super) fn handle_sums(
+        &mut self,
+        from: NodeId,
+        answer: bool,
+        theirs: &[GroupDigest],
+        now: Mono,
+    ) {
         let Some(sender) = self.members.live(from).map(|member| member.peer) else {
             return;
         };

@@ -107,7 +107,7 @@ pub struct ComponentLoad {
     /// Instances that are starting or frozen.
     pub starting: u32,
     /// The permits of all ready instances that take new clients.
-    pub slots: u32,
+    pub permits: u32,
     /// Events in flight and waiting.
     pub events: u32,
     /// How many of the ready instances have WebSockets or event streams open.
@@ -160,7 +160,7 @@ impl ComponentLoad {
                 InstanceState::Ready => {
                     load.ready += 1;
                     load.connected += u32::from(instance.connections > 0);
-                    load.slots = load.slots.saturating_add(instance.permits);
+                    load.permits = load.permits.saturating_add(instance.permits);
                 }
                 InstanceState::Pulling | InstanceState::Starting | InstanceState::Frozen => {
                     load.starting += 1
@@ -197,10 +197,10 @@ impl ComponentLoad {
     /// even for a single event that waits.
     fn differs(&self, now: &Self) -> bool {
         let difference = self.events.abs_diff(now.events);
-        let has_free_permits = |load: &Self| load.events < load.slots;
-        let has_waiting = |load: &Self| load.events > load.slots;
+        let has_free_permits = |load: &Self| load.events < load.permits;
+        let has_waiting = |load: &Self| load.events > load.permits;
         let is_idle = |load: &Self| load.events == 0;
-        (self.ready, self.starting, self.slots) != (now.ready, now.starting, now.slots)
+        (self.ready, self.starting, self.permits) != (now.ready, now.starting, now.permits)
             || self.connected != now.connected
             || self.instances != now.instances
             || self.waits_for.is_some() != now.waits_for.is_some()
@@ -219,7 +219,7 @@ impl ComponentLoad {
         let current = self.instances.iter().filter(is_current).count();
         Running {
             events: self.events,
-            permits: self.slots,
+            permits: self.permits,
             ready: self.ready,
             starting: self.starting,
             connected: self.connected,
@@ -466,7 +466,7 @@ impl StatusView {
                     node,
                     ready: load.ready,
                     starting: load.starting,
-                    permits: load.slots,
+                    permits: load.permits,
                     load: load.events,
                 };
                 if placement.takes_work(node) {
@@ -649,7 +649,7 @@ mod tests {
     fn others_hear_of_the_first_event_that_waits_and_not_of_each_that_comes() {
         let load = |events| ComponentLoad {
             ready: 8,
-            slots: 80,
+            permits: 80,
             events,
             ..ComponentLoad::default()
         };
@@ -780,7 +780,7 @@ mod tests {
         let placement = scheduler.take_snapshot().expect("it is new");
         let load = |events| ComponentLoad {
             ready: events,
-            slots: events,
+            permits: events,
             events,
             ..ComponentLoad::default()
         };

@@ -30,15 +30,15 @@ pub fn poller(
     partition: u32,
     nodes: &BTreeMap<NodeId, Node>,
 ) -> Option<NodeId> {
-    elected(&Key::slot(source, partition), active(nodes))
+    elected(&Key::partition(source, partition), active(nodes))
 }
 
 /// The nodes that take new work.
 pub fn active(nodes: &BTreeMap<NodeId, Node>) -> impl Iterator<Item = (NodeId, NonZeroU32)> {
-    let on_duty = nodes
+    let active = nodes
         .iter()
         .filter(|(_, node)| node.presence.can_act() && node.mode == NodeMode::Active);
-    on_duty.map(|(id, node)| (*id, node.weight))
+    active.map(|(id, node)| (*id, node.weight))
 }
 
 pub(super) fn able(nodes: &BTreeMap<NodeId, Node>) -> impl Iterator<Item = (NodeId, NonZeroU32)> {

@@ -74,8 +74,9 @@ pub struct LeaseResponse {
     pub votes: Vec<(ComponentName, NodeId)>,
 }
 
+/// The votes that this node has collected for one lease.
 #[derive(Debug, Default)]
-struct Claim {
+struct Candidacy {
     /// The first request that included this claim. Answers to earlier ones are ignored.
     from: u64,
     /// For each voter, the time of the last request that it granted.
@@ -111,7 +112,7 @@ pub struct SingletonLeases {
     known: BTreeSet<NodeId>,
     /// How many nodes each voter knows.
     known_by_voter: BTreeMap<NodeId, u32>,
-    claims: BTreeMap<ComponentName, Claim>,
+    claims: BTreeMap<ComponentName, Candidacy>,
     votes: BTreeMap<ComponentName, Vote>,
     last_requests: BTreeMap<NodeId, (u64, u64)>,
     /// While this node is a newcomer, what the others have told it.
@@ -190,9 +191,9 @@ impl SingletonLeases {
     pub fn handle_claim(&mut self, component: &ComponentName, is_claimed: bool, now: Mono) {
         let is_new = match (is_claimed, self.claims.contains_key(component)) {
             (true, false) => {
-                let claim = Claim {
+                let claim = Candidacy {
                     from: self.last_number + 1,
-                    ..Claim::default()
+                    ..Candidacy::default()
                 };
                 self.claims.insert(component.clone(), claim);
                 true
@@ -221,7 +222,7 @@ impl SingletonLeases {
         };
         let own = self.handle_request(self.me, &request, now);
         self.handle_response(self.me, self.last_number, &own, now);
-        let is_missing = |claim: &Claim| self.term(claim).is_none_or(|end| end <= now);
+        let is_missing = |claim: &Candidacy| self.term(claim).is_none_or(|end| end <= now);
         let pause = if self.is_newcomer() || self.claims.values().any(is_missing) {
             ACQUIRE_EVERY
         } else {
@@ -393,7 +394,7 @@ impl SingletonLeases {
 
     /// When the instance must begin to stop, according to the votes of a majority. The majority is
     /// taken from the largest number of nodes that this node or one of its voters knows.
-    fn term(&self, claim: &Claim) -> Option<Mono> {
+    fn term(&self, claim: &Candidacy) -> Option<Mono> {
         let votes = claim
             .votes
             .iter()

@@ -88,7 +88,7 @@ impl Key {
 
     /// The key that elects the node for one partition of an event source.
     #[must_use]
-    pub fn slot(source: &SourceName, partition: u32) -> Self {
+    pub fn partition(source: &SourceName, partition: u32) -> Self {
         let mut hash = Hash64::default();
         hash.bytes(source.as_str().as_bytes());
         // This word also keeps the key apart from that of a component with the same name.
@@ -224,14 +224,14 @@ mod tests {
         let nodes: Vec<_> = (0..8).map(|n| (NodeId(n), weight(1))).collect();
         let source: SourceName = "orders".parse().expect("a name");
         let owners: Vec<_> = (0..64)
-            .map(|partition| elected(&Key::slot(&source, partition), nodes.clone()))
+            .map(|partition| elected(&Key::partition(&source, partition), nodes.clone()))
             .collect();
         for (node, _) in &nodes {
             assert!(
                 owners.contains(&Some(*node)),
-                "{node} polls nothing of 64 slots"
+                "{node} polls nothing of 64 partitions"
             );
         }
-        assert_eq!(elected(&Key::slot(&source, 0), []), None);
+        assert_eq!(elected(&Key::partition(&source, 0), []), None);
     }
 }

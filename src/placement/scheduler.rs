@@ -366,25 +366,25 @@ impl Scheduler {
     /// components on each change would be too slow.
     fn elect(&mut self, changed: &[NodeId]) {
         let nodes = &self.nodes;
-        let is_on_duty = |id: &NodeId| {
+        let is_active = |id: &NodeId| {
             nodes
                 .get(id)
                 .is_some_and(|n| n.presence.can_act() && n.mode == NodeMode::Active)
         };
-        let some_on_duty = active(nodes).next().is_some();
+        let some_are_active = active(nodes).next().is_some();
         let newcomers: Vec<(NodeId, NonZeroU32)> = changed
             .iter()
-            .filter(|id| is_on_duty(id))
+            .filter(|id| is_active(id))
             .filter_map(|id| Some((*id, nodes.get(id)?.weight)))
             .collect();
         for (name, entry) in &mut self.entries {
             let key = Key::component(name);
             let stays = entry
                 .owner
-                .filter(|owner| is_on_duty(owner) && !changed.contains(owner));
+                .filter(|owner| is_active(owner) && !changed.contains(owner));
             entry.owner = match stays.and_then(|owner| Some((owner, nodes.get(&owner)?.weight))) {
                 Some(owner) => elected(&key, newcomers.iter().copied().chain([owner])),
-                None if some_on_duty => elected(&key, active(nodes)),
+                None if some_are_active => elected(&key, active(nodes)),
                 None => elected(&key, able(nodes)),
             };
         }

@@ -34,8 +34,8 @@ const FOLLOW_LAG: usize = 1024;
 /// The time to copy some lines, several times over.
 const CATCH_UP: Duration = Duration::from_millis(20);
 
-/// How many messages about the instances of a component wait for the disk. A start and a stop make
-/// some three each.
+/// How many of the node's own log lines about a component can wait for the disk. The node writes about
+/// three for each start or stop of an instance.
 const WAITING_MAX: usize = 64;
 
 /// How many logs are open at once. Each takes one of the 1024 file descriptors that a process has

@@ -37,7 +37,7 @@ pub fn may_grant(ledger: &Ledger, granted: Option<Wall>, planned: Wall, now: Wal
 
 /// The claim of a node to a planned time, and the votes for it.
 #[derive(Debug)]
-pub(super) struct Claim {
+pub(super) struct Ballot {
     granted: usize,
     needed: usize,
     /// How many nodes have not answered yet.
@@ -47,7 +47,7 @@ pub(super) struct Claim {
     others: Vec<NodeId>,
 }
 
-impl Claim {
+impl Ballot {
     /// `known`: how many nodes the cluster has. `others`: those that can be asked, without the
     /// claimant.
     pub(super) fn new(known: usize, others: Vec<NodeId>) -> Self {

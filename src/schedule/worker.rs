@@ -11,7 +11,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use super::claim::Claim;
+use super::claim::Ballot;
 use super::early_start::EarlyStart;
 use super::ledger::{Holder, Ledger, Outcome, Run, RunId, RunKey, Status};
 use super::runs::{Runs, Turn};
@@ -147,7 +147,7 @@ enum Phase {
     /// It must be claimed. One run is claimed at a time, in the order of their planned times:
     /// nobody grants an earlier time after a later one.
     Unclaimed,
-    Claimed(Claim),
+    Claimed(Ballot),
     /// Its request is sent at this time.
     Due(Mono),
     Sent,
@@ -158,7 +158,7 @@ enum Phase {
 /// A change of the recorded runs that is being written.
 #[derive(Debug)]
 struct Write {
-    /// All that is recorded.
+    /// The whole ledger after the change.
     ledger: Ledger,
     /// The runs that start after it.
     fire: Vec<Run>,
@@ -593,7 +593,7 @@ impl Worker {
             let mut voters = facts.reachable();
             voters.retain(|node| facts.known.contains(node));
             let others = facts.known.iter().filter(|node| **node != self.me.node);
-            *phase = Phase::Claimed(Claim::new(others.count() + 1, voters));
+            *phase = Phase::Claimed(Ballot::new(others.count() + 1, voters));
             let id = run.id();
             self.call(Call::Grant(id));
         }

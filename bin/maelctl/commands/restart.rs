@@ -8,7 +8,7 @@ use crate::commands::comp;
 use crate::context::Context;
 use crate::exit::Failure;
 use crate::names;
-use crate::wait::For;
+use crate::wait::WaitOptions;
 
 /// A new value of this label causes the rollout, as with `kubectl rollout restart`.
 const LABEL: &str = "restarted-at";
@@ -23,7 +23,7 @@ pub(crate) struct Args {
     #[arg(long)]
     wait: bool,
     #[command(flatten)]
-    time: For,
+    time: WaitOptions,
 }
 
 pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {

@@ -11,7 +11,7 @@ use crate::commands::comp;
 use crate::context::Context;
 use crate::exit::Failure;
 use crate::names;
-use crate::wait::For;
+use crate::wait::WaitOptions;
 
 #[derive(Debug, clap::Args)]
 #[command(
@@ -30,7 +30,7 @@ pub(crate) struct Stop {
     #[arg(long)]
     no_wait: bool,
     #[command(flatten)]
-    time: For,
+    time: WaitOptions,
 }
 
 #[derive(Debug, clap::Args)]
@@ -43,7 +43,7 @@ pub(crate) struct Start {
     #[arg(long)]
     wait: bool,
     #[command(flatten)]
-    time: For,
+    time: WaitOptions,
 }
 
 /// The ID of an instance is longer than the name of its component.
@@ -81,7 +81,7 @@ pub(crate) async fn stop(args: &Stop, context: &Context) -> Result<(), Failure> 
         .await
 }
 
-async fn until_empty(name: &str, time: For, context: &Context) -> Result<(), Failure> {
+async fn until_empty(name: &str, time: WaitOptions, context: &Context) -> Result<(), Failure> {
     let problem = format!("component {name} still has instances");
     let hint = "they end when their requests have ended; `maelctl ps` lists them";
     let is_empty = async || {

@@ -156,8 +156,8 @@ impl ApiContext {
         let live = endpoints.live();
         let timings = live
             .iter()
-            .find(|slots| slots.instance == timing.instance)
-            .map(|slots| slots.timings);
+            .find(|endpoint| endpoint.instance == timing.instance)
+            .map(|endpoint| endpoint.timings);
         let (mut pull, mut start, mut ready) = (Duration::ZERO, Duration::ZERO, Duration::ZERO);
         if let Some(timings) = timings {
             let part = |from: Mono, to: Mono| to.since(from.max(begun));

@@ -57,7 +57,8 @@ pub const STOP_SIGNAL: &str = "SIGTERM";
 /// The longest start of an instance if nobody set it.
 pub const START_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// AWS's 3 s surprise everybody. API Gateway waits for 30 s.
+/// How long a function may take for one event: as long as API Gateway waits. Lambda's own default of 3 s
+/// is too short for most functions.
 pub(super) const EVENT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Times for a request. The longest is that of a job, since an import takes as long as it takes.

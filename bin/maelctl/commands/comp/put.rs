@@ -18,7 +18,7 @@ use crate::document::{Document, PutFlags};
 use crate::exit::{Exit, Failure};
 use crate::interrupt;
 use crate::names;
-use crate::wait::For;
+use crate::wait::WaitOptions;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -54,7 +54,7 @@ pub(crate) struct Args {
     #[arg(long, conflicts_with = "dry_run")]
     wait: bool,
     #[command(flatten)]
-    time: For,
+    time: WaitOptions,
     /// Forget the files of earlier versions, which pages that are still open may ask for
     #[arg(long, conflicts_with = "dry_run")]
     forget_files: bool,
@@ -369,7 +369,7 @@ pub(crate) async fn change(
     changes: &Value,
     expect: &Expect,
     query: &PutQuery,
-    wait: Option<For>,
+    wait: Option<WaitOptions>,
     context: &Context,
 ) -> Result<(), Failure> {
     let change = || context.client.change(name, changes, expect, query);
@@ -425,7 +425,7 @@ async fn finish(
     name: &str,
     answer: Result<PutAnswer, ClientError>,
     dry_run: bool,
-    wait: Option<For>,
+    wait: Option<WaitOptions>,
     context: &Context,
 ) -> Result<(), Failure> {
     let Some(time) = wait else {

@@ -9,7 +9,7 @@ use crate::exit::{Exit, Failure};
 use crate::interrupt;
 use crate::names;
 use crate::output::{Details, optional};
-use crate::wait::For;
+use crate::wait::WaitOptions;
 
 /// Characters of a reason in a table that is not wide.
 const REASON_MAX: usize = 60;
@@ -41,7 +41,7 @@ pub(crate) struct Status {
     #[arg(long, visible_alias = "watch")]
     wait: bool,
     #[command(flatten)]
-    time: For,
+    time: WaitOptions,
 }
 
 #[derive(Debug, clap::Args)]
@@ -61,7 +61,7 @@ pub(crate) struct Undo {
     #[arg(long)]
     wait: bool,
     #[command(flatten)]
-    time: For,
+    time: WaitOptions,
 }
 
 #[derive(Debug, clap::Args)]
@@ -111,7 +111,7 @@ const STEADY: u32 = 15;
 /// starts one to test the definition.
 pub(in crate::commands) async fn wait(
     name: &str,
-    time: For,
+    time: WaitOptions,
     context: &Context,
 ) -> Result<(), Failure> {
     let (mut printed, mut steady, mut is_asked) = (String::new(), 0, false);

@@ -6,7 +6,7 @@ use maelstrom::model::node_mode::NodeMode;
 use crate::cli;
 use crate::context::Context;
 use crate::exit::{Exit, Failure};
-use crate::wait::For;
+use crate::wait::WaitOptions;
 
 #[derive(Debug, clap::Args)]
 #[command(
@@ -23,7 +23,7 @@ pub(crate) struct Drain {
     #[arg(long)]
     wait: bool,
     #[command(flatten)]
-    time: For,
+    time: WaitOptions,
 }
 
 #[derive(Debug, clap::Args)]
