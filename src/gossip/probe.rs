@@ -232,6 +232,11 @@ impl Membership {
             self.answer(from, &Packet::Reached(target));
             return;
         }
+        let gone = self.members.get(target).filter(|member| member.state == State::Left);
+        if let Some(peer) = gone.map(|member| member.peer) {
+            // The broadcast has missed the asker, which would take the silence for a crash.
+            return self.tell_only(from, (peer, State::Left), now);
+        }
         if self.members.live(target).is_none() {
             self.answer(from, &Packet::Silent(target));
             return;

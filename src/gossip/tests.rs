@@ -181,6 +181,17 @@ fn a_goodbye_is_heard_as_leaving_and_the_leaver_falls_silent() {
 }
 
 #[test]
+fn a_member_that_missed_a_goodbye_hears_of_it_when_it_asks_for_a_ping() {
+    let [mut a, mut b, mut c] = trio();
+    c.leave(ms(205));
+    carry_if(|_, to| to != 2, &mut [&mut a, &mut b, &mut c], ms(205));
+    let ask = Packet::PingRequest(NodeId(3)).encode();
+    a.handle_datagram(NodeId(2), &ask, ms(206)).expect("a packet");
+    let heard = carry(&mut [&mut a, &mut b], ms(206));
+    assert_eq!(heard, [(NodeId(2), Event::Left(peer(3)))]);
+}
+
+#[test]
 fn a_banned_node_is_refused_and_gone_from_the_list() {
     let [mut a, mut b, mut c] = trio();
     a.ban(NodeId(3), ms(205));
