@@ -1,11 +1,12 @@
 //! How a request finds an instance: which peer is asked next, when the request waits on the node
 //! where it arrived, and when it fails.
 //!
-//! The proxy and the simulations carry out each [`Step`] and report the result. Not used for a
-//! request that a peer forwarded: that one gets an instance of this node or none.
+//! The proxy and the simulations carry out each [`Step`] and report the result. A request first returns
+//! to the instance that its client had before. A request that a peer forwarded gets an instance of this
+//! node or none.
 
 use crate::failure::{Failure, Phase};
-use crate::id::NodeId;
+use crate::id::{InstanceId, NodeId};
 use crate::placement::forwarding::Destination;
 use crate::planted::{self, Bug};
 
@@ -17,6 +18,12 @@ const PEERS_MAX: u8 = 3;
 /// take it. With the pauses that is longer than nodes need to learn that an instance has stopped: until
 /// then, each peer believes that another one has it.
 const ROUNDS_MAX: u8 = 10;
+
+/// The request waits on this node, and admission may send it to another one.
+const WAITS: Step = Step::Wait {
+    must_not_forward: false,
+    waits_for_memory: false,
+};
 
 /// What to do with a request that finds no free permit on this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -35,9 +42,23 @@ pub enum Step {
     Fail(Failure),
 }
 
-/// The state of one request on the node where it arrived.
+/// Which instances may get a request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Scope {
+    /// Those of all nodes: the request arrived on this node.
+    Cluster,
+    /// Those of this node: a peer forwarded the request.
+    Node,
+    /// Only the instance that the request names, on whatever node.
+    Instance,
+}
+
+/// The state of one request on one node. The default is that of a new client's request.
 #[derive(Debug, Clone)]
 pub struct Dispatch {
+    scope: Scope,
+    /// The instance that the client had before, until it was tried.
+    instance: Option<InstanceId>,
     /// Nodes that did not take it.
     tried: Vec<NodeId>,
     /// How many more peers may be asked.
@@ -57,6 +78,8 @@ pub struct Dispatch {
 impl Default for Dispatch {
     fn default() -> Self {
         Self {
+            scope: Scope::Cluster,
+            instance: None,
             tried: Vec::new(),
             peers_left: PEERS_MAX,
             is_redirected: false,
@@ -70,9 +93,47 @@ impl Default for Dispatch {
 }
 
 impl Dispatch {
+    /// `instance` is the one that the client had before.
+    pub fn new(scope: Scope, instance: Option<InstanceId>) -> Self {
+        Self {
+            scope,
+            instance,
+            ..Self::default()
+        }
+    }
+
+    /// The instance that the request returns to. While there is one, the request takes no permit of
+    /// another instance, names this one to admission and to a peer, and gets its steps from
+    /// [`Self::next_return`].
+    pub fn instance(&self) -> Option<&InstanceId> {
+        self.instance.as_ref()
+    }
+
+    /// Whether no instance in the scope will get the request. Never true for [`Scope::Cluster`].
+    pub fn is_exhausted(&self) -> bool {
+        match self.scope {
+            Scope::Cluster => false,
+            Scope::Node => self.is_redirected,
+            Scope::Instance => self.instance.is_none(),
+        }
+    }
+
+    /// The next step towards [`Self::instance`], which runs on `host`; `me` is this node. `None` if the
+    /// instance is gone: the request then begins again like that of a new client.
+    pub fn next_return(&mut self, me: Option<NodeId>, host: Option<NodeId>) -> Option<Step> {
+        if self.scope == Scope::Node || (host.is_some() && host == me) {
+            return Some(WAITS);
+        }
+        self.instance.take_if(|_| host.is_none());
+        host.map(Step::Forward)
+    }
+
     /// The next step. `destination` chooses a node as [`super::forwarding::choose`] does, from the
     /// nodes that were tried and whether admission sent the request to other nodes.
     pub fn next(&mut self, destination: impl FnOnce(&[NodeId], bool) -> Destination) -> Step {
+        if self.scope == Scope::Node {
+            return WAITS;
+        }
         if std::mem::take(&mut self.must_pause) {
             return Step::Pause;
         }
@@ -114,6 +175,9 @@ impl Dispatch {
 
     /// The peer did not take the request, because it refused or was unreachable.
     pub fn peer_failed(&mut self, is_refused: bool) {
+        if self.instance.take().is_some() {
+            return;
+        }
         self.is_redirected = false;
         self.peer_unreachable |= !is_refused;
     }
@@ -121,6 +185,9 @@ impl Dispatch {
     /// Admission sent the waiting request to other nodes: one of them has room, or no instance may
     /// start on this one.
     pub fn redirected(&mut self) {
+        if self.instance.take().is_some() && self.scope != Scope::Node {
+            return;
+        }
         // The nodes that had no memory a moment ago are not asked again at once.
         if self.must_not_forward() || self.waits_for_memory {
             self.begin_again();
@@ -156,7 +223,8 @@ impl Dispatch {
         // One that waited for memory in vain has no time left, or needs more than there is.
         let was_in_vain = self.waits_for_memory
             && (matches!(failure, Failure::NoRoom { .. }) || self.rounds_left == 0);
-        if !may_fit_elsewhere || was_in_vain {
+        let is_bound = self.scope == Scope::Node || self.instance.is_some();
+        if !may_fit_elsewhere || was_in_vain || is_bound {
             return Err(failure);
         }
         let were_peers_asked = self.peers_left < PEERS_MAX;
@@ -173,10 +241,11 @@ impl Dispatch {
     }
 
     /// An instance of this node failed with the request. If it may have got the request, that stays on
-    /// this node: a request that crashes its handler must not crash those of other nodes.
+    /// this node: a request that crashes its handler must not crash those of other nodes. The
+    /// return to the client's instance does not count.
     pub fn instance_failed(&mut self, is_sent: bool) {
         self.failure = None;
-        if is_sent {
+        if self.instance.take().is_none() && is_sent {
             self.peers_left = 0;
         }
     }
@@ -218,10 +287,6 @@ pub fn may_go_elsewhere(failure: &Failure) -> bool {
 mod tests {
     use super::*;
 
-    const WAITS: Step = Step::Wait {
-        must_not_forward: false,
-        waits_for_memory: false,
-    };
     const WAITS_HERE: Step = Step::Wait {
         must_not_forward: true,
         waits_for_memory: false,
@@ -244,6 +309,57 @@ mod tests {
             log: Vec::new(),
             retry_after: std::time::Duration::ZERO,
         }
+    }
+
+    const ME: Option<NodeId> = Some(NodeId(1));
+
+    fn returning(scope: Scope) -> Dispatch {
+        let instance = InstanceId::new(&"api".parse().expect("a name"), 7);
+        Dispatch::new(scope, Some(instance))
+    }
+
+    #[test]
+    fn a_request_first_returns_to_the_instance_of_its_client_unless_that_is_gone() {
+        for (host, expected) in [
+            (ME, Some(WAITS)),
+            (Some(NodeId(2)), Some(Step::Forward(NodeId(2)))),
+            (None, None),
+        ] {
+            let mut dispatch = returning(Scope::Cluster);
+            assert_eq!(dispatch.next_return(ME, host), expected);
+            assert_eq!(dispatch.instance().is_some(), host.is_some());
+        }
+    }
+
+    #[test]
+    fn after_a_failed_return_a_request_is_like_a_new_one_unless_it_wants_no_other_instance() {
+        let setbacks: [fn(&mut Dispatch); 3] = [
+            |dispatch| dispatch.peer_failed(false),
+            |dispatch| dispatch.instance_failed(true),
+            Dispatch::redirected,
+        ];
+        for setback in setbacks {
+            let (mut any, mut only) = (returning(Scope::Cluster), returning(Scope::Instance));
+            setback(&mut any);
+            assert_eq!((any.instance(), any.is_exhausted()), (None, false));
+            assert_eq!(next(&mut any, &[]), WAITS);
+            assert!(!only.is_exhausted());
+            setback(&mut only);
+            assert!(only.is_exhausted());
+        }
+    }
+
+    #[test]
+    fn a_request_that_a_peer_forwarded_is_not_forwarded_again() {
+        let mut dispatch = returning(Scope::Node);
+        assert_eq!(dispatch.next_return(ME, Some(NodeId(2))), Some(WAITS));
+        dispatch.instance_failed(false);
+        assert_eq!(next(&mut dispatch, &[2]), WAITS);
+        let failure = not_started(Phase::Start);
+        assert_eq!(dispatch.refused(ME, failure.clone()), Err(failure));
+        assert!(!dispatch.is_exhausted());
+        dispatch.redirected();
+        assert!(dispatch.is_exhausted());
     }
 
     #[test]
