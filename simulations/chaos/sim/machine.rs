@@ -213,7 +213,7 @@ impl World {
                     return;
                 };
                 process.set_ledger(&name, register.filter(|register| !register.is_tombstone()));
-                if process.attended.contains_key(&name) {
+                if process.schedule_workers.contains_key(&name) {
                     self.later(host, now.mono, Todo::Looks(name));
                 }
             }
@@ -449,7 +449,7 @@ impl World {
                 return false;
             }
             let fires = process
-                .attended
+                .schedule_workers
                 .get(source)
                 .is_some_and(|one| one.worker.is_leaving());
             fires || process.pollers.get(source).is_some_and(|one| one.quits)

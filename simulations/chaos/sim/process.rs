@@ -91,7 +91,7 @@ pub struct Process {
     pub sources: BTreeMap<SourceName, Source>,
     ledgers: BTreeMap<SourceName, (Register, OnceCell<Ledger>)>,
     endpoint_sets: Arc<EndpointSets>,
-    pub attended: BTreeMap<SourceName, ScheduleWorker>,
+    pub schedule_workers: BTreeMap<SourceName, ScheduleWorker>,
     pub pollers: BTreeMap<SourceName, Poller>,
     /// Requests that arrived at this node and were forwarded to another one.
     pub away: BTreeMap<u64, ForwardedRequest>,
@@ -173,7 +173,7 @@ impl Process {
             sources: BTreeMap::new(),
             ledgers: BTreeMap::new(),
             endpoint_sets,
-            attended: BTreeMap::new(),
+            schedule_workers: BTreeMap::new(),
             pollers: BTreeMap::new(),
             away: BTreeMap::new(),
             calls: BTreeMap::new(),

@@ -60,7 +60,7 @@ impl World {
         let rng = process.rng.child("schedule");
         // The node may still have runs from the last time.
         process
-            .attended
+            .schedule_workers
             .entry(name.clone())
             .or_insert_with(|| ScheduleWorker {
                 worker: Worker::new(me, now, rng),
@@ -91,7 +91,7 @@ impl World {
             is_stopping: process.stops,
             current_since: process.node.view().current_since(now),
         };
-        let Some(schedule) = process.attended.get_mut(name) else {
+        let Some(schedule) = process.schedule_workers.get_mut(name) else {
             return;
         };
         schedule.worker.handle(input, &facts);
@@ -138,7 +138,7 @@ impl World {
         }
         if let Some(schedule) = self
             .process(host)
-            .and_then(|one| one.attended.get_mut(name))
+            .and_then(|one| one.schedule_workers.get_mut(name))
         {
             let due = schedule.worker.poll_timeout();
             if due != std::mem::replace(&mut schedule.wakes_at, due)
@@ -203,7 +203,7 @@ impl World {
     }
 
     fn schedule(&mut self, host: Host, name: &SourceName) -> Option<&mut Worker> {
-        let schedule = self.process(host)?.attended.get_mut(name)?;
+        let schedule = self.process(host)?.schedule_workers.get_mut(name)?;
         Some(&mut schedule.worker)
     }
 

@@ -98,7 +98,7 @@ pub enum Waits {
 
 impl World {
     /// Sends a message on a connection. A broken network delays it as long as the connection lives.
-    pub fn stream(&mut self, host: Host, to: NodeId, letter: Message) {
+    pub fn stream(&mut self, host: Host, to: NodeId, message: Message) {
         let Some(process) = &self.machines[host].process else {
             return;
         };
@@ -108,25 +108,25 @@ impl World {
             until: self.net.now().after(STREAM),
             is_relayed: false,
         };
-        self.send(host, self.at[&to], Message::Stream(line, Box::new(letter)));
+        self.send(host, self.at[&to], Message::Stream(line, Box::new(message)));
     }
 
-    pub fn send(&mut self, host: Host, to: Host, mut letter: Message) {
-        let Message::Stream(line, inner) = &mut letter else {
+    pub fn send(&mut self, host: Host, to: Host, mut message: Message) {
+        let Message::Stream(line, inner) = &mut message else {
             return;
         };
         let (until, node) = (line.until, line.to);
         if self.goes_directly(host, to, inner) {
-            self.net.send_stream(host, to, letter);
+            self.net.send_stream(host, to, message);
         } else if let Some(relay) = self.relay(host, to, inner) {
             line.is_relayed = true;
             self.seen.note("sent through a third host");
             let far = self.net.far(host, relay) + self.net.far(relay, to);
             let at = self.net.now().after(far + Duration::from_micros(400));
-            self.net.later(to, at, letter);
+            self.net.later(to, at, message);
         } else if self.net.now() < until {
             let at = self.net.now().after(RESEND);
-            self.later(host, at, Todo::Resend(to, Box::new(letter)));
+            self.later(host, at, Todo::Resend(to, Box::new(message)));
         } else {
             self.seen.note("connection timed out");
             self.disconnected(host, node);
@@ -152,29 +152,29 @@ impl World {
         !self.script.mix.behind_routers.contains(&to) && process.is_none_or(is_advertised)
     }
 
-    fn goes_directly(&self, host: Host, to: Host, letter: &Message) -> bool {
-        if matches!(letter, Message::Hello) && !self.script.mix.behind_routers.contains(&to) {
+    fn goes_directly(&self, host: Host, to: Host, message: &Message) -> bool {
+        if matches!(message, Message::Hello) && !self.script.mix.behind_routers.contains(&to) {
             // Looks the name up again.
             return !self.net.is_cut(host, to);
         }
         // These need an answer on the same connection.
-        let is_asking = matches!(letter, Message::Hop(_) | Message::Ask(..));
+        let is_asking = matches!(message, Message::Hop(_) | Message::Ask(..));
         self.reaches(host, to) && (!is_asking || self.reaches(to, host))
     }
 
     /// The host through which something goes that does not get to another one directly, as
     /// `src/transport/relay.rs` finds it.
-    fn relay(&mut self, host: Host, to: Host, letter: &Message) -> Option<Host> {
+    fn relay(&mut self, host: Host, to: Host, message: &Message) -> Option<Host> {
         let is_on_open_stream = matches!(
-            letter,
+            message,
             Message::Go(..) | Message::Body(_) | Message::Done(..) | Message::Answer(..)
         );
         if is_on_open_stream {
             return self.find_relay(host, to);
         }
-        let traffic = if matches!(letter, Message::Hop(_)) {
+        let traffic = if matches!(message, Message::Hop(_)) {
             Traffic::Request
-        } else if matches!(letter, Message::Ask(..)) {
+        } else if matches!(message, Message::Ask(..)) {
             Traffic::Call
         } else {
             return None;
@@ -352,7 +352,7 @@ impl World {
         }
     }
 
-    pub fn streamed(&mut self, host: Host, line: Line, letter: Message) {
+    pub fn streamed(&mut self, host: Host, line: Line, message: Message) {
         let now = self.now(host);
         let (from, sender) = (line.from.0, self.at[&line.from.0]);
         if !line.is_relayed {
@@ -389,7 +389,7 @@ impl World {
         if is_old {
             // The last messages of a process that has ended may still arrive, but nobody waits for
             // the answer.
-            if let Message::Ask(_, ask @ Ask::Node(NodeRequest::StatusDelta(_))) = letter {
+            if let Message::Ask(_, ask @ Ask::Node(NodeRequest::StatusDelta(_))) = message {
                 self.answer(host, from, ask);
                 self.turn(host);
             }
@@ -398,7 +398,7 @@ impl World {
         if !line.is_relayed {
             self.meet(host, from);
         }
-        match letter {
+        match message {
             Message::Frame(bytes) => {
                 if let Some(process) = self.process(host) {
                     let _ = process.replica.handle_frame(from, &bytes, now);

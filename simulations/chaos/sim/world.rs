@@ -359,15 +359,15 @@ impl World {
         self.net.later(host, at, Message::Todo(start, todo.into()));
     }
 
-    fn deliver(&mut self, host: Host, letter: Message) {
+    fn deliver(&mut self, host: Host, message: Message) {
         if let Some(until) = self.machines[host].paused {
             // While the process is paused, its instances and the operating system continue.
-            let is_mine = !matches!(letter, Message::Todo(None, _));
+            let is_mine = !matches!(message, Message::Todo(None, _));
             if is_mine && until > self.net.now() {
-                return self.net.later(host, until, letter);
+                return self.net.later(host, until, message);
             }
         }
-        match letter {
+        match message {
             Message::Todo(start, todo) => self.do_now(host, start, *todo),
             Message::Datagram(from, to, bytes) => self.datagram(host, from, to, &bytes),
             Message::Refused(node) => {
@@ -381,7 +381,7 @@ impl World {
                 let beaten = &mut self.machines[host].beaten;
                 *beaten = beaten.filter(|(to, _)| *to != node);
             }
-            Message::Stream(line, letter) => self.streamed(host, line, *letter),
+            Message::Stream(line, message) => self.streamed(host, line, *message),
             // These only come on streams.
             Message::Hello
             | Message::Frame(_)
@@ -428,7 +428,7 @@ impl World {
             Todo::Ends(id) => self.ends(host, id),
             // The task belongs to a process that has ended.
             _ if !is_there => {}
-            Todo::Resend(to, letter) => self.send(host, to, *letter),
+            Todo::Resend(to, message) => self.send(host, to, *message),
             Todo::Deadline(call) => self.handle_answer(host, call, None),
             Todo::Chores => self.chores(host),
             Todo::Retry => self.turn(host),
