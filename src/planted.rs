@@ -219,6 +219,14 @@ bugs! {
     /// nothing running.
     StartForEach = "start-for-each", "each waiting event starts an instance";
 
+    // ---- rollouts: `rollout` ----
+
+    /// A rollback goes to a revision that worked. Shows when two revisions in a row never start.
+    BackToUntried = "back-to-untried", "a rollback goes to the previous revision, whether it worked or not";
+    /// A revision that works is not rolled back. Shows when it replaces one that fails, and a node
+    /// learns of that late.
+    OldFailuresCounted = "old-failures-counted", "failed starts of an earlier revision count against the current one";
+
     // ---- queues: `consumer` ----
 
     /// A message is deleted only after it was handled successfully. Shows when a node dies while

@@ -7,9 +7,11 @@
 mod judge;
 mod revisions;
 mod status;
+mod trials;
 mod turns;
 
-pub use judge::{Observation, Verdict, judge};
+pub use judge::{Decision, Observation, decide};
 pub use revisions::{ChangeReason, KEPT, Outcome, Revision, Revisions};
 pub use status::{InstanceReport, NodeProgress, StartFailure, State, progress};
+pub use trials::{CHECK_INTERVAL, Trials};
 pub use turns::{Deploy, Turns};

@@ -25,6 +25,7 @@ use crate::placement::assignments::PartitionClaim;
 use crate::placement::forwarding::{Destination, PeerLoad, choose};
 use crate::placement::scheduler::{Definition, DesiredCount, Observed, Running, needs};
 use crate::placement::{Engine, Node, PlacementSnapshot, Presence, Targets, active};
+use crate::rollout::{self, InstanceReport};
 use crate::time::Mono;
 
 /// The format of the rows: JSON, to which fields can be added.
@@ -524,6 +525,45 @@ impl StatusView {
         };
         let mut loads = self.loads.get(&instance.component())?.iter();
         loads.find(|(_, load)| has(load)).map(|(node, _)| *node)
+    }
+
+    /// The instances of a component, as all nodes report them.
+    pub fn instance_reports<'a>(
+        &'a self,
+        name: &ComponentName,
+    ) -> impl Iterator<Item = InstanceReport<'a>> + use<'a> {
+        let loads = self.loads.get(name).into_iter().flatten();
+        loads.flat_map(|(node, load)| {
+            load.instances.iter().map(|instance| InstanceReport {
+                node: *node,
+                id: &instance.id,
+                fingerprint: &instance.version,
+                state: instance.state,
+            })
+        })
+    }
+
+    /// The last failed start of a component on each node that reports one.
+    pub fn start_failures<'a>(
+        &'a self,
+        name: &ComponentName,
+    ) -> impl Iterator<Item = rollout::StartFailure<'a>> + use<'a> {
+        let loads = self.loads.get(name).into_iter().flatten();
+        loads.filter_map(|(node, load)| {
+            load.failure.as_ref().map(|failure| rollout::StartFailure {
+                node: *node,
+                fingerprint: &failure.version,
+                count: failure.failures,
+                phase: &failure.phase,
+                problem: &failure.problem,
+            })
+        })
+    }
+
+    /// Whether instances of the definition with this fingerprint serve.
+    pub fn serves(&self, name: &ComponentName, fingerprint: &str) -> bool {
+        self.instance_reports(name)
+            .any(|one| one.serves() && one.fingerprint == fingerprint)
     }
 
     /// A ready instance of the same component that runs another version.

@@ -4,7 +4,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crate::rollout::revisions::{ChangeReason, Revisions};
+use crate::model::component::Rollout;
+use crate::rollout::revisions::{ChangeReason, Outcome, Revision, Revisions};
 
 /// How long an instance must serve for its definition to be healthy. Equal to the time that an
 /// instance must live for its end not to count as a failed start.
@@ -30,8 +31,52 @@ pub struct Observation {
     pub serving: BTreeSet<String>,
 }
 
+/// What to record of the current revision.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Verdict {
+pub struct Decision {
+    pub outcome: Outcome,
+    /// The revision to go back to.
+    pub back_to: Option<u32>,
+}
+
+/// Decides on revision `number`, which is the current one. `None` if there is nothing new to record.
+/// `is_other` says whether a revision differs from the current one in more than its settings: a
+/// rollback does not restore settings.
+pub fn decide(
+    all: &Revisions,
+    number: u32,
+    observed: &Observation,
+    rollout: Rollout,
+    is_other: impl FnOnce(&Revision) -> bool,
+) -> Option<Decision> {
+    let (outcome, back_to) = match judge(all, number, observed, rollout.deadline, rollout.rollback)
+    {
+        // A failed instance may still start.
+        Verdict::Open | Verdict::Settled => return None,
+        Verdict::Healthy => (Outcome::Healthy, None),
+        Verdict::Failed {
+            mut problem,
+            back_to,
+        } => {
+            let is_setting = match back_to.and_then(|to| all.get(to)) {
+                Some(good) => !is_other(good),
+                // There was never another definition, and instances of it serve.
+                None => all.iter().count() == 1 && !observed.serving.is_empty(),
+            };
+            if is_setting {
+                problem.push_str(
+                    "; the definition is one that worked, so look at the settings that changed \
+                     since: `maelctl cfg ls`",
+                );
+            }
+            (Outcome::Failed { problem }, back_to.filter(|_| !is_setting))
+        }
+    };
+    Some(Decision { outcome, back_to })
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum Verdict {
     /// The outcome is known already.
     Settled,
     /// Too early to say.
@@ -48,7 +93,7 @@ pub enum Verdict {
 
 /// Judges revision `number`, which is the current one. A rollback that fails is not rolled back
 /// again.
-pub fn judge(
+fn judge(
     all: &Revisions,
     number: u32,
     observed: &Observation,

@@ -10,6 +10,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use crate::planted::{self, Bug};
 use crate::time::Wall;
 
 /// How many revisions are kept, including the current one. People go back by one or two, and
@@ -223,6 +224,21 @@ impl Revisions {
         number
     }
 
+    /// Records the outcome of the revision with this fingerprint, which is about to be replaced: a rollback
+    /// says that it failed. If its instances serve, it is good enough to go back to.
+    pub fn conclude(&mut self, fingerprint: &str, why: &ChangeReason, serves: bool) {
+        if let ChangeReason::Rollback { of, problem, .. } = why {
+            let problem = problem.clone();
+            self.mark(*of, Outcome::Failed { problem });
+        }
+        let open = self
+            .newest_of(fingerprint)
+            .filter(|last| serves && last.outcome.is_none());
+        if let Some(number) = open.map(|open| open.number) {
+            self.mark(number, Outcome::Healthy);
+        }
+    }
+
     /// Records the outcome of a revision. Returns false if the revision is unknown, or if its
     /// recorded outcome is as good or better.
     pub fn mark(&mut self, number: u32, outcome: Outcome) -> bool {
@@ -266,8 +282,10 @@ impl Revisions {
     /// The revision that a rollback goes back to: the newest one before `number` that has another
     /// definition and has served, or is in `serving`.
     pub fn good_before(&self, number: u32, serving: &BTreeSet<String>) -> Option<&Revision> {
-        self.others_before(number)
-            .find(|revision| revision.is_healthy() || serving.contains(&revision.fingerprint))
+        let takes_any = planted::is(Bug::BackToUntried);
+        self.others_before(number).find(|revision| {
+            revision.is_healthy() || serving.contains(&revision.fingerprint) || takes_any
+        })
     }
 
     fn others_before(&self, number: u32) -> impl Iterator<Item = &Revision> {

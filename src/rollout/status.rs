@@ -11,9 +11,17 @@ use crate::rollout::revisions::{ChangeReason, Revision};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct InstanceReport<'a> {
     pub node: NodeId,
+    pub id: &'a str,
     /// The fingerprint of the definition that it was started with.
     pub fingerprint: &'a str,
     pub state: InstanceState,
+}
+
+impl InstanceReport<'_> {
+    /// Whether the instance answers events, if necessary after a thaw.
+    pub fn serves(&self) -> bool {
+        matches!(self.state, InstanceState::Ready | InstanceState::Frozen)
+    }
 }
 
 /// The last failed start on a node, if none has succeeded since.
@@ -22,7 +30,10 @@ pub struct StartFailure<'a> {
     pub node: NodeId,
     /// The fingerprint of the definition that was to be started.
     pub fingerprint: &'a str,
-    pub problem: String,
+    /// How many starts of that definition failed in a row.
+    pub count: u32,
+    pub phase: &'a str,
+    pub problem: &'a str,
 }
 
 /// The instances on one node.
@@ -108,7 +119,8 @@ pub fn progress<'a>(
         .into_iter()
         .filter(|failure| failure.fingerprint == revision.fingerprint)
     {
-        nodes.entry(failure.node).or_default().problem = Some(failure.problem);
+        let problem = format!("{} (phase {})", failure.problem, failure.phase);
+        nodes.entry(failure.node).or_default().problem = Some(problem);
     }
     let state = min.map_or(State::Stopped, |min| state(revision, min, &nodes));
     (state, nodes)
@@ -150,6 +162,7 @@ mod tests {
     fn instance(node: u64, fingerprint: &str, state: InstanceState) -> InstanceReport<'_> {
         InstanceReport {
             node: NodeId(node),
+            id: "api-1",
             fingerprint,
             state,
         }
@@ -159,7 +172,9 @@ mod tests {
         StartFailure {
             node: NodeId(1),
             fingerprint,
-            problem: "it exits".into(),
+            count: 1,
+            phase: "start",
+            problem: "it exits",
         }
     }
 
@@ -278,7 +293,7 @@ mod tests {
             ready: 1,
             starting: 0,
             old: 1,
-            problem: Some("it exits".into()),
+            problem: Some("it exits (phase start)".into()),
         };
         let two = NodeProgress {
             starting: 1,

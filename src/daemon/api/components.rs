@@ -26,7 +26,6 @@ use crate::daemon::registry::{revisions, workers};
 use crate::id::{ComponentName, NodeId};
 use crate::model::Component;
 use crate::model::component::{Home, Kind};
-use crate::model::instance::InstanceState;
 use crate::model::units::format_duration;
 use crate::placement::scheduler;
 use crate::proxy::EVENT;
@@ -331,13 +330,7 @@ impl ApiContext {
             let current = definitions.component(name);
             current.map(|current| definitions.fingerprint(&current.value))
         };
-        let status = self.view.status();
-        let loads = status.loads.get(name).into_iter().flatten();
-        let mut instances = loads.flat_map(|(_, load)| &load.instances);
-        instances.any(|instance| {
-            let is_ready = matches!(instance.state, InstanceState::Ready | InstanceState::Frozen);
-            is_ready && fingerprint.as_ref() == Some(&instance.version)
-        })
+        fingerprint.is_some_and(|fingerprint| self.view.status().serves(name, &fingerprint))
     }
 
     fn current(&self, name: &ComponentName) -> Option<Arc<Entry<Component>>> {

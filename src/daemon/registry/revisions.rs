@@ -67,19 +67,7 @@ pub(crate) fn replaced(
     let Some(mut revisions) = definitions.revisions(&new.name) else {
         return Ok(None);
     };
-    if let ChangeReason::Rollback { of, problem, .. } = &why {
-        revisions.mark(
-            *of,
-            Outcome::Failed {
-                problem: problem.clone(),
-            },
-        );
-    }
-    let last = revisions.newest_of(&before).filter(|_| serves);
-    let open = last.filter(|last| last.outcome.is_none());
-    if let Some(number) = open.map(|open| open.number) {
-        revisions.mark(number, Outcome::Healthy);
-    }
+    revisions.conclude(&before, &why, serves);
     revisions.push(
         (&before, &current.value.to_doc()),
         after,

@@ -11,42 +11,7 @@ use crate::admin::api::{RevisionView, RolloutNode, RolloutView, rfc3339};
 use crate::id::ComponentName;
 use crate::model::Component;
 use crate::node::ClusterView;
-use crate::node::status::{InstanceStatus, StatusView};
-use crate::rollout::{
-    ChangeReason, InstanceReport, NodeProgress, Outcome, Revision, StartFailure, State, progress,
-};
-
-/// The instances of a component, as all nodes report them.
-pub(crate) fn instance_reports<'a>(
-    view: &'a StatusView,
-    name: &ComponentName,
-) -> impl Iterator<Item = InstanceReport<'a>> {
-    let loads = view.loads.get(name).into_iter().flatten();
-    loads.flat_map(|(node, load)| {
-        let report = |instance: &'a InstanceStatus| InstanceReport {
-            node: *node,
-            fingerprint: &instance.version,
-            state: instance.state,
-        };
-        load.instances.iter().map(report)
-    })
-}
-
-fn start_failures<'a>(
-    view: &'a StatusView,
-    name: &ComponentName,
-) -> impl Iterator<Item = StartFailure<'a>> {
-    let loads = view.loads.get(name).into_iter().flatten();
-    loads.filter_map(|(node, load)| {
-        let failure = load.failure.as_ref()?;
-        let problem = format!("{} (phase {})", failure.problem, failure.phase);
-        Some(StartFailure {
-            node: *node,
-            fingerprint: &failure.version,
-            problem,
-        })
-    })
-}
+use crate::rollout::{ChangeReason, NodeProgress, Outcome, Revision, State, progress};
 
 /// The state of the rollout of a component. `None` if there is no such component.
 pub(crate) fn status(
@@ -63,8 +28,8 @@ pub(crate) fn status(
     let (state, nodes) = progress(
         &revision,
         (!component.orders.is_stopped).then_some(min),
-        instance_reports(&view, name),
-        start_failures(&view, name),
+        view.instance_reports(name),
+        view.start_failures(name),
     );
     let mut shown: Vec<RolloutNode> = nodes
         .into_iter()
