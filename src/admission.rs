@@ -205,11 +205,8 @@ impl Permit {
         instance: &InstanceId,
         connections: Option<u32>,
     ) -> Option<Self> {
-        let endpoint = endpoints.find(instance)?;
-        let is_connection = connections.is_some_and(|limit| endpoint.try_connect(limit));
-        let has_permit =
-            is_connection || (endpoints.waiting() == 0 && endpoint.try_acquire_again());
-        has_permit.then(|| Self {
+        let (endpoint, is_connection) = endpoints.try_return(instance, connections)?;
+        Some(Self {
             endpoint,
             endpoints: Arc::clone(endpoints),
             core: Arc::clone(core),
@@ -225,13 +222,8 @@ impl Permit {
         avoid: &[InstanceId],
         limit: u32,
     ) -> Option<Self> {
-        let live = endpoints.live();
-        let usable = live
-            .iter()
-            .filter(|endpoint| !endpoint.is_retiring() && !avoid.contains(&endpoint.instance));
-        let endpoint = usable.min_by_key(|endpoint| endpoint.connections())?;
-        endpoint.try_connect(limit).then(|| Self {
-            endpoint: Arc::clone(endpoint),
+        Some(Self {
+            endpoint: endpoints.try_connect(avoid, limit)?,
             endpoints: Arc::clone(endpoints),
             core: Arc::clone(core),
             is_connection: true,

@@ -4,6 +4,8 @@
 //!
 //! Does no IO, reads no clock, and knows nothing of HTTP.
 
+mod grace;
+
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
@@ -12,7 +14,10 @@ use std::sync::{Arc, Mutex, PoisonError};
 use arc_swap::ArcSwap;
 
 use crate::id::{ComponentName, InstanceId};
+use crate::planted::{self, Bug};
 use crate::time::Mono;
+
+pub use grace::Grace;
 
 /// When an instance passed each step of its start: what the event of a cold start waited for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -113,6 +118,7 @@ impl Endpoint {
     /// Acquires a permit if one is free and the instance takes new clients.
     pub fn try_acquire(&self) -> bool {
         self.acquire_unless(CLOSED | RETIRING)
+            || (planted::is(Bug::RetiringIgnored) && self.try_acquire_again())
     }
 
     /// The same for a client that has been at this instance before.
@@ -198,7 +204,7 @@ impl Endpoint {
 
     /// Open WebSockets and event streams.
     pub fn connections(&self) -> u32 {
-        self.connections.load(Ordering::SeqCst)
+        self.connections.load(Ordering::SeqCst) * u32::from(!planted::is(Bug::ConnectionsUncounted))
     }
 
     /// Closes the instance if nobody uses it. Returns true if it was idle and is closed now.
@@ -373,6 +379,31 @@ impl EndpointSet {
         let live = self.live.load();
         let found = live.iter().find(|endpoint| endpoint.instance == *instance);
         found.map(Arc::clone)
+    }
+
+    /// Acquires a permit of the instance that a client had before. With `connections`, the client opens
+    /// a WebSocket, of which an instance may have so many. Also returns whether the client got such a
+    /// connection instead of a permit.
+    pub fn try_return(
+        &self,
+        instance: &InstanceId,
+        connections: Option<u32>,
+    ) -> Option<(Arc<Endpoint>, bool)> {
+        let endpoint = self.find(instance)?;
+        let is_connection = connections.is_some_and(|limit| endpoint.try_connect(limit));
+        let has_permit = is_connection || (self.waiting() == 0 && endpoint.try_acquire_again());
+        has_permit.then_some((endpoint, is_connection))
+    }
+
+    /// Opens the WebSocket of a new client at the instance that has the fewest, if that has fewer than
+    /// `limit` and is not in `avoid`.
+    pub fn try_connect(&self, avoid: &[InstanceId], limit: u32) -> Option<Arc<Endpoint>> {
+        let live = self.live.load();
+        let usable = live
+            .iter()
+            .filter(|endpoint| !endpoint.is_retiring() && !avoid.contains(&endpoint.instance));
+        let endpoint = usable.min_by_key(|endpoint| endpoint.connections())?;
+        endpoint.try_connect(limit).then(|| Arc::clone(endpoint))
     }
 
     /// Like [`EndpointSet::try_acquire`], but for the queue itself. An event waits on this node if

@@ -219,6 +219,18 @@ bugs! {
     /// nothing running.
     StartForEach = "start-for-each", "each waiting event starts an instance";
 
+    // ---- clients that stay: `activation::affinity`, `endpoints` ----
+
+    /// A client waits ten seconds for its instance. Shows when that one is full or frozen.
+    AffinityWaitSkipped = "affinity-wait-skipped", "a client takes any instance as soon as its own has no free permit";
+    /// An instance with an open WebSocket is not idle. Shows when a page asks for nothing else.
+    ConnectionsUncounted = "connections-uncounted", "open WebSockets do not count as use of an instance";
+    /// The WebSockets of an instance that leaves are closed after ten seconds. Shows when a component
+    /// is changed, or a node is drained, while pages are open.
+    GraceNeverEnds = "grace-never-ends", "a WebSocket stays open although its instance leaves";
+    /// A retiring instance takes no new clients. Shows when pages keep an instance that is not needed.
+    RetiringIgnored = "retiring-ignored", "a retiring instance takes new clients";
+
     // ---- rollouts: `rollout` ----
 
     /// A rollback goes to a revision that worked. Shows when two revisions in a row never start.

@@ -28,7 +28,7 @@ const TABLE: &[Row] = &[
           why: "words stand on std, serde and crates without IO" },
     Row { floor: 1, modules: &["failure"], floors: &[], also: &["id"],
           why: "a failure names ids and nothing else" },
-    Row { floor: 1, modules: &["model", "endpoints"], floors: &[], also: &["id", "time", "hash"],
+    Row { floor: 1, modules: &["model", "endpoints"], floors: &[], also: &["id", "time", "hash", "planted"],
           why: "definitions and endpoints are values: names, times and hashes are all they need" },
     Row { floor: 2, modules: &["crdt", "detour", "gossip", "router", "activation", "placement", "rollout", "schedule", "consumer", "timeline"], floors: &[1], also: &[],
           why: "a core imports words, never a sibling: what two cores share goes through the node" },

@@ -8,16 +8,11 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
-use crate::endpoints::Endpoint;
+use crate::endpoints::{Endpoint, Grace};
 use crate::time::Mono;
-
-/// How long a connection stays open after its instance began to stop. Pages can finish what they
-/// are doing.
-const GRACE: Duration = Duration::from_secs(10);
 
 /// The open connections by number. Bounded by `concurrency.connections`.
 #[derive(Debug, Default)]
@@ -31,17 +26,8 @@ struct Open {
     endpoint: Arc<Endpoint>,
     /// For an event stream: how many frames it has sent.
     frames: Option<Arc<AtomicU64>>,
-    /// Set once the instance is stopping.
-    leaving: Option<Leaving>,
+    grace: Grace,
     end: CancellationToken,
-}
-
-#[derive(Debug)]
-struct Leaving {
-    since: Mono,
-    /// When the number of frames last changed, and the number itself.
-    last_frame: Mono,
-    frames: u64,
 }
 
 /// One open connection; removed from the list when dropped.
@@ -97,7 +83,7 @@ impl LongLived {
         let open = Open {
             endpoint: Arc::clone(endpoint),
             frames: frames.clone(),
-            leaving: None,
+            grace: Grace::default(),
             end: end.clone(),
         };
         self.lock().insert(number, open);
@@ -110,40 +96,10 @@ impl LongLived {
     }
 
     /// Closes what has been open for long enough. Call it about once a second.
-    ///
-    /// A WebSocket ends [`GRACE`] after its instance began to stop; an event stream once it has also
-    /// been silent for that long. If the successor cannot start before the instance is gone, a
-    /// WebSocket ends at once, and an event stream after [`GRACE`] even if it is active.
     pub(crate) fn sweep(&self, now: Mono) {
-        for open in self
-            .lock()
-            .values_mut()
-            .filter(|open| open.endpoint.is_ending())
-        {
-            let count = open
-                .frames
-                .as_ref()
-                .map_or(0, |frames| frames.load(Ordering::Relaxed));
-            let leaving = open.leaving.get_or_insert(Leaving {
-                since: now,
-                last_frame: now,
-                frames: count,
-            });
-            if leaving.frames != count {
-                (leaving.last_frame, leaving.frames) = (now, count);
-            }
-            let disconnects_now = open.endpoint.disconnects_now();
-            let is_over = match open.frames {
-                None => disconnects_now || now.since(leaving.since) >= GRACE,
-                Some(_) => {
-                    now.since(if disconnects_now {
-                        leaving.since
-                    } else {
-                        leaving.last_frame
-                    }) >= GRACE
-                }
-            };
-            if is_over {
+        for open in self.lock().values_mut() {
+            let frames = open.frames.as_ref().map(|all| all.load(Ordering::Relaxed));
+            if open.grace.is_over(&open.endpoint, frames, now) {
                 open.end.cancel();
             }
         }
