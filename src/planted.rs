@@ -235,9 +235,8 @@ bugs! {
 
     /// A rollback goes to a revision that worked. Shows when two revisions in a row never start.
     BackToUntried = "back-to-untried", "a rollback goes to the previous revision, whether it worked or not";
-    /// A revision that works is not rolled back. Shows when it replaces one that fails, and a node
-    /// learns of that late.
-    OldFailuresCounted = "old-failures-counted", "failed starts of an earlier revision count against the current one";
+    /// A revision that works is not rolled back. Shows when its first start takes a moment.
+    DeadlineAtOnce = "deadline-at-once", "a revision fails as soon as it is tried and no instance of it is ready";
 
     // ---- queues: `consumer` ----
 

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use crate::id::ComponentName;
 use crate::model::instance::InstanceState;
-use crate::planted::{self, Bug};
 use crate::rollout::judge::Observation;
 use crate::rollout::status::{InstanceReport, StartFailure};
 use crate::time::Mono;
@@ -74,8 +73,7 @@ impl Trials {
                 observation.serving.insert(instance.fingerprint.to_owned());
             }
         }
-        let counts_all = planted::is(Bug::OldFailuresCounted);
-        for failure in failures.filter(|failure| failure.fingerprint == fingerprint || counts_all) {
+        for failure in failures.filter(|failure| failure.fingerprint == fingerprint) {
             is_tried = true;
             observation.failures = observation.failures.saturating_add(failure.count);
             observation.problem = Some(failure.problem.to_owned());

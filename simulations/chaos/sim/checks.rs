@@ -191,6 +191,7 @@ impl World {
             self.check_partitions();
             self.start_first();
             self.activate();
+            self.repair_revision();
             match self.is_at_rest() {
                 Ok(()) => break,
                 Err(text) => why = text,
@@ -329,7 +330,7 @@ impl World {
                 let flights: Vec<_> = machine
                     .flights
                     .values()
-                    .map(|flight| (&flight.endpoint.instance, flight.runs))
+                    .map(|flight| (&flight.permit.endpoint.instance, flight.runs))
                     .collect();
                 let (waiting, away) = (
                     machine
@@ -349,6 +350,8 @@ impl World {
         {
             return Err(format!("the registry is not the same everywhere: {text}"));
         }
+        self.check_revision()?;
+        self.check_visits()?;
         self.check_instances()?;
         self.check_assignments()?;
         for (index, queue) in self.queues.iter().enumerate().filter(|_| self.has_queues) {
@@ -420,16 +423,25 @@ impl World {
         Ok(())
     }
 
-    fn check_instances(&self) -> Result<(), String> {
+    /// Whether the minimums of all components may not fit.
+    pub fn is_memory_scarce(&self) -> bool {
         let Some(process) = &self.machines[0].process else {
-            return Ok(());
+            return false;
         };
         let total: u64 = self.machines.iter().map(|machine| machine.memory).sum();
         let needs = |(component, _): &(std::sync::Arc<maelstrom::model::Component>, _)| {
             u64::from(component.min_instances) * component.memory_reserve
         };
+        let needed: u64 = process.components.all().values().map(needs).sum();
+        needed * 2 >= total
+    }
+
+    fn check_instances(&self) -> Result<(), String> {
+        let Some(process) = &self.machines[0].process else {
+            return Ok(());
+        };
+        let is_scarce = self.is_memory_scarce();
         let components = process.components.all();
-        let needed: u64 = components.values().map(needs).sum();
         let mut count = BTreeMap::new();
         for instance in self
             .machines
@@ -452,7 +464,7 @@ impl World {
             // Event sources keep the first component busy. If memory is scarce, not all minimums
             // fit.
             let is_busy = *name == self::component(0) && self.has_schedules;
-            if (count > min && !is_busy) || (count < min && needed * 2 < total) {
+            if (count > min && !is_busy) || (count < min && !is_scarce) {
                 let views = self
                     .machines
                     .iter()
@@ -628,7 +640,7 @@ impl World {
                 continue;
             }
             let wanted = wanted.map(|(_, version)| version);
-            let is_right = matches!(end, End::Answered { is_good: true, version } if Some(version) == wanted.as_ref());
+            let is_right = matches!(end, End::Answered { is_good: true, version, .. } if Some(version) == wanted.as_ref());
             if !is_right && !self.has_no_room(name) {
                 let text = format!("{name}, wanted {wanted:?}: {end:?}");
                 return Err((

@@ -12,12 +12,14 @@ use maelstrom::model::component::Kind as ComponentKind;
 use maelstrom::model::node_mode::NodeMode;
 use maelstrom::model::orders::Orders;
 use maelstrom::node::home::Places;
+use maelstrom::rollout::ChangeReason;
 use maelstrom::time::Mono;
 use serde_json::{Value, json};
 
 use super::machine::{Instance, NodeRow, SETTLED};
 use super::request::Kind as Asked;
-use super::script::{Act, Air, HOUR_MS};
+use super::rollout::DEADLINE;
+use super::script::{Act, Air, Defect, HOUR_MS};
 use super::wire::Message;
 use super::world::{MIB, Machine, Todo, World, address, host_name, weather};
 use crate::net::Host;
@@ -42,7 +44,7 @@ const MEMORY_LEAST: u64 = 128 * MIB;
 /// How long a leaving node takes to say goodbye.
 const FAREWELL: Duration = Duration::from_millis(50);
 
-fn row(doc: &Value) -> Row {
+pub fn row(doc: &Value) -> Row {
     Row {
         format: 1,
         bytes: doc.to_string().into_bytes().into(),
@@ -187,16 +189,19 @@ impl World {
                 self.write(host, vec![(key, Some(words))]);
                 self.turn(host);
             }
-            Act::Put { host, component } => {
-                self.put(host, component);
-            }
+            Act::Put { host, component } => self.put(host, component, None),
+            Act::PutBroken {
+                host,
+                component,
+                defect,
+            } => self.put(host, component, Some(defect)),
             Act::Clash {
                 host,
                 other,
                 component,
             } => {
-                self.put(host, component);
-                self.put(other, component);
+                self.put(host, component, None);
+                self.put(other, component, None);
             }
             // The first component is never deleted, because all event sources need it.
             Act::Delete {
@@ -260,6 +265,17 @@ impl World {
                         let at = Mono(now.0 + self.chance.below(20_000_000));
                         self.later(host, at, Todo::Arrives(request));
                     }
+                }
+            }
+            Act::Visit {
+                component: index,
+                count,
+                stays_ms,
+                pause_ms,
+                has_websocket,
+            } => {
+                for _ in 0..count {
+                    self.begin_visit(component(index), after(stays_ms), pause_ms, has_websocket);
                 }
             }
             Act::Send { queue, count } => self.send_messages(queue, count),
@@ -366,6 +382,7 @@ impl World {
         self.book.left(host);
         let machine = &mut self.machines[host];
         (machine.well, machine.paused, machine.beaten) = (None, None, None);
+        machine.websockets.clear();
         let waiting = std::mem::take(&mut machine.waiting).into_values();
         let flights = std::mem::take(&mut machine.flights)
             .into_values()
@@ -433,6 +450,7 @@ impl World {
         let farewell = (process.id, process.start);
         self.farewells.insert(farewell, now.mono);
         self.machines[host].instances.clear();
+        self.machines[host].websockets.clear();
         self.seen.note("stopped in peace");
         self.later(host, now.mono.after(FAREWELL), Todo::Ended(back_ms));
         self.turn(host);
@@ -533,12 +551,15 @@ impl World {
         is_written
     }
 
-    fn put(&mut self, host: Host, index: usize) {
+    pub fn put(&mut self, host: Host, index: usize, defect: Option<Defect>) {
         self.versions += 1;
+        let version = format!("v{}", self.versions);
+        self.defects
+            .extend(defect.map(|defect| (version.clone(), defect)));
         let shape = self.script.mix.components[index].clone();
         let mut doc = json!({
             "kind": shape.kind,
-            "command": ["serve", format!("v{}", self.versions)],
+            "command": ["serve", version],
             "memory": format!("{}MiB", shape.memory_mib),
             "concurrency": shape.slots,
             "instances": {"min": shape.min, "max": shape.max},
@@ -552,9 +573,15 @@ impl World {
         if shape.strict {
             doc["singleton"] = "strict".into();
         }
+        if shape.rolls_back {
+            doc["rollout"] = json!({"deadline": format!("{}s", DEADLINE.as_secs())});
+        }
         let name = component(index);
         let key = Key::new(Kind::COMPONENT, name.as_str()).expect("a name");
         let mut rows = vec![(key.clone(), Some(row(&doc)))];
+        if shape.rolls_back {
+            rows.extend(self.next_revision(host, &name, &doc, ChangeReason::Put));
+        }
         if let Some(home) = shape.home {
             doc["constraints"] = json!([format!("node={}", host_name(home))]);
             rows = vec![(key.clone(), Some(row(&doc)))];

@@ -270,13 +270,17 @@ impl World {
         }
     }
 
+    /// Whether an instance handles a request, or has an open WebSocket.
+    fn is_in_use(&self, host: Host, id: &InstanceId) -> bool {
+        let machine = &self.machines[host];
+        let flights = machine.flights.values().filter(|flight| flight.runs);
+        let websockets = machine.websockets.iter().map(|one| &one.permit);
+        let mut permits = flights.map(|flight| &flight.permit).chain(websockets);
+        permits.any(|permit| permit.endpoint.instance == *id)
+    }
+
     pub fn set_frozen(&mut self, host: Host, id: &InstanceId, is_frozen: bool) {
-        if is_frozen
-            && self.machines[host]
-                .flights
-                .values()
-                .any(|flight| flight.runs && flight.endpoint.instance == *id)
-        {
+        if is_frozen && self.is_in_use(host, id) {
             self.fail(
                 "what is in use is not frozen",
                 format!("{id} on host {host}"),
@@ -297,10 +301,7 @@ impl World {
     /// Called when the runtime is told to stop an instance.
     pub fn stops(&mut self, host: Host, name: &ComponentName, id: &InstanceId) {
         let machine = &self.machines[host];
-        let is_used = machine
-            .flights
-            .values()
-            .any(|flight| flight.runs && flight.endpoint.instance == *id);
+        let is_used = self.is_in_use(host, id);
         // A strict singleton may have to stop at once, even while it handles requests, and so does
         // a job whose component was deleted, or that an operator has ended.
         let is_ended = |process: &Process| {
@@ -341,6 +342,9 @@ impl World {
         let mut jobs = self.jobs.values_mut();
         if let Some(job) = jobs.find(|job| is_there && job.instance == *id) {
             job.result = result;
+        }
+        if !is_success && let Some(instance) = self.machines[host].instances.get(id) {
+            *self.crashes.entry(instance.version.clone()).or_default() += 1;
         }
         self.instance_gone(host, id);
         let fact = Fact::Exited {

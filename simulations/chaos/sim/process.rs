@@ -12,10 +12,11 @@ use maelstrom::activation::{Activation, Fact};
 use maelstrom::crdt::replica::{Output as ReplicaOutput, Replica};
 use maelstrom::crdt::{Register, Row};
 use maelstrom::detour::Detour;
-use maelstrom::endpoints::{Endpoint, EndpointSets};
+use maelstrom::endpoints::EndpointSets;
 use maelstrom::gossip::Peer;
-use maelstrom::id::{ComponentName, NodeId, SourceName};
+use maelstrom::id::{ComponentName, InstanceId, NodeId, SourceName};
 use maelstrom::model::component::Home;
+use maelstrom::model::instance::InstanceState;
 use maelstrom::model::node_mode::NodeMode;
 use maelstrom::model::orders::Orders;
 use maelstrom::model::{Component, Source};
@@ -26,13 +27,13 @@ use maelstrom::placement::assignments::PartitionClaim;
 use maelstrom::placement::forwarding::Destination;
 use maelstrom::placement::scheduler::DesiredCount;
 use maelstrom::rng::Rng;
-use maelstrom::rollout::Turns;
+use maelstrom::rollout::{Trials, Turns};
 use maelstrom::schedule::Ledger;
 use maelstrom::time::{Mono, Now};
 
 use super::deploy::Deploying;
 use super::queue::Poller;
-use super::request::{ForwardedRequest, Request};
+use super::request::{ForwardedRequest, Permit, Request};
 use super::schedule::ScheduleWorker;
 
 /// The components in the registry, each with the version of its instances.
@@ -88,9 +89,10 @@ pub struct Process {
     /// The deploys that this node knows, and those that came to it.
     pub turns: Turns,
     pub deploys: BTreeMap<String, Deploying>,
+    pub trials: Trials,
     pub sources: BTreeMap<SourceName, Source>,
     ledgers: BTreeMap<SourceName, (Register, OnceCell<Ledger>)>,
-    endpoint_sets: Arc<EndpointSets>,
+    pub endpoint_sets: Arc<EndpointSets>,
     pub schedule_workers: BTreeMap<SourceName, ScheduleWorker>,
     pub pollers: BTreeMap<SourceName, Poller>,
     /// Requests that arrived at this node and were forwarded to another one.
@@ -170,6 +172,7 @@ impl Process {
             homes: BTreeMap::new(),
             turns: Turns::default(),
             deploys: BTreeMap::new(),
+            trials: Trials::default(),
             sources: BTreeMap::new(),
             ledgers: BTreeMap::new(),
             endpoint_sets,
@@ -260,6 +263,12 @@ impl Process {
         }
     }
 
+    /// The state in which this node shows one of its instances.
+    pub fn state_of(&self, id: &InstanceId) -> Option<InstanceState> {
+        let mut instances = self.node.instances().get(&id.component())?.instances();
+        instances.find(|one| one.id == *id).map(|one| one.state)
+    }
+
     /// Describes the state of a component, for debugging.
     pub fn explain(&self, name: &ComponentName) -> String {
         let activation = self.node.instances().get(name);
@@ -294,10 +303,29 @@ impl Process {
         self.node.handle_fact(name, fact, now);
     }
 
-    pub fn claim(&mut self, name: &ComponentName) -> Option<Arc<Endpoint>> {
-        self.endpoint_sets
-            .get(name)
-            .try_acquire(self.rng.next_u64())
+    /// Gets a permit or a connection for a request if one is free at once, as the proxy does.
+    pub fn claim(&mut self, request: &Request) -> Option<Permit> {
+        let endpoints = self.endpoint_sets.get(&request.component);
+        let limit = request
+            .opens_websocket()
+            .then(|| self.connection_limit(&request.component));
+        let (endpoint, is_connection) = match request.dispatch.instance() {
+            Some(instance) => endpoints.try_return(instance, limit)?,
+            None => match limit.and_then(|limit| endpoints.try_connect(&[], limit)) {
+                Some(endpoint) => (endpoint, true),
+                None => (endpoints.try_acquire(self.rng.next_u64())?, false),
+            },
+        };
+        Some(Permit {
+            endpoint,
+            is_connection,
+        })
+    }
+
+    /// How many WebSockets an instance of a component may have.
+    pub fn connection_limit(&self, name: &ComponentName) -> u32 {
+        let component = self.components.component(name);
+        component.map_or(0, |(component, _)| component.connections.get())
     }
 
     /// Chooses where a request goes that found no free permit on this node, as the proxy does.

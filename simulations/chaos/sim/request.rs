@@ -12,11 +12,12 @@ use maelstrom::failure::Failure;
 use maelstrom::id::{ComponentName, InstanceId, NodeId, SourceName};
 use maelstrom::model::component::Kind as ComponentKind;
 use maelstrom::node::ComponentDefinitions as _;
-use maelstrom::placement::dispatch::{Dispatch, Step, may_go_elsewhere};
+use maelstrom::placement::dispatch::{Dispatch, Scope, Step, may_go_elsewhere};
 use maelstrom::schedule::ledger::Run;
 use maelstrom::time::Mono;
 
 use super::schedule::RunningJob;
+use super::visit::Visit;
 use super::wire::Message;
 use super::world::{Todo, World};
 use crate::net::Host;
@@ -60,7 +61,9 @@ pub struct Request {
     /// The messages of the queue that it delivers.
     pub messages: Vec<u64>,
     pub deadline: Mono,
-    dispatch: Dispatch,
+    /// Set if a browser sent it.
+    pub visit: Option<Visit>,
+    pub dispatch: Dispatch,
     /// Nodes that refused it since the last pause.
     refused_by: Vec<NodeId>,
     /// Identifies the stream to the other node. Each attempt has a new one.
@@ -69,12 +72,38 @@ pub struct Request {
     is_redirected: bool,
 }
 
+impl Request {
+    pub fn opens_websocket(&self) -> bool {
+        self.visit
+            .as_ref()
+            .is_some_and(|visit| visit.opens_websocket)
+    }
+}
+
+/// The right to use an instance: one of its permits, or one of its long connections.
+#[derive(Debug)]
+pub struct Permit {
+    pub endpoint: Arc<Endpoint>,
+    pub is_connection: bool,
+}
+
+impl Permit {
+    pub fn release(&self, now: Mono) {
+        match self.is_connection {
+            true => self.endpoint.disconnect(now),
+            false => self.endpoint.release(now),
+        }
+    }
+}
+
 /// How a request ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum End {
     Answered {
         is_good: bool,
         version: String,
+        /// The cookie of the response.
+        instance: Option<InstanceId>,
     },
     /// It is unknown whether the request was handled.
     Broken,
@@ -97,7 +126,7 @@ pub struct ForwardedRequest {
 #[derive(Debug)]
 pub struct Flight {
     pub request: Request,
-    pub endpoint: Arc<Endpoint>,
+    pub permit: Permit,
     pub runs: bool,
 }
 
@@ -134,6 +163,7 @@ impl World {
             kind,
             messages: Vec::new(),
             deadline: self.net.now().after(PATIENCE),
+            visit: None,
             dispatch: Dispatch::default(),
             refused_by: Vec::new(),
             hop: 0,
@@ -157,13 +187,29 @@ impl World {
             // The connection waits until the daemon accepts it.
             return self.later(host, now.after(MS * 10), Todo::Arrives(request));
         }
-        if let Some(slots) = process.claim(&name) {
-            self.begin(host, slots, request);
+        self.expect_return(host, &mut request);
+        if let Some(permit) = self.claim(host, &request) {
+            self.begin(host, permit, request);
             return self.turn(host);
         }
-        let step = request
-            .dispatch
-            .next(|tried, is_redirected| process.destination(&name, tried, is_redirected));
+        let Some(process) = self.process(host) else {
+            return;
+        };
+        let step = match request.dispatch.instance() {
+            Some(instance) => {
+                let host_of = process.node.view().status().host_of(instance);
+                request.dispatch.next_return(Some(process.id), host_of)
+            }
+            None => Some(
+                request
+                    .dispatch
+                    .next(|tried, is_redirected| process.destination(&name, tried, is_redirected)),
+            ),
+        };
+        let Some(step) = step else {
+            // The instance of its client is gone.
+            return self.arrive(host, request);
+        };
         match step {
             Step::Forward(node) => self.forward(host, node, request),
             Step::Wait {
@@ -183,6 +229,12 @@ impl World {
                 self.finish(request, End::Refused);
             }
         }
+    }
+
+    fn claim(&mut self, host: Host, request: &Request) -> Option<Permit> {
+        let permit = self.process(host)?.claim(request);
+        self.judge_retiring(host, request, permit.as_ref());
+        permit
     }
 
     fn forward(&mut self, host: Host, node: NodeId, mut request: Request) {
@@ -209,36 +261,36 @@ impl World {
     }
 
     /// Accepts a request that another node forwarded. It is never forwarded again.
-    pub fn hop(&mut self, host: Host, request: Request) {
+    pub fn hop(&mut self, host: Host, mut request: Request) {
         if self.net.now() >= request.deadline {
             // The node that forwarded it has given up and closed the stream.
             return;
         }
-        let name = request.component.clone();
-        let Some(process) = self.process(host) else {
-            return;
-        };
-        let Some(slots) = process.claim(&name) else {
+        request.dispatch = Dispatch::new(Scope::Node, request.dispatch.instance().cloned());
+        let Some(permit) = self.claim(host, &request) else {
             return self.wait(host, request, false, false);
         };
-        self.begin(host, slots, request);
+        self.begin(host, permit, request);
         self.turn(host);
     }
 
     /// Uses a permit for a request. Only now is the body of a request sent that must not be
     /// repeated.
-    pub fn begin(&mut self, host: Host, slots: Arc<Endpoint>, request: Request) {
+    pub fn begin(&mut self, host: Host, permit: Permit, request: Request) {
         // The same request may come to this node twice, if its first attempt was given up. So each
         // flight has an id of its own.
         self.count += 1;
         let (id, entrance, hop) = (self.count, request.entrance.0, request.hop);
         let goes = host == entrance || matches!(request.kind, Kind::Client { once: false });
-        let runs = self.machines[host].instances.contains_key(&slots.instance);
+        let runs = self.machines[host]
+            .instances
+            .contains_key(&permit.endpoint.instance);
+        self.judge_return(host, &request, &permit.endpoint.instance);
         self.machines[host].flights.insert(
             id,
             Flight {
                 request,
-                endpoint: slots,
+                permit,
                 runs: goes && runs,
             },
         );
@@ -270,10 +322,10 @@ impl World {
         let Some(flight) = machine.flights.get_mut(&id) else {
             return;
         };
-        let Some(instance) = machine.instances.get_mut(&flight.endpoint.instance) else {
+        let Some(instance) = machine.instances.get_mut(&flight.permit.endpoint.instance) else {
             // The address of the instance no longer answers, so nothing was handled. Report that to
             // the core, as the proxy does.
-            let instance = flight.endpoint.instance.clone();
+            let instance = flight.permit.endpoint.instance.clone();
             self.later(
                 host,
                 now.after(MS),
@@ -283,7 +335,7 @@ impl World {
         };
         flight.runs = true;
         if instance.kind == ComponentKind::Job {
-            flight.endpoint.take();
+            flight.permit.endpoint.take();
         }
         let begins = match instance.kind {
             ComponentKind::Function => now.max(instance.busy_until),
@@ -338,7 +390,7 @@ impl World {
         let Some(flight) = self.machines[host].flights.get(&id) else {
             return;
         };
-        let instance = flight.endpoint.instance.clone();
+        let instance = flight.permit.endpoint.instance.clone();
         if !self.is_calm
             && self.chance.below(300) == 0
             && self.machines[host].instances.contains_key(&instance)
@@ -356,13 +408,17 @@ impl World {
             Some(ComponentKind::Job) => {
                 self.seen.note("job ended");
                 let at = now.after(MS);
-                let exits = Todo::Exits(instance, is_good);
+                let exits = Todo::Exits(instance.clone(), is_good);
                 self.net.later(host, at, Message::Todo(None, exits.into()));
             }
             Some(ComponentKind::Function) => self.seen.note("function answered"),
             Some(ComponentKind::Service | ComponentKind::Worker) | None => {}
         }
-        let end = version.map_or(End::Broken, |version| End::Answered { is_good, version });
+        let end = version.map_or(End::Broken, |version| End::Answered {
+            is_good,
+            version,
+            instance: Some(instance),
+        });
         self.end(host, id, end);
     }
 
@@ -370,15 +426,17 @@ impl World {
     pub fn end(&mut self, host: Host, id: u64, end: End) {
         let now = self.now(host);
         let Some(Flight {
-            request,
-            endpoint: slots,
-            ..
+            request, permit, ..
         }) = self.machines[host].flights.remove(&id)
         else {
             return;
         };
+        if request.opens_websocket() && matches!(end, End::Answered { is_good: true, .. }) {
+            self.open_websocket(host, &request, permit);
+        } else {
+            permit.release(now.mono);
+        }
         if let Some(process) = self.process(host) {
-            slots.release(now.mono);
             process.fact(&request.component, Fact::Freed, now);
         }
         if host == request.entrance.0 {
@@ -408,7 +466,10 @@ impl World {
                 self.note(host, || {
                     format!("{}: {from} does not take it", away.request.id)
                 });
-                away.request.refused_by.push(from);
+                // A node that no longer has the instance of the client may have another one.
+                if away.request.dispatch.instance().is_none() {
+                    away.request.refused_by.push(from);
+                }
                 away.request.dispatch.peer_failed(true);
                 self.arrive(host, away.request);
             }
@@ -434,6 +495,9 @@ impl World {
                 continue;
             };
             away.request.dispatch.peer_failed(false);
+            if let Some(visit) = &mut away.request.visit {
+                visit.expected = None;
+            }
             let is_safe =
                 !away.is_sent || matches!(away.request.kind, Kind::Client { once: false });
             if is_safe {
@@ -483,6 +547,7 @@ impl World {
         self.note(host, || format!("{}: waits here", request.id));
         self.count += 1;
         let (ticket, name, deadline) = (self.count, request.component.clone(), request.deadline);
+        let instance = request.dispatch.instance().cloned();
         self.machines[host].waiting.insert(ticket, request);
         let waiter = Waiter {
             ticket,
@@ -491,7 +556,7 @@ impl World {
             bytes: 1,
             must_not_forward,
             waits_for_memory,
-            instance: None,
+            instance,
         };
         if let Some(process) = self.process(host) {
             process.fact(&name, Fact::Wait(waiter), now);
@@ -499,9 +564,13 @@ impl World {
         self.turn(host);
     }
 
-    pub fn grant(&mut self, host: Host, ticket: u64, slots: Arc<Endpoint>) {
+    pub fn grant(&mut self, host: Host, ticket: u64, endpoint: Arc<Endpoint>) {
         if let Some(request) = self.answered_once(host, ticket) {
-            self.begin(host, slots, request);
+            let permit = Permit {
+                endpoint,
+                is_connection: false,
+            };
+            self.begin(host, permit, request);
         }
     }
 
@@ -613,7 +682,7 @@ impl World {
         }
         self.book.ended(&request, &end);
         match &request.kind {
-            Kind::Client { .. } => {}
+            Kind::Client { .. } => self.keep_cookie(&request, &end),
             Kind::Run(source, run) => self.run_ended(host, source, run, &end),
             Kind::Delivery(source, delivery) => {
                 let outcome = super::queue::outcome(&end);
@@ -624,7 +693,7 @@ impl World {
 
     /// An instance is gone, and all its requests are aborted.
     pub fn break_flights(&mut self, host: Host, instance: &InstanceId) {
-        let of = |flight: &Flight| flight.endpoint.instance == *instance;
+        let of = |flight: &Flight| flight.permit.endpoint.instance == *instance;
         let ids: Vec<u64> = self.machines[host]
             .flights
             .iter()
@@ -634,5 +703,6 @@ impl World {
         for id in ids {
             self.end(host, id, End::Broken);
         }
+        self.break_websockets(host, instance);
     }
 }

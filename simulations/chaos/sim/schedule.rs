@@ -298,7 +298,11 @@ impl World {
         let until = match (is_there, result) {
             (true, Some((is_good, _))) => {
                 let version = String::new();
-                let end = End::Answered { is_good, version };
+                let end = End::Answered {
+                    is_good,
+                    version,
+                    instance: None,
+                };
                 return self.end_run(host, name, run, &end);
             }
             (true, None) if runs => now.after(SEARCH),

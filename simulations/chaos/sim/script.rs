@@ -74,6 +74,17 @@ pub struct Shape {
     /// The host that its definition names, and has its data.
     #[serde(default)]
     pub home: Option<usize>,
+    /// Whether it has revisions, and the nodes watch its rollouts.
+    #[serde(default)]
+    pub rolls_back: bool,
+}
+
+/// Why no instance of a revision ever becomes ready.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Defect {
+    Exits,
+    Hangs,
 }
 
 /// The settings of a schedule.
@@ -202,6 +213,12 @@ pub enum Act {
         host: usize,
         component: usize,
     },
+    /// A component is put in a version that never starts.
+    PutBroken {
+        host: usize,
+        component: usize,
+        defect: Defect,
+    },
     /// Two hosts put the same component at the same moment.
     Clash {
         host: usize,
@@ -259,6 +276,15 @@ pub enum Act {
         takes_ms: u64,
         once: bool,
     },
+    /// Browsers, which keep cookies, use a service for a while through any host. Each pauses for up to
+    /// `pause_ms` between its requests.
+    Visit {
+        component: usize,
+        count: usize,
+        stays_ms: u64,
+        pause_ms: u64,
+        has_websocket: bool,
+    },
     /// Messages are sent to a queue.
     Send {
         queue: usize,
@@ -293,6 +319,7 @@ impl Act {
                 | Self::Copy { .. }
                 | Self::Deploy { .. }
                 | Self::Ask { .. }
+                | Self::Visit { .. }
                 | Self::Send { .. }
                 | Self::Note { .. }
         )
@@ -374,6 +401,14 @@ impl Script {
         let mut rng = root.child("quiet");
         if rng.below(4) == 0 && !is_short {
             steps.extend(draw_quiet(&mix, hosts, end, &mut rng));
+        }
+        let mut rng = root.child("visits");
+        if rng.below(3) == 0 {
+            steps.extend(draw_visits(&mix, hosts, end, &mut rng));
+        }
+        let mut rng = root.child("rollouts");
+        if rng.below(5) == 0 {
+            steps.extend(draw_rollouts(&mut mix, hosts, end, &mut rng));
         }
         steps.sort_by_key(|step| step.at_ms);
         Self {
@@ -473,6 +508,7 @@ impl Mix {
                 strict,
                 bad_starts: rng.below(2) * rng.below(20),
                 home: None,
+                rolls_back: false,
             }
         };
         let mut components: Vec<Shape> = (0..1 + rng.below(4)).map(|_| shape(rng)).collect();
@@ -641,6 +677,7 @@ fn draw_data(mix: &mut Mix, hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec<Ste
         strict: false,
         bad_starts: 0,
         home: Some(home),
+        rolls_back: false,
     });
     let draw = |rng: &mut Rng| {
         let host = rng.below(hosts as u64) as usize;
@@ -663,6 +700,86 @@ fn draw_data(mix: &mut Mix, hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec<Ste
     };
     let others = (0..2 + rng.below(6)).map(|_| draw(rng));
     std::iter::once(first).chain(others).collect()
+}
+
+/// Browsers that use a service, while the service is changed and other clients come.
+fn draw_visits(mix: &Mix, hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec<Step> {
+    let services =
+        (0..mix.components.len()).filter(|one| mix.components[*one].kind == Kind::Service);
+    let Some(component) = services.max_by_key(|one| mix.components[*one].max) else {
+        return Vec::new();
+    };
+    let draw = |rng: &mut Rng| {
+        let (host, at_ms) = (
+            rng.below(hosts as u64) as usize,
+            BEGIN_MS + rng.below(end_ms - BEGIN_MS),
+        );
+        let act = match rng.below(8) {
+            0 => Act::Put { host, component },
+            1..=3 => Act::Ask {
+                host,
+                component,
+                count: 1 + rng.below(20) as usize,
+                takes_ms: 1 + rng.below(500),
+                once: false,
+            },
+            _ => Act::Visit {
+                component,
+                count: 1 + rng.below(4) as usize,
+                // All pages are closed soon after the last fault, and before a drain timeout ends.
+                stays_ms: (2_000 + rng.below(40_000)).min(end_ms + 5_000 - at_ms),
+                pause_ms: [1_500, 5_000, 30_000][rng.below(3) as usize],
+                has_websocket: rng.below(3) > 0,
+            },
+        };
+        Step { at_ms, act }
+    };
+    (0..4 + rng.below(8)).map(|_| draw(rng)).collect()
+}
+
+/// A component of which some revisions never start. Often the next one is put before the last one is
+/// judged.
+fn draw_rollouts(mix: &mut Mix, hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec<Step> {
+    let (component, min) = (mix.components.len(), rng.below(4) as u32);
+    mix.components.push(Shape {
+        kind: Kind::Service,
+        min,
+        max: min + 1 + rng.below(2) as u32,
+        slots: 4,
+        memory_mib: 16,
+        strict: false,
+        bad_starts: 0,
+        home: None,
+        rolls_back: true,
+    });
+    let act = Act::Put { host: 0, component };
+    let mut steps = vec![Step { at_ms: 2_000, act }];
+    for _ in 0..1 + rng.below(4) {
+        let mut at_ms = BEGIN_MS + rng.below(end_ms - BEGIN_MS);
+        for _ in 0..1 + rng.below(4) {
+            let host = rng.below(hosts as u64) as usize;
+            let broken = |defect| Act::PutBroken {
+                host,
+                component,
+                defect,
+            };
+            let act = match rng.below(8) {
+                0..=2 => broken(Defect::Exits),
+                3 => broken(Defect::Hangs),
+                4 | 5 => Act::Put { host, component },
+                _ => Act::Ask {
+                    host,
+                    component,
+                    count: 1 + rng.below(8) as usize,
+                    takes_ms: 1 + rng.below(300),
+                    once: false,
+                },
+            };
+            steps.push(Step { at_ms, act });
+            at_ms += rng.below(2_000);
+        }
+    }
+    steps
 }
 
 /// What people do in a healthy cluster, after all other faults: they deploy at the same moment, start a

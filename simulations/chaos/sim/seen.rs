@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 /// What must happen in at least one world of a long run. Otherwise the run does not test it.
-pub const SOMETIMES: [&str; 52] = [
+pub const SOMETIMES: [&str; 63] = [
     "answered",
     "a request failed",
     "hop",
@@ -56,6 +56,17 @@ pub const SOMETIMES: [&str; 52] = [
     "answer of the queue lost",
     "a consent ran out",
     "stood still",
+    "client returned to its instance",
+    "client returned through another node",
+    "client got another instance",
+    "WebSocket kept an instance awake",
+    "WebSocket closed because its instance left",
+    "retiring instance took its client",
+    "new client passed a retiring instance",
+    "revision found healthy",
+    "rolled back",
+    "rolled back at the deadline",
+    "no revision to go back to",
 ];
 
 #[derive(Debug, Default, Clone, PartialEq, Eq)]

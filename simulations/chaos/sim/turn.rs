@@ -18,6 +18,7 @@ use maelstrom::time::{Mono, Now};
 
 use super::machine::Instance;
 use super::process::Process;
+use super::script::Defect;
 use super::wire::{Ask, Message, Waits};
 use super::world::{Todo, World};
 use crate::net::Host;
@@ -370,6 +371,7 @@ impl World {
                         format!("{id} on host {host}"),
                     );
                 }
+                let defect = self.defects.get(&version).copied();
                 let instance = Instance {
                     id: id.clone(),
                     component: name.clone(),
@@ -385,7 +387,9 @@ impl World {
                 self.started(host, instance);
                 let (started, ready) = (ms(self, 1, 50), ms(self, 50, 900));
                 let bad = self.shape(name).map_or(0, |shape| shape.bad_starts);
-                if !self.is_calm && self.chance.below(100) < bad {
+                if defect == Some(Defect::Hangs) {
+                    self.hangs_at_start(host, id);
+                } else if defect.is_some() || (!self.is_calm && self.chance.below(100) < bad) {
                     let (phase, reason) = (Phase::Start, "it does not start".to_owned());
                     // The next process of the daemon sees that it ended.
                     let exits = Todo::Exits(id.clone(), false);
@@ -419,7 +423,9 @@ impl World {
                 let instance = self.machines[host].instances.get(&id);
                 // A job answers only if it still waits for its event.
                 let has_event = |one: &Instance| one.kind == ComponentKind::Job && one.handled > 0;
-                if !instance.is_some_and(has_event) {
+                if instance.is_some_and(|one| self.defects.contains_key(&one.version)) {
+                    self.hangs_at_start(host, id);
+                } else if !instance.is_some_and(has_event) {
                     self.later(host, ready, runtime(name, Fact::Ready(id)));
                 }
             }

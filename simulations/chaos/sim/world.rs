@@ -29,8 +29,9 @@ use super::process::{InitialState, Process};
 use super::queue::Queue;
 use super::request::{End, Flight, Request};
 use super::schedule::RunningJob;
-use super::script::{Act, Air, Script};
+use super::script::{Act, Air, Defect, Script};
 use super::seen::Seen;
+use super::visit::{Browser, WebSocket};
 use super::wire::Message;
 use crate::net::{Host, Net, NetEvent, Weather};
 use crate::registry::model::Model;
@@ -56,6 +57,10 @@ pub enum Todo {
     Runtime(ComponentName, Fact),
     Arrives(Request),
     Ends(u64),
+    /// A browser sends its next request.
+    Browses(usize),
+    /// The daemon checks the open rollouts.
+    Rollouts,
     NoBody(u64),
     Overdue(u64),
     Looks(SourceName),
@@ -114,6 +119,7 @@ pub struct Machine {
     pub instances: BTreeMap<InstanceId, Instance>,
     pub flights: BTreeMap<u64, Flight>,
     pub waiting: BTreeMap<u64, Request>,
+    pub websockets: Vec<WebSocket>,
     pub memory: u64,
     pub is_next_release: bool,
     /// Power fails at the next write: before it is durable (`false`) or after. Then the machine
@@ -180,6 +186,11 @@ pub struct World {
     pub probed: BTreeMap<u64, ComponentName>,
     /// Components that had no instance when all hosts were probed, and how many starts followed.
     pub cold: BTreeMap<ComponentName, u32>,
+    pub browsers: Vec<Browser>,
+    /// The versions that never start.
+    pub defects: BTreeMap<String, Defect>,
+    /// How many instances of each version have crashed or failed to start.
+    pub crashes: BTreeMap<String, u32>,
 }
 
 /// Used in worlds that restore a disk. The value is so long that a missing member is waited for
@@ -249,6 +260,9 @@ impl World {
             skipped: Vec::new(),
             probed: BTreeMap::new(),
             cold: BTreeMap::new(),
+            browsers: Vec::new(),
+            defects: BTreeMap::new(),
+            crashes: BTreeMap::new(),
             script: script.clone(),
             chance: chance.child("chance"),
         };
@@ -272,6 +286,7 @@ impl World {
                 instances: BTreeMap::new(),
                 flights: BTreeMap::new(),
                 waiting: BTreeMap::new(),
+                websockets: Vec::new(),
                 memory,
                 is_next_release: false,
                 tears: None,
@@ -426,11 +441,13 @@ impl World {
                 self.turn(host);
             }
             Todo::Ends(id) => self.ends(host, id),
+            Todo::Browses(browser) => self.browse(browser),
             // The task belongs to a process that has ended.
             _ if !is_there => {}
             Todo::Resend(to, message) => self.send(host, to, *message),
             Todo::Deadline(call) => self.handle_answer(host, call, None),
             Todo::Chores => self.chores(host),
+            Todo::Rollouts => self.watch_rollouts(host),
             Todo::Retry => self.turn(host),
             Todo::Fact(name, fact) | Todo::Runtime(name, fact) => {
                 if let Some(process) = self.process(host) {
@@ -555,6 +572,7 @@ impl World {
         self.define_all(host);
         self.adopt(host);
         self.chores(host);
+        self.watch_rollouts(host);
         self.turn(host);
     }
 
@@ -583,6 +601,7 @@ impl World {
         let mut dial = None;
         self.close_dead_lines(host);
         self.keep_alive(host);
+        self.sweep_websockets(host);
         if let Some(process) = self.process(host) {
             // The first two hosts are the seeds of every node. A node without live peers also tries
             // all others that it knew.

@@ -1,0 +1,282 @@
+//! Revisions that never start, and the way back: reads and writes the registry as
+//! `src/daemon/registry/rollback.rs` does, and `rollout` decides. Checks what `docs/components.md`
+//! promises of rollouts.
+
+use std::time::Duration;
+
+use maelstrom::activation::Fact;
+use maelstrom::crdt::row::ROW_MAX;
+use maelstrom::crdt::{Key, Kind, Register, Row};
+use maelstrom::failure::Phase;
+use maelstrom::id::{ComponentName, InstanceId};
+use maelstrom::node::ComponentDefinitions as _;
+use maelstrom::rollout::{
+    CHECK_INTERVAL, ChangeReason, Decision, Outcome, Revision, Revisions, decide,
+};
+use serde_json::Value;
+
+use super::faults::{component, row};
+use super::machine::SETTLED;
+use super::process::Process;
+use super::world::{Machine, Todo, World};
+use crate::net::Host;
+
+/// The `rollout.deadline` of the worlds.
+pub const DEADLINE: Duration = Duration::from_secs(15);
+
+/// When the runtime gives up an instance that does not become ready: after the deadline.
+const START_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// After this many failed starts a revision fails, according to the documentation.
+const FAILED_STARTS: u32 = 3;
+
+/// The revisions of a component on one node, and the current one.
+fn revisions(process: &Process, name: &ComponentName) -> Option<(Revisions, Revision)> {
+    let (registry, (_, version)) = (
+        process.replica.registry(),
+        process.components.component(name)?,
+    );
+    let updated = registry
+        .get(Kind::COMPONENT, name.as_str())?
+        .latest()
+        .wall();
+    let copies = registry
+        .get(Kind::REVISIONS, name.as_str())
+        .into_iter()
+        .flat_map(Register::siblings);
+    let copies = copies.filter_map(|copy| Revisions::parse(&copy.row.as_ref()?.bytes));
+    let all = Revisions::merge(copies).with(version.clone(), updated);
+    let current = all.newest_of(&version)?.clone();
+    Some((all, current))
+}
+
+fn revisions_row(name: &ComponentName, all: &Revisions) -> (Key, Option<Row>) {
+    let (key, bytes) = (
+        Key::new(Kind::REVISIONS, name.as_str()).expect("a name"),
+        all.encode(ROW_MAX).into(),
+    );
+    (key, Some(Row { format: 1, bytes }))
+}
+
+impl World {
+    /// The component that has revisions. A world has one at most.
+    fn watched(&self) -> Option<usize> {
+        self.script
+            .mix
+            .components
+            .iter()
+            .position(|shape| shape.rolls_back)
+    }
+
+    /// The row of revisions that is written with a new definition. `None` for the first one.
+    pub fn next_revision(
+        &self,
+        host: Host,
+        name: &ComponentName,
+        doc: &Value,
+        why: ChangeReason,
+    ) -> Option<(Key, Option<Row>)> {
+        let process = self.machines[host].process.as_ref()?;
+        let (mut all, current) = revisions(process, name)?;
+        let before = process
+            .replica
+            .registry()
+            .get(Kind::COMPONENT, name.as_str())?
+            .winner()?;
+        let before: Value = serde_json::from_slice(&before.bytes).expect("our own document");
+        let serves = process
+            .node
+            .view()
+            .status()
+            .serves(name, &current.fingerprint);
+        all.conclude(&current.fingerprint, &why, serves);
+        let version = doc["command"][1].as_str()?.to_owned();
+        all.push(
+            (&current.fingerprint, &before),
+            version,
+            self.now(host).wall,
+            why,
+            doc.clone(),
+        );
+        Some(revisions_row(name, &all))
+    }
+
+    /// An instance runs and never becomes ready.
+    pub fn hangs_at_start(&mut self, host: Host, id: InstanceId) {
+        let (name, at) = (id.component(), self.net.now().after(START_TIMEOUT));
+        let fact = Fact::StartFailed {
+            id,
+            phase: Phase::Ready,
+            reason: "it does not listen".to_owned(),
+            log: Vec::new(),
+        };
+        self.later(host, at, Todo::Runtime(name, fact));
+    }
+
+    /// Checks the rollout, now and then again and again.
+    pub fn watch_rollouts(&mut self, host: Host) {
+        // The last checks need a registry that no longer changes.
+        let Some(index) = self.watched().filter(|_| self.probed.is_empty()) else {
+            return;
+        };
+        self.later(host, self.net.now().after(CHECK_INTERVAL), Todo::Rollouts);
+        let name = component(index);
+        let Some((mut all, current, decision)) = self.decide_rollout(host, &name) else {
+            return;
+        };
+        self.note(host, || {
+            format!("{name} {}: {decision:?}", current.fingerprint)
+        });
+        self.judge_decision(host, &name, &all, &current, &decision);
+        let back_to = decision.back_to.and_then(|to| all.get(to));
+        let (what, rows) = match (decision.outcome, back_to) {
+            (Outcome::Failed { problem }, Some(good)) => {
+                let what = match problem.starts_with("not ready") {
+                    true => "rolled back at the deadline",
+                    false => "rolled back",
+                };
+                let doc = good
+                    .doc
+                    .as_ref()
+                    .expect("a revision to go back to has its document");
+                let why = ChangeReason::Rollback {
+                    of: current.number,
+                    to: good.number,
+                    problem,
+                };
+                let key = Key::new(Kind::COMPONENT, name.as_str()).expect("a name");
+                let history = self.next_revision(host, &name, doc, why);
+                (
+                    what,
+                    history.into_iter().chain([(key, Some(row(doc)))]).collect(),
+                )
+            }
+            (outcome, _) => {
+                let what = match outcome {
+                    Outcome::Healthy => "revision found healthy",
+                    Outcome::Failed { .. } => "no revision to go back to",
+                };
+                all.mark(current.number, outcome);
+                (what, vec![revisions_row(&name, &all)])
+            }
+        };
+        if self.write(host, rows) {
+            self.seen.note(what);
+        }
+        self.turn(host);
+    }
+
+    fn decide_rollout(
+        &mut self,
+        host: Host,
+        name: &ComponentName,
+    ) -> Option<(Revisions, Revision, Decision)> {
+        let now = self.now(host);
+        let process = self.process(host)?;
+        let view = process.node.view();
+        if process.trials.are_outdated(view.current_since(now))
+            || view.placement().owner(name) != Some(process.id)
+        {
+            return None;
+        }
+        let (all, current) = revisions(process, name)?;
+        let status = view.status();
+        let (instances, failures) = (status.instance_reports(name), status.start_failures(name));
+        let observed =
+            process
+                .trials
+                .observe(name, &current.fingerprint, instances, failures, now.mono)?;
+        let rollout = process.components.component(name)?.0.rollout;
+        // The worlds have no settings.
+        let decision = decide(&all, current.number, &observed, rollout, |_| true)?;
+        Some((all, current, decision))
+    }
+
+    /// Fails the world if a decision contradicts what the world knows of the versions.
+    fn judge_decision(
+        &mut self,
+        host: Host,
+        name: &ComponentName,
+        all: &Revisions,
+        current: &Revision,
+        decision: &Decision,
+    ) {
+        let (now, version) = (self.net.now(), &current.fingerprint);
+        let works = |revision: &Revision| !self.defects.contains_key(&revision.fingerprint);
+        let has_served = |revision: &Revision| {
+            let process = self.machines[host].process.as_ref();
+            revision.is_healthy()
+                || process
+                    .is_some_and(|one| one.node.view().status().serves(name, &revision.fingerprint))
+        };
+        let is_well = |machine: &Machine| {
+            machine
+                .well
+                .is_some_and(|since| now.since(since) > DEADLINE + SETTLED)
+        };
+        let crashes = self.crashes.get(version).copied().unwrap_or(0);
+        let property = match (
+            &decision.outcome,
+            decision.back_to.and_then(|to| all.get(to)),
+        ) {
+            (Outcome::Healthy, _) if works(current) => return,
+            (Outcome::Healthy, _) => "a revision that never starts is not healthy",
+            (Outcome::Failed { .. }, Some(back)) if !works(back) => {
+                "a rollback goes to a revision that worked"
+            }
+            (Outcome::Failed { problem }, _) if works(current) => {
+                // The owner may not hear that an instance is ready, or the only one may have crashed.
+                let may_be_late = crashes > 0 || !self.machines.iter().all(is_well);
+                if crashes >= FAILED_STARTS || (problem.starts_with("not ready") && may_be_late) {
+                    return;
+                }
+                "a revision that works does not fail"
+            }
+            (Outcome::Failed { .. }, Some(_)) => return,
+            (Outcome::Failed { .. }, None) => {
+                let mut earlier = all
+                    .iter()
+                    .filter(|one| one.number < current.number && one.doc.is_some());
+                if !earlier.any(has_served) {
+                    return;
+                }
+                "a revision that fails is rolled back"
+            }
+        };
+        let text = format!(
+            "host {host} decides {decision:?} of {name} {version}, which crashed {crashes} times"
+        );
+        self.fail(property, text);
+    }
+
+    /// The current revision on the first host, if it never starts.
+    fn broken_revision(&self) -> Option<(usize, Revision)> {
+        let index = self.watched()?;
+        let (_, current) = revisions(self.machines[0].process.as_ref()?, &component(index))?;
+        self.defects
+            .contains_key(&current.fingerprint)
+            .then_some((index, current))
+    }
+
+    /// Puts a revision that works, as an operator does, if the cluster had none to go back to or has no
+    /// reason to try the broken one. The cluster must end all other rollouts by itself.
+    pub fn repair_revision(&mut self) {
+        if let Some((index, broken)) = self.broken_revision()
+            && (broken.has_failed()
+                || self.script.mix.components[index].min == 0
+                || self.is_memory_scarce())
+        {
+            self.put(0, index, None);
+        }
+    }
+
+    /// Checks that the current revision is one that starts.
+    pub fn check_revision(&self) -> Result<(), String> {
+        match self.broken_revision() {
+            Some((_, broken)) => Err(format!(
+                "a revision that never starts is not given up: {broken:?}"
+            )),
+            None => Ok(()),
+        }
+    }
+}

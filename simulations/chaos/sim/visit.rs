@@ -1,0 +1,327 @@
+//! Browsers: clients that keep the cookie of their instance, come through any host, and hold
+//! WebSockets open. Checks what `docs/components.md` and `docs/applications.md` promise them.
+//!
+//! Their requests take the path of all others, in `request`.
+
+use std::time::Duration;
+
+use maelstrom::activation::Fact;
+use maelstrom::endpoints::Grace;
+use maelstrom::id::{ComponentName, InstanceId};
+use maelstrom::model::instance::InstanceState;
+use maelstrom::placement::dispatch::{Dispatch, Scope};
+use maelstrom::time::Mono;
+
+use super::request::{End, Kind, PATIENCE, Permit, Request};
+use super::wire::Message;
+use super::world::{Todo, World};
+use crate::net::Host;
+
+/// How long a client waits for its instance, according to the documentation.
+const WAITS: Duration = Duration::from_secs(10);
+
+/// How many sweeps, a second apart, may leave a WebSocket open after its instance began to leave: the
+/// documentation says ten seconds.
+const SWEEPS_MAX: u32 = 10;
+
+/// The idle time after which a service of the worlds is frozen.
+const IDLE: Duration = Duration::from_secs(2);
+
+#[derive(Debug)]
+pub struct Browser {
+    component: ComponentName,
+    /// When the page is closed.
+    until: Mono,
+    pause_ms: u64,
+    has_websocket: bool,
+    /// Until when the last handshake of its WebSocket may be under way.
+    connects_until: Mono,
+    cookie: Option<InstanceId>,
+}
+
+/// What a browser's request has beside those of other clients.
+#[derive(Debug, Clone)]
+pub struct Visit {
+    browser: usize,
+    pub opens_websocket: bool,
+    cookie: Option<InstanceId>,
+    has_arrived: bool,
+    /// The host and process whose instance must get the request. `None` if a fault may prevent that.
+    pub expected: Option<(Host, u64)>,
+}
+
+/// An open WebSocket, on the host of its instance.
+#[derive(Debug)]
+pub struct WebSocket {
+    browser: usize,
+    /// The host and process through which it came.
+    entrance: (Host, u64),
+    pub permit: Permit,
+    grace: Grace,
+    /// How many sweeps have found its instance leaving.
+    sweeps: u32,
+}
+
+impl World {
+    pub fn begin_visit(
+        &mut self,
+        component: ComponentName,
+        until: Mono,
+        pause_ms: u64,
+        has_websocket: bool,
+    ) {
+        self.browsers.push(Browser {
+            component,
+            until,
+            pause_ms,
+            has_websocket,
+            connects_until: Mono(0),
+            cookie: None,
+        });
+        self.browse(self.browsers.len() - 1);
+    }
+
+    /// A browser opens its WebSocket if that is closed, or loads some files at once.
+    pub fn browse(&mut self, index: usize) {
+        let (now, browser) = (self.net.now(), &self.browsers[index]);
+        if now >= browser.until {
+            return;
+        }
+        let (name, cookie) = (browser.component.clone(), browser.cookie.clone());
+        let mut websockets = self.machines.iter().flat_map(|one| &one.websockets);
+        let opens_websocket = browser.has_websocket
+            && now >= browser.connects_until
+            && !websockets.any(|one| one.browser == index);
+        let host = self.chance.below(self.machines.len() as u64) as Host;
+        let next = now.after(Duration::from_millis(self.chance.below(browser.pause_ms)));
+        self.net
+            .later(host, next, Message::Todo(None, Todo::Browses(index).into()));
+        if self.machines[host].process.is_none() || self.machines[host].paused.is_some() {
+            return;
+        }
+        if opens_websocket {
+            self.browsers[index].connects_until = now.after(PATIENCE);
+        }
+        let count = if opens_websocket {
+            1
+        } else {
+            1 + self.chance.below(3)
+        };
+        for _ in 0..count {
+            let takes = Duration::from_millis(1 + self.chance.below(200));
+            let mut request =
+                self.new_request(host, name.clone(), takes, Kind::Client { once: false });
+            request.dispatch = Dispatch::new(Scope::Cluster, cookie.clone());
+            request.visit = Some(Visit {
+                browser: index,
+                opens_websocket,
+                cookie: cookie.clone(),
+                has_arrived: false,
+                expected: None,
+            });
+            self.book.asked(&request);
+            self.later(host, now, Todo::Arrives(request));
+        }
+    }
+
+    /// A browser gets its response, which names the instance.
+    pub fn keep_cookie(&mut self, request: &Request, end: &End) {
+        let Some(visit) = &request.visit else { return };
+        let browser = &mut self.browsers[visit.browser];
+        if visit.opens_websocket {
+            browser.connects_until = Mono(0);
+        }
+        if let End::Answered { instance, .. } = end {
+            browser.cookie = instance.clone();
+        }
+    }
+
+    // ---- affinity ----
+
+    /// The process that has this instance, if the instance serves and the process does not stop.
+    fn keeper_of(&self, id: &InstanceId) -> Option<(Host, u64)> {
+        let host = self
+            .machines
+            .iter()
+            .position(|one| one.instances.contains_key(id))?;
+        let process = self.machines[host].process.as_ref()?;
+        let serves = matches!(
+            process.state_of(id)?,
+            InstanceState::Ready | InstanceState::Frozen
+        );
+        (serves && !process.stops).then_some((host, process.start))
+    }
+
+    /// Notes where a request must go that has just arrived: to the instance of its cookie, if this host
+    /// has heard of that instance.
+    pub fn expect_return(&self, host: Host, request: &mut Request) {
+        let Some(visit) = request.visit.as_mut().filter(|visit| !visit.has_arrived) else {
+            return;
+        };
+        visit.has_arrived = true;
+        if let (Some(cookie), Some(process)) = (&visit.cookie, &self.machines[host].process) {
+            let status = process.node.view().status();
+            let is_known = status
+                .instance_reports(&request.component)
+                .any(|one| one.id == cookie.as_str());
+            visit.expected = self.keeper_of(cookie).filter(|_| is_known);
+        }
+    }
+
+    /// Called when a request gets an instance. Fails the world if its client has another one that still
+    /// serves, and has not waited long enough for it.
+    pub fn judge_return(&mut self, host: Host, request: &Request, got: &InstanceId) {
+        let Some(Visit {
+            cookie: Some(cookie),
+            expected,
+            ..
+        }) = &request.visit
+        else {
+            return;
+        };
+        if cookie == got {
+            return self.seen.note(match host == request.entrance.0 {
+                true => "client returned to its instance",
+                false => "client returned through another node",
+            });
+        }
+        self.seen.note("client got another instance");
+        let waited = PATIENCE - request.deadline.since(self.net.now());
+        if waited < WAITS && expected.is_some() && *expected == self.keeper_of(cookie) {
+            let text = format!(
+                "request {} for {cookie} got {got} after {waited:?}",
+                request.id
+            );
+            self.fail("a client returns to its instance", text);
+        }
+    }
+
+    /// Called when a request has looked for a free permit. Fails the world if a new client got one of a
+    /// retiring instance. A request from the queue may get one: no other node has taken it.
+    pub fn judge_retiring(&mut self, host: Host, request: &Request, got: Option<&Permit>) {
+        if self.browsers.is_empty() {
+            return;
+        }
+        let is_new = request.dispatch.instance().is_none();
+        match got
+            .map(|permit| &permit.endpoint)
+            .filter(|one| one.is_retiring())
+        {
+            Some(endpoint) if is_new => {
+                let text = format!("request {} got {}", request.id, endpoint.instance);
+                self.fail("a retiring instance takes no new client", text);
+            }
+            Some(_) => self.seen.note("retiring instance took its client"),
+            None => {
+                let live = self
+                    .process(host)
+                    .map(|one| one.endpoint_sets.get(&request.component).live());
+                if is_new && live.is_some_and(|live| live.iter().any(|one| one.is_retiring())) {
+                    self.seen.note("new client passed a retiring instance");
+                }
+            }
+        }
+    }
+
+    // ---- WebSockets ----
+
+    /// An instance has accepted a WebSocket. If the request had a permit, others may use that now.
+    pub fn open_websocket(&mut self, host: Host, request: &Request, mut permit: Permit) {
+        let (Some(visit), Some(process)) = (&request.visit, self.process(host)) else {
+            return;
+        };
+        let limit = process.connection_limit(&request.component);
+        if !permit.is_connection && permit.endpoint.try_connect(limit) {
+            permit.release(self.net.now());
+            permit.is_connection = true;
+        }
+        self.note(host, || {
+            format!(
+                "{}: a WebSocket to {}",
+                request.id, permit.endpoint.instance
+            )
+        });
+        self.machines[host].websockets.push(WebSocket {
+            browser: visit.browser,
+            entrance: request.entrance,
+            permit,
+            grace: Grace::default(),
+            sweeps: 0,
+        });
+    }
+
+    /// Closes the WebSockets whose page or entrance is gone, and those whose instance leaves. The proxy
+    /// also looks once a second.
+    pub fn sweep_websockets(&mut self, host: Host) {
+        let now = self.net.now();
+        let mut closed = Vec::new();
+        for mut websocket in std::mem::take(&mut self.machines[host].websockets) {
+            let (entrance, start) = websocket.entrance;
+            let is_wanted = now < self.browsers[websocket.browser].until
+                && self.process(entrance).is_some_and(|one| one.start == start);
+            let is_over = websocket
+                .grace
+                .is_over(&websocket.permit.endpoint, None, now);
+            self.judge_websocket(host, &mut websocket, is_over);
+            match is_wanted && !is_over {
+                true => self.machines[host].websockets.push(websocket),
+                false => closed.push(websocket),
+            }
+        }
+        self.close_websockets(host, closed);
+    }
+
+    /// Fails the world unless the node closes a WebSocket if and only if its instance leaves.
+    fn judge_websocket(&mut self, host: Host, websocket: &mut WebSocket, is_over: bool) {
+        let endpoint = &websocket.permit.endpoint;
+        let (id, state) = (
+            &endpoint.instance,
+            self.process(host)
+                .and_then(|one| one.state_of(&endpoint.instance)),
+        );
+        let stays = state == Some(InstanceState::Ready);
+        websocket.sweeps += u32::from(!stays);
+        if is_over && stays {
+            self.fail(
+                "a WebSocket stays open while its instance stays",
+                format!("{id} on host {host}"),
+            );
+        } else if is_over {
+            self.seen.note("WebSocket closed because its instance left");
+        } else if websocket.sweeps > SWEEPS_MAX {
+            self.fail(
+                "a WebSocket is closed when its instance leaves",
+                format!("{id} on host {host} is {state:?}"),
+            );
+        } else if stays && self.net.now().since(endpoint.last_release()) > IDLE {
+            self.seen.note("WebSocket kept an instance awake");
+        }
+    }
+
+    /// An instance is gone, and its WebSockets with it.
+    pub fn break_websockets(&mut self, host: Host, id: &InstanceId) {
+        let all = std::mem::take(&mut self.machines[host].websockets).into_iter();
+        let (closed, open) = all.partition(|one| one.permit.endpoint.instance == *id);
+        self.machines[host].websockets = open;
+        self.close_websockets(host, closed);
+    }
+
+    fn close_websockets(&mut self, host: Host, closed: Vec<WebSocket>) {
+        for WebSocket { permit, .. } in closed {
+            let (now, id) = (self.net.now(), &permit.endpoint.instance);
+            self.note(host, || format!("a WebSocket to {id} is closed"));
+            permit.release(now);
+            self.later(host, now, Todo::Fact(id.component(), Fact::Freed));
+        }
+    }
+
+    /// Checks that no browser will send anything more.
+    pub fn check_visits(&self) -> Result<(), String> {
+        let is_open = self.browsers.iter().any(|one| self.net.now() < one.until)
+            || self.machines.iter().any(|one| !one.websockets.is_empty());
+        match is_open {
+            true => Err("pages are open".to_owned()),
+            false => Ok(()),
+        }
+    }
+}
