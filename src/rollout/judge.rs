@@ -20,7 +20,8 @@ const FAILED_STARTS: u32 = 3;
 /// What was observed of the current definition.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Observation {
-    /// For how long it has been tried: since its first instance or failed start.
+    /// For how long it has been tried: since its first instance or failed start, or since an instance
+    /// was last ready.
     pub tried: Duration,
     /// For how long one of its instances has been ready; `None` if none is.
     pub ready: Option<Duration>,

@@ -26,8 +26,9 @@ pub struct Trials {
 #[derive(Debug)]
 struct Trial {
     fingerprint: String,
-    /// For how long it has been tried, without the time in which its image was fetched: a large image
-    /// over a thin line is no failure. A fetch that gets no bytes ends by itself.
+    /// For how long it has been tried since an instance of it was last ready, without the time in which
+    /// its image was fetched: a large image over a thin line is no failure. A fetch that gets no bytes
+    /// ends by itself.
     tried: Duration,
     /// The last check.
     at: Mono,
@@ -99,7 +100,10 @@ impl Trials {
             .filter(|(id, _)| ready.contains(&id.as_str()));
         trial.ready = known.or_else(|| Some(((*ready.first()?).to_owned(), now)));
         let passed = now.since(std::mem::replace(&mut trial.at, now));
-        if !is_fetched {
+        if trial.ready.is_some() {
+            // The instances of a job come and go, and none serves long enough to end the trial.
+            trial.tried = Duration::ZERO;
+        } else if !is_fetched {
             trial.tried += passed;
         }
         observation.tried = trial.tried;
@@ -136,6 +140,14 @@ mod tests {
         assert_eq!(tried(&mut trials, InstanceState::Pulling, 600), 0);
         assert_eq!(tried(&mut trials, InstanceState::Starting, 602), 2);
         assert_eq!(tried(&mut trials, InstanceState::Pulling, 900), 2);
+    }
+
+    #[test]
+    fn the_deadline_begins_again_when_an_instance_was_ready() {
+        let mut trials = Trials::default();
+        tried(&mut trials, InstanceState::Starting, 0);
+        tried(&mut trials, InstanceState::Ready, 599);
+        assert_eq!(tried(&mut trials, InstanceState::Starting, 601), 2);
     }
 
     #[test]
