@@ -221,6 +221,25 @@ bugs! {
     /// nothing running.
     StartForEach = "start-for-each", "each waiting event starts an instance";
 
+    // ---- clients that stay: `activation::affinity`, `endpoints` ----
+
+    /// A client waits ten seconds for its instance. Shows when that one is full or frozen.
+    AffinityWaitSkipped = "affinity-wait-skipped", "a client takes any instance as soon as its own has no free permit";
+    /// An instance with an open WebSocket is not idle. Shows when a page asks for nothing else.
+    ConnectionsUncounted = "connections-uncounted", "open WebSockets do not count as use of an instance";
+    /// The WebSockets of an instance that leaves are closed after ten seconds. Shows when a component
+    /// is changed, or a node is drained, while pages are open.
+    GraceNeverEnds = "grace-never-ends", "a WebSocket stays open although its instance leaves";
+    /// A retiring instance takes no new clients. Shows when pages keep an instance that is not needed.
+    RetiringIgnored = "retiring-ignored", "a retiring instance takes new clients";
+
+    // ---- rollouts: `rollout` ----
+
+    /// A rollback goes to a revision that worked. Shows when two revisions in a row never start.
+    BackToUntried = "back-to-untried", "a rollback goes to the previous revision, whether it worked or not";
+    /// A revision that works is not rolled back. Shows when its first start takes a moment.
+    DeadlineAtOnce = "deadline-at-once", "a revision fails as soon as it is tried and no instance of it is ready";
+
     // ---- queues: `consumer` ----
 
     /// A message is deleted only after it was handled successfully. Shows when a node dies while
