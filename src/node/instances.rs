@@ -3,6 +3,9 @@
 //! [`Instances::handle`] takes a fact and a time, [`Instances::poll_effect`] returns the [`Effect`]s
 //! one by one, and [`Instances::poll_timeout`] says when to call again.
 
+mod steps;
+mod timers;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
@@ -12,6 +15,8 @@ use crate::id::{ComponentName, InstanceId};
 use crate::model::Component;
 use crate::rng::Rng;
 use crate::time::{Mono, Now};
+use steps::Step;
+use timers::Timers;
 
 /// The sum over all instances of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -60,9 +65,7 @@ pub struct Instances {
     /// Components whose next start waits for memory.
     short_of_memory: BTreeSet<ComponentName>,
     activations: BTreeMap<ComponentName, Activation>,
-    /// When each component wants to be called; `due` is the reverse index.
-    timers: BTreeSet<(Mono, ComponentName)>,
-    due: BTreeMap<ComponentName, Mono>,
+    timers: Timers,
     effects: VecDeque<(ComponentName, Effect)>,
     scratch: Vec<Effect>,
     /// Components whose instances changed since the last [`Instances::take_changed`].
@@ -83,8 +86,7 @@ impl Instances {
             waiting_to_start: BTreeSet::new(),
             short_of_memory: BTreeSet::new(),
             activations: BTreeMap::new(),
-            timers: BTreeSet::new(),
-            due: BTreeMap::new(),
+            timers: Timers::default(),
             effects: VecDeque::new(),
             scratch: Vec::new(),
             changed: BTreeSet::new(),
@@ -141,7 +143,15 @@ impl Instances {
     /// component if it is new. That may wait until the first event or instance needs it, unless the
     /// component has a minimum of instances.
     pub fn handle(&mut self, name: ComponentName, fact: Fact, now: Now) {
-        self.component(name, fact, now);
+        if let Fact::Define(component, fingerprint) = &fact
+            && !self.activations.contains_key(&name)
+        {
+            self.define(Arc::clone(component), fingerprint.clone());
+            if self.draining {
+                self.run(name.clone(), Fact::Drain, now);
+            }
+        }
+        self.run(name, fact, now);
         self.handle_timeout(now);
     }
 
@@ -166,7 +176,7 @@ impl Instances {
         self.draining = true;
         let names: Vec<_> = self.activations.keys().cloned().collect();
         for name in names {
-            self.component(name, Fact::Drain, now);
+            self.run(name, Fact::Drain, now);
         }
         self.handle_timeout(now);
     }
@@ -177,7 +187,7 @@ impl Instances {
             if moment > now.mono {
                 break;
             }
-            self.component(name, Fact::Tick, now);
+            self.run(name, Fact::Tick, now);
         }
     }
 
@@ -185,7 +195,7 @@ impl Instances {
     pub fn settle_all(&mut self, now: Now) {
         let names: Vec<_> = self.activations.keys().cloned().collect();
         for name in names {
-            self.component(name, Fact::Tick, now);
+            self.run(name, Fact::Tick, now);
         }
     }
 
@@ -205,17 +215,11 @@ impl Instances {
         self.timers.first().map(|&(moment, _)| moment)
     }
 
-    fn component(&mut self, name: ComponentName, fact: Fact, now: Now) {
-        if let Fact::Define(component, fingerprint) = &fact
-            && !self.activations.contains_key(&name)
-        {
-            self.define(Arc::clone(component), fingerprint.clone());
-            if self.draining {
-                self.component(name.clone(), Fact::Drain, now);
-            }
-        }
+    /// Hands a fact to one component, records what has changed, and returns what follows for the others.
+    fn apply(&mut self, name: ComponentName, fact: Fact, now: Now) -> Vec<Step> {
         let Some(activation) = self.activations.get_mut(&name) else {
-            return self.refuse_unknown(name, fact);
+            self.refuse_unknown(name, fact);
+            return Vec::new();
         };
         // Only new demand, a new definition, a tick, or a component that was not short of memory
         // before are reasons to stop instances of others, or to refuse events. Otherwise the
@@ -228,156 +232,73 @@ impl Instances {
             fact,
             Fact::Stopped(..) | Fact::Exited { .. } | Fact::StartFailed { .. }
         );
+        let mut next = Vec::new();
         // A download needs no processor.
-        let has_freed_start = if let Fact::Pulling(id)
+        if let Fact::Pulling(id)
         | Fact::Ready(id)
         | Fact::StartFailed { id, .. }
         | Fact::NoRuntime(id, ..)
         | Fact::Exited { id, .. }
         | Fact::Stopped(id, _) = &fact
+            && self.starting.remove(id).is_some()
         {
-            self.starting.remove(id).is_some()
-        } else {
-            false
-        };
+            next.push(Step::OfferStart);
+        }
         self.starting
             .retain(|_, since| now.mono.since(*since) < START_SHARE);
-        let before = Totals::of(Some(activation));
         let room = Room {
             unused: self.capacity.saturating_sub(self.totals.used),
             memory: self.capacity.saturating_sub(self.totals.reserved),
             starts: self.starts_max.saturating_sub(self.starting.len()),
         };
+        let before = Totals::of(Some(activation));
         activation.handle(fact, now, room, &mut self.rng, &mut self.scratch);
-        let started = self.scratch.iter().filter_map(|effect| {
-            if let Effect::Start(id, ..) = effect {
-                Some((id.clone(), now.mono))
-            } else {
-                None
-            }
-        });
-        self.starting.extend(started);
-        let after = Totals::of(Some(activation));
+        let (after, short) = (Totals::of(Some(activation)), activation.missing_memory());
         self.totals.replace(before, after);
-        let (short, is_gone) = (activation.missing_memory(), activation.is_gone());
-        match activation.waits_to_start() {
-            true => _ = self.waiting_to_start.insert(name.clone()),
-            false => _ = self.waiting_to_start.remove(&name),
+        self.record(&name, now);
+        if after.reserved < before.reserved || ends {
+            // This component tries again as well, because it did not see the memory that it freed. The
+            // others try even if a successor took the memory at once, since they were counting on it.
+            next.push(Step::OfferMemory(short.map(|_| name)));
+        } else {
+            next.push(Step::SetShort(name.clone(), short.is_some()));
+            next.extend(
+                short
+                    .filter(|_| is_new)
+                    .map(|bytes| Step::MakeRoom(name, bytes)),
+            );
         }
+        next
+    }
+
+    /// Takes the effects of a component that has handled a fact, and notes when it is called again.
+    fn record(&mut self, name: &ComponentName, now: Now) {
+        let Some(activation) = self.activations.get_mut(name) else {
+            return;
+        };
+        for effect in &self.scratch {
+            if let Effect::Start(id, ..) = effect {
+                self.starting.insert(id.clone(), now.mono);
+            }
+        }
+        set_member(
+            &mut self.waiting_to_start,
+            name,
+            activation.waits_to_start(),
+        );
+        let is_gone = activation.is_gone();
         if activation.take_changed() || is_gone {
             self.changed.insert(name.clone());
         }
-        let next = if is_gone {
-            None
-        } else {
-            activation.poll_timeout()
-        };
-        if is_gone {
-            self.activations.remove(&name);
-        }
         // A moment that has already passed counts for the next turn: each turn handles a component
         // once.
-        let next = next.map(|moment| moment.max(Mono(now.mono.0 + 1)));
-        if let Some(before) = self.due.remove(&name) {
-            self.timers.remove(&(before, name.clone()));
+        let due = activation.poll_timeout().filter(|_| !is_gone);
+        self.timers
+            .set(name, due.map(|due| due.max(Mono(now.mono.0 + 1))));
+        if is_gone {
+            self.activations.remove(name);
         }
-        if let Some(moment) = next {
-            self.due.insert(name.clone(), moment);
-            self.timers.insert((moment, name.clone()));
-        }
-        self.collect(&name);
-        if has_freed_start {
-            let mut waiting: Vec<_> = std::mem::take(&mut self.waiting_to_start)
-                .into_iter()
-                .map(|name| {
-                    (
-                        self.activations
-                            .get(&name)
-                            .and_then(Activation::waits_since),
-                        name,
-                    )
-                })
-                .collect();
-            // Those without events come last.
-            waiting.sort_by_key(|(since, _)| since.unwrap_or(Mono(u64::MAX)));
-            for (_, name) in waiting {
-                self.component(name, Fact::Tick, now);
-            }
-        }
-        if after.reserved < before.reserved || ends {
-            // Memory has become free, or an instance has ended: all components that wait for memory
-            // try again. That includes this one, which did not see the memory that it freed. It
-            // also applies if the successor of the ended instance took the memory at once, since
-            // others were counting on it. Components with waiting events come first: memory that
-            // was freed for them must not go back to the component that gave it.
-            let waits = |name: &ComponentName| {
-                self.activations
-                    .get(name)
-                    .is_some_and(|one| one.waiting() > 0)
-            };
-            self.short_of_memory.extend(short.map(|_| name));
-            let (first, rest): (Vec<_>, Vec<_>) = std::mem::take(&mut self.short_of_memory)
-                .into_iter()
-                .partition(waits);
-            first
-                .into_iter()
-                .chain(rest)
-                .for_each(|name| self.component(name, Fact::Tick, now));
-            return;
-        }
-        match short {
-            Some(reserve) => {
-                self.short_of_memory.insert(name.clone());
-                if is_new {
-                    self.make_room(name, reserve, now);
-                }
-            }
-            None => drop(self.short_of_memory.remove(&name)),
-        }
-    }
-
-    /// Stops unused instances of other components, the longest unused first and no more than
-    /// necessary, so that `reserve` bytes become free. If all of them together are not enough, none
-    /// is stopped, and the component gets [`Fact::NoRoom`].
-    fn make_room(&mut self, name: ComponentName, reserve: u64, now: Now) {
-        let left = self.capacity.saturating_sub(self.totals.reserved);
-        let leaving = self
-            .activations
-            .values()
-            .fold(0_u64, |sum, one| sum.saturating_add(one.leaving(now.mono)));
-        let mut missing = reserve.saturating_sub(left.saturating_add(leaving));
-        let for_an_event = self
-            .activations
-            .get(&name)
-            .is_some_and(|one| one.waiting() > 0);
-        let others = self
-            .activations
-            .values()
-            .filter(|one| one.component().name != name);
-        let mut spares: Vec<_> = others
-            .flat_map(|other| other.evictable(for_an_event))
-            .collect();
-        let all = spares
-            .iter()
-            .fold(0_u64, |sum, (_, _, reserve)| sum.saturating_add(*reserve));
-        if all < missing {
-            return self.component(
-                name,
-                Fact::NoRoom {
-                    left,
-                    capacity: self.capacity,
-                },
-                now,
-            );
-        }
-        spares.sort();
-        for (_, id, freed) in spares {
-            if missing == 0 {
-                return;
-            }
-            missing = missing.saturating_sub(freed);
-            self.component(id.component(), Fact::Evict(id, name.clone()), now);
-        }
+        self.collect(name);
     }
 
     /// Refuses an event whose component is gone: every ticket is answered exactly once.
@@ -393,6 +314,13 @@ impl Instances {
         self.effects
             .extend(self.scratch.drain(..).map(|effect| (name.clone(), effect)));
     }
+}
+
+fn set_member(set: &mut BTreeSet<ComponentName>, name: &ComponentName, is_member: bool) {
+    match is_member {
+        true => set.insert(name.clone()),
+        false => set.remove(name),
+    };
 }
 
 #[cfg(test)]
