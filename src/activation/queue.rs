@@ -104,7 +104,7 @@ impl Queue {
         self.bound.iter().filter_map(waiter).collect()
     }
 
-    /// When the first of them takes any instance.
+    /// When the oldest event that waits for a certain instance gives that up and takes any instance.
     pub fn next_unbound(&self) -> Option<Mono> {
         let (arrival, _) = self.bound.first_key_value()?;
         Some(self.order.get(arrival)?.since.after(AFFINITY_WAIT))

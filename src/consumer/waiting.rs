@@ -57,7 +57,7 @@ impl WaitingMessages {
         });
     }
 
-    /// Returns a message that had left its line to the front.
+    /// Puts a message back at the front of its line, because its delivery reached no instance.
     pub(super) fn push_front(&mut self, key: u64, group: Option<&Arc<str>>) {
         self.waiting += 1;
         self.change(group, |line| {

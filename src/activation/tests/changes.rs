@@ -5,7 +5,11 @@ use super::*;
 #[test]
 fn a_changed_definition_starts_the_new_instance_before_the_old_one_goes() {
     let (mut world, old) = World::warm(|_| {});
-    let held = world.activation.endpoints().try_acquire(0).expect("a slot");
+    let held = world
+        .activation
+        .endpoints()
+        .try_acquire(0)
+        .expect("a permit");
     world.fact(Fact::Define(component(|_| {}), "v2".into()));
     let new = world.starts().pop().expect("a start");
     assert!(
@@ -17,7 +21,11 @@ fn a_changed_definition_starts_the_new_instance_before_the_old_one_goes() {
         "the old one serves on"
     );
     world.up(&new);
-    let endpoint = world.activation.endpoints().try_acquire(0).expect("a slot");
+    let endpoint = world
+        .activation
+        .endpoints()
+        .try_acquire(0)
+        .expect("a permit");
     assert_eq!(endpoint.instance, new);
     assert!(world.stops().is_empty(), "it still holds two events");
     held.release(world.now.mono);
@@ -29,7 +37,11 @@ fn a_changed_definition_starts_the_new_instance_before_the_old_one_goes() {
 #[test]
 fn what_ends_on_an_old_instance_does_not_wake_the_new_one() {
     let (mut world, _) = World::warm(|_| {});
-    let held = world.activation.endpoints().try_acquire(0).expect("a slot");
+    let held = world
+        .activation
+        .endpoints()
+        .try_acquire(0)
+        .expect("a permit");
     let soon = Duration::from_secs(2);
     world.fact(Fact::Define(
         component(|c| c.freeze_after = Some(soon)),

@@ -83,7 +83,11 @@ fn an_event_that_comes_while_the_instance_freezes_is_answered_by_it() {
 #[test]
 fn an_open_stream_keeps_its_instance_warm() {
     let (mut world, id) = World::warm(|_| {});
-    let endpoint = world.activation.endpoints().try_acquire(0).expect("a slot");
+    let endpoint = world
+        .activation
+        .endpoints()
+        .try_acquire(0)
+        .expect("a permit");
     for _ in 0..100 {
         world.pass(Duration::from_secs(10));
         world.fact(Fact::Checked(id.clone(), Ok(())));
@@ -107,7 +111,13 @@ fn an_instance_that_events_need_beside_another_is_not_frozen_again_and_again() {
     world.target(2, 0);
     // All remaining events are on one of them.
     let claimed: Vec<_> = (0..6)
-        .map(|_| world.activation.endpoints().try_acquire(0).expect("a slot"))
+        .map(|_| {
+            world
+                .activation
+                .endpoints()
+                .try_acquire(0)
+                .expect("a permit")
+        })
         .collect();
     let (held, over): (Vec<_>, Vec<_>) = claimed
         .into_iter()

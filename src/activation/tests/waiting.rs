@@ -230,7 +230,7 @@ fn what_was_started_for_an_event_without_another_way_is_kept_for_the_next_ones_w
         }));
         let id = world.starts().pop().expect("a start");
         world.up(&id);
-        let (_, endpoint) = world.grants().pop().expect("a slot");
+        let (_, endpoint) = world.grants().pop().expect("a permit");
         endpoint.release(world.now.mono);
         world.fact(target(after));
         // The planned instance is ready.
