@@ -13,11 +13,13 @@
 mod affinity;
 mod instance;
 mod lifecycle;
+mod memory;
 mod messages;
 pub mod queue;
 mod scale_down;
 mod scale_up;
 mod settle;
+mod starts;
 mod stop_reason;
 mod strict;
 mod target;
@@ -38,11 +40,13 @@ use crate::rng::Rng;
 use crate::time::{Mono, Now};
 
 use instance::{Instance, State};
+use memory::Memory;
 pub use messages::{Effect, Fact, InstanceView, Problem, Room};
 pub use queue::Ticket;
 use queue::{Queue, Waiter};
 use scale_up::EVICTED_PAUSE;
 pub use scale_up::START_SHARE;
+use starts::Starts;
 use stop_reason::StopReason;
 
 /// An event that arrives during the pause waits if the next start is nearer than this; otherwise it
@@ -74,35 +78,20 @@ pub struct Activation {
     singleton_lease: Option<Mono>,
     /// Forwarded events that have not ended.
     forwarded: u32,
-    /// The bytes that the next start needs and that are not free.
-    missing_memory: Option<u64>,
-    /// The memory that an instance of the current definition was seen to use, in bytes.
-    used_memory: u64,
-    /// The bytes that another instance would use and that are not free.
-    missing_size: Option<u64>,
-    /// The failure of events that wait for memory until their time is over.
-    no_room: Option<Failure>,
+    memory: Memory,
+    starts: Starts,
     /// When the next start is tried again, if it waits until others are done.
     next_start: Option<Mono>,
     removed: bool,
     draining: bool,
-    /// The definition of the last instance that became ready, and how long its start took.
-    last_start: Option<(String, Duration)>,
     /// When the last request was refused because of its size.
     too_large_at: Option<Mono>,
     /// The last instance that listened on another port than the assigned one. Such a program always
     /// takes the same port, so two of them cannot run side by side.
     ignored_port: Option<InstanceId>,
-    /// Failed starts in a row.
-    failures: u32,
-    /// Those failures that a missing runtime caused, not the definition.
-    runtime_failures: u32,
-    /// No start before this moment.
-    next_try: Mono,
     /// Before this moment, an instance starts only for a waiting event or for the configured minimum,
     /// because the last instance gave its memory to another component or was ended by an operator.
     starts_unasked: Mono,
-    problem: Option<Problem>,
     next_load_check: Mono,
     /// When [`Activation::settle`] last ran.
     settled: Mono,
@@ -131,21 +120,14 @@ impl Activation {
             wants_lease: false,
             singleton_lease: None,
             forwarded: 0,
-            missing_memory: None,
-            used_memory: 0,
-            missing_size: None,
-            no_room: None,
+            memory: Memory::default(),
+            starts: Starts::default(),
             next_start: None,
             removed: false,
             draining: false,
-            last_start: None,
             too_large_at: None,
             ignored_port: None,
-            failures: 0,
-            runtime_failures: 0,
-            next_try: Mono(0),
             starts_unasked: Mono(0),
-            problem: None,
             next_load_check: Mono(0),
             settled: Mono(0),
             last_served: 0,
@@ -176,7 +158,7 @@ impl Activation {
 
     /// Why the last start failed, if no start has succeeded since.
     pub fn problem(&self) -> Option<&Problem> {
-        self.problem.as_ref()
+        self.starts.problem()
     }
 
     /// The fingerprint of the current definition.
@@ -187,7 +169,7 @@ impl Activation {
     /// How many starts of the current definition have failed in a row, without those that failed
     /// because the runtime was not available.
     pub fn failures(&self) -> u32 {
-        self.failures.saturating_sub(self.runtime_failures)
+        self.starts.failures()
     }
 
     /// Whether the component is removed and nothing of it is left.
@@ -259,12 +241,12 @@ impl Activation {
 
     /// The memory that an instance of the current definition was seen to use, in bytes.
     pub fn used_memory(&self) -> u64 {
-        self.used_memory
+        self.memory.used()
     }
 
     /// The bytes that the next start needs and that were not free.
     pub fn missing_memory(&self) -> Option<u64> {
-        self.missing_memory
+        self.memory.missing_reserve()
     }
 
     /// Whether the next start waits until others are done.
@@ -300,24 +282,12 @@ impl Activation {
                     .to_owned(),
             );
         }
-        if let Some(bytes) = self.missing_memory {
-            return Some(format!(
-                "{} of memory, which busy instances use",
-                round_bytes(bytes)
-            ));
-        }
-        if let Some(bytes) = self.missing_size {
-            return Some(format!(
-                "{} of memory, which another instance would use like the others",
-                round_bytes(bytes)
-            ));
-        }
-        if let Some(problem) = self.problem.as_ref().filter(|_| self.next_try > now) {
-            let wait = self.next_try.since(now).as_millis();
-            return Some(format!(
-                "{wait} ms after a failed start (phase {}): {}",
-                problem.phase, problem.reason
-            ));
+        if let Some(what) = self
+            .memory
+            .waits_for()
+            .or_else(|| self.starts.waits_for(now))
+        {
+            return Some(what);
         }
         if self.target.held_elsewhere > 0 {
             return Some("the end of open connections to instances on other nodes".to_owned());
@@ -390,33 +360,13 @@ impl Activation {
 
     fn apply(&mut self, fact: Fact, now: Now, rng: &mut Rng, out: &mut Vec<Effect>) {
         match fact {
-            Fact::Define(component, fingerprint) => {
-                let before = self.component.orders;
-                self.define(component, fingerprint, out);
-                let orders = self.component.orders;
-                if orders.is_stopped {
-                    let failure = Failure::Stopped(self.component.name.clone());
-                    self.refuse_all(&failure, out);
-                }
-                if orders.ended > before.ended {
-                    self.drain_where(now.mono, &StopReason::Ordered, out, |_| true);
-                }
-            }
+            Fact::Define(component, fingerprint) => self.define(component, fingerprint, now, out),
             Fact::Remove => {
                 self.removed = true;
                 self.refuse_all(&Failure::NoComponent(self.component.name.clone()), out);
             }
             Fact::Wait(waiter) => self.wait(waiter, now, out),
-            Fact::Cancel(ticket) => {
-                self.queue.cancel(ticket);
-            }
-            Fact::Freed if planted::is(Bug::JobReused) => {
-                let running = self.instances.values().filter(|one| one.is_running_job());
-                for endpoint in running.filter_map(|one| one.endpoint.as_ref()) {
-                    endpoint.give_back();
-                    endpoint.release(now.mono);
-                }
-            }
+            Fact::Cancel(ticket) => _ = self.queue.cancel(ticket),
             Fact::Freed | Fact::Tick => {}
             Fact::Pulling(id) => self.set_phase(&id, Phase::Pull, now),
             Fact::Creating(id) => self.set_phase(&id, Phase::Start, now),
@@ -427,48 +377,19 @@ impl Activation {
                     instance.handle = handle;
                 }
             }
-            Fact::Moved(id, address) => {
-                if let Some(instance) = self.instances.get_mut(&id) {
-                    let before = instance.address.replace(address);
-                    if before.is_some_and(|before| before.port() != address.port()) {
-                        self.ignored_port = Some(id);
-                    }
-                }
-            }
-            Fact::Ready(id) => {
-                self.ignored_port.take_if(|ignoring| *ignoring != id);
-                self.ready(&id, now, out);
-            }
+            Fact::Moved(id, address) => self.moved(id, address),
+            Fact::Ready(id) => self.ready(&id, now, out),
             Fact::StartFailed {
                 id,
                 phase,
                 reason,
                 log,
-            } => {
-                self.start_failed(
-                    id,
-                    Problem {
-                        phase,
-                        reason,
-                        log,
-                        at: now.wall,
-                    },
-                    now,
-                    rng,
-                    out,
-                );
-            }
+            } => _ = self.start_failed(id, Problem::new(phase, reason, log, now), now, rng, out),
             Fact::NoRuntime(id, phase, reason) => {
-                let before = self.failures;
-                let problem = Problem {
-                    phase,
-                    reason,
-                    log: Vec::new(),
-                    at: now.wall,
-                };
-                self.start_failed(id, problem, now, rng, out);
-                self.runtime_failures =
-                    self.runtime_failures.saturating_add(self.failures - before);
+                let problem = Problem::new(phase, reason, Vec::new(), now);
+                if self.start_failed(id, problem, now, rng, out) {
+                    self.starts.blame_runtime();
+                }
             }
             Fact::Obstacle(id, reason) => self.obstacle(id, reason, now, out),
             Fact::Unreachable(id, reason) => {
@@ -488,21 +409,12 @@ impl Activation {
             } => self.exited(id, how, is_success, log, now, rng, out),
             Fact::Frozen(id, result) => self.frozen(&id, result, out),
             Fact::Thawed(id, result) => self.thawed(&id, result, now, out),
-            Fact::Stopped(id, result) => match result {
-                Ok(()) => {
-                    if let Some(instance) = self.instances.remove(&id) {
-                        self.reset_failures(&instance, now.mono);
-                        self.report_stopped(&instance, out);
-                        out.push(Effect::Forget(id));
-                    }
-                }
-                // The instance worker tries again.
-                Err(reason) => out.push(Effect::Note(
-                    Some(id),
-                    None,
-                    format!("could not be stopped: {reason}"),
-                )),
-            },
+            Fact::Stopped(id, Ok(())) => self.stopped(id, now.mono, out),
+            // The instance worker tries again.
+            Fact::Stopped(id, Err(reason)) => {
+                let text = format!("could not be stopped: {reason}");
+                out.push(Effect::Note(Some(id), None, text));
+            }
             Fact::Checked(id, result) => self.checked(id, result, now, out),
             Fact::Used(id, usage) => self.used(&id, usage, now.mono, out),
             Fact::Suspect(id) => {
@@ -529,17 +441,7 @@ impl Activation {
                     out,
                 );
             }
-            Fact::SetTarget(target) => {
-                if target.serving_elsewhere < self.target.serving_elsewhere {
-                    // The instances that could not be reached may be the ones that are gone now,
-                    // and the plan replaces those: instances started as a last resort need no
-                    // protection any more.
-                    self.instances
-                        .values_mut()
-                        .for_each(|instance| instance.is_last_resort = false);
-                }
-                self.target = target;
-            }
+            Fact::SetTarget(target) => self.set_target(target),
             Fact::LeaseExtended(until) => self.singleton_lease = Some(until),
             Fact::TooLarge => self.too_large(now.mono, out),
             Fact::ForwardEnded => self.forwarded = self.forwarded.saturating_sub(1),
@@ -556,14 +458,29 @@ impl Activation {
         }
     }
 
-    fn define(&mut self, component: Arc<Component>, fingerprint: String, out: &mut Vec<Effect>) {
+    fn set_target(&mut self, target: NodeTarget) {
+        if target.serving_elsewhere < self.target.serving_elsewhere {
+            // The instances that could not be reached may be the ones that are gone now,
+            // and the plan replaces those: instances started as a last resort need no
+            // protection any more.
+            self.instances
+                .values_mut()
+                .for_each(|instance| instance.is_last_resort = false);
+        }
+        self.target = target;
+    }
+
+    fn define(
+        &mut self,
+        component: Arc<Component>,
+        fingerprint: String,
+        now: Now,
+        out: &mut Vec<Effect>,
+    ) {
         self.removed = false;
         if fingerprint != self.fingerprint {
-            // A new definition is tried at once.
-            (self.failures, self.runtime_failures) = (0, 0);
-            self.used_memory = 0;
-            self.next_try = Mono(0);
-            self.problem = None;
+            self.starts.redefined();
+            self.memory.set_used(0);
             if !self.instances.is_empty() {
                 out.push(Effect::Note(
                     None,
@@ -579,8 +496,15 @@ impl Activation {
         {
             instance.component = Arc::clone(&component);
         }
+        let (before, orders) = (self.component.orders, component.orders);
         self.component = component;
         self.fingerprint = fingerprint;
+        if orders.is_stopped {
+            self.refuse_all(&Failure::Stopped(self.component.name.clone()), out);
+        }
+        if orders.ended > before.ended {
+            self.drain_where(now.mono, &StopReason::Ordered, out, |_| true);
+        }
     }
 
     fn wait(&mut self, waiter: Waiter, now: Now, out: &mut Vec<Effect>) {
@@ -669,7 +593,7 @@ impl Activation {
     /// waiting events are refused, so that another node can take them; those that no other node
     /// could take go on waiting.
     fn no_room(&mut self, left: u64, capacity: u64, now: Now, out: &mut Vec<Effect>) {
-        let Some(reserve) = self.missing_memory else {
+        let Some(reserve) = self.missing_memory() else {
             return;
         };
         let is_moving = |i: &Instance| i.is_leaving() || matches!(i.state, State::Starting(_));
@@ -703,7 +627,7 @@ impl Activation {
             while let Some(waiter) = self.queue.pop_impatient() {
                 out.push(Effect::Refuse(waiter.ticket, failure.clone()));
             }
-            self.no_room = Some(failure);
+            self.memory.set_no_room(Some(failure));
         }
     }
 
@@ -711,36 +635,20 @@ impl Activation {
     fn obstacle(&mut self, id: InstanceId, reason: String, now: Now, out: &mut Vec<Effect>) {
         if let Some(State::Starting(phase)) = self.instances.get(&id).map(|one| one.state) {
             out.push(Effect::Note(Some(id), None, reason.clone()));
-            self.problem = Some(Problem {
-                phase,
-                reason,
-                log: Vec::new(),
-                at: now.wall,
-            });
+            self.starts
+                .hindered(Problem::new(phase, reason, Vec::new(), now));
         }
     }
 
     /// The failure for an event that arrives while starts fail and no instance is alive, or while no
     /// event can reach the instances; `None` if the event may wait.
     fn backoff_failure(&self, now: Mono) -> Option<Failure> {
-        let problem = self.problem.as_ref()?;
-        let retry_after = self.next_try.since(now);
         let mut alive = self.instances.values().filter(|one| !one.is_leaving());
         let is_hopeless = match alive.next() {
-            None => retry_after > BACKOFF_HOLD,
+            None => self.starts.next_try().since(now) > BACKOFF_HOLD,
             Some(first) => first.is_unreachable && alive.all(|one| one.is_unreachable),
         };
-        is_hopeless.then(|| self.not_started(problem, retry_after))
-    }
-
-    fn not_started(&self, problem: &Problem, retry_after: Duration) -> Failure {
-        Failure::NotStarted {
-            component: self.component.name.clone(),
-            phase: problem.phase,
-            reason: problem.reason.clone(),
-            log: problem.log.clone(),
-            retry_after,
-        }
+        is_hopeless.then(|| self.starts.failure(&self.component.name, now))?
     }
 
     fn refuse_all(&mut self, failure: &Failure, out: &mut Vec<Effect>) {

@@ -211,8 +211,8 @@ bugs! {
     /// An instance in use is never stopped as idle. Shows when a request takes longer than the idle
     /// timeout.
     BusyStopped = "busy-stopped", "an instance is stopped as idle in the middle of a long request";
-    /// A job gets one event. Shows when another one waits as it ends.
-    JobReused = "job-reused", "a job that has answered gets another event before it ends";
+    /// A job gets one event. Shows when another one comes while it runs.
+    JobReused = "job-reused", "a job has a permit for a second event";
     /// Every waiting event gets a permit or a failure by its deadline. Shows when a start fails.
     WaiterForgotten = "waiter-forgotten", "the first waiting event is forgotten when a start fails";
     /// At most one start is under way for each wanted instance. Shows when several events find

@@ -19,18 +19,6 @@ use crate::planted::{self, Bug};
 use crate::rng::Rng;
 use crate::time::{Mono, Now};
 
-/// The pause before the start that follows a failed one; doubles with each failure. The first is
-/// short enough for an event that already waits again.
-const BACKOFF_FIRST: Duration = Duration::from_millis(250);
-
-/// The longest pause between two starts, so that a repaired image is noticed within half a minute
-/// without help.
-const BACKOFF_MAX: Duration = Duration::from_secs(30);
-
-/// The same for a service that ended with code 0 before it was ready. It is a command that has done
-/// its work, and each start would do the work again.
-const ENDED_PAUSE: Duration = Duration::from_secs(3600);
-
 const ENDED_ADVICE: &str = "; a service keeps running and listens on $PORT. If this command is meant \
                             to end, put it with --kind job";
 
@@ -66,7 +54,17 @@ impl Activation {
         }
     }
 
+    pub(super) fn moved(&mut self, id: InstanceId, address: SocketAddr) {
+        if let Some(instance) = self.instances.get_mut(&id) {
+            let before = instance.address.replace(address);
+            if before.is_some_and(|before| before.port() != address.port()) {
+                self.ignored_port = Some(id);
+            }
+        }
+    }
+
     pub(super) fn ready(&mut self, id: &InstanceId, now: Now, out: &mut Vec<Effect>) {
+        self.ignored_port.take_if(|ignoring| ignoring != id);
         let Some(instance) = self.instances.get_mut(id) else {
             return;
         };
@@ -86,13 +84,14 @@ impl Activation {
         instance.next_check = now.mono.after(instance.component.health.interval);
         // A job is not checked: it ends when its work is done.
         instance.checking = instance.component.kind == Kind::Job;
-        let limit = instance.component.concurrency.get();
+        let mut limit = instance.component.concurrency.get();
+        limit += u32::from(planted::is(Bug::JobReused) && instance.component.kind == Kind::Job);
         let endpoint = Endpoint::with_timings(id.clone(), address, limit, instance.timings);
         endpoint.use_until(instance.used_until);
         instance.endpoint = Some(Arc::new(endpoint));
         let timings = instance.timings;
         let took = timings.ready.since(timings.pulled);
-        self.last_start = Some((instance.fingerprint.clone(), took));
+        self.starts.succeeded(instance.fingerprint.clone(), took);
         // The start of a job is reported, and so is its end.
         let event = (instance.component.kind != Kind::Job).then_some(EventKind::Ready);
         let text = format!(
@@ -103,7 +102,6 @@ impl Activation {
             timings.ready.since(timings.started).as_millis(),
         );
         out.push(Effect::Note(Some(id.clone()), event, text));
-        self.problem = None;
     }
 
     /// Reports at most once in a while that requests are too large.
@@ -118,6 +116,7 @@ impl Activation {
         out.push(Effect::Note(None, Some(EventKind::Refused), text));
     }
 
+    /// Returns whether the failure counts: that of an unknown or abandoned start does not.
     pub(super) fn start_failed(
         &mut self,
         id: InstanceId,
@@ -125,9 +124,9 @@ impl Activation {
         now: Now,
         rng: &mut Rng,
         out: &mut Vec<Effect>,
-    ) {
+    ) -> bool {
         let Some(instance) = self.instances.get_mut(&id) else {
-            return;
+            return false;
         };
         let text = format!(
             "start failed in phase {}: {}",
@@ -142,7 +141,8 @@ impl Activation {
             // This start was abandoned before; the failure confirms that nothing of the instance is
             // left.
             self.instances.remove(&id);
-            return out.push(Effect::Forget(id));
+            out.push(Effect::Forget(id));
+            return false;
         }
         if problem.phase == Phase::Ready {
             // The instance runs. Waiting events are refused with the reason before it has stopped.
@@ -153,22 +153,15 @@ impl Activation {
             out.push(Effect::Forget(id));
         }
         self.start_backoff(problem, now, rng, out);
+        true
     }
 
     /// Records a failed start, or an instance that ended too soon: pauses before the next start,
     /// and refuses all waiting events unless another instance may still answer them.
     fn start_backoff(&mut self, problem: Problem, now: Now, rng: &mut Rng, out: &mut Vec<Effect>) {
-        let pause = BACKOFF_MAX.min(BACKOFF_FIRST * 2_u32.saturating_pow(self.failures.min(16)));
-        // Plus or minus a quarter, so that components that one cause broke do not start in step.
-        let jitter = pause / 4 * u32::try_from(rng.below(201)).unwrap_or(100) / 100;
-        self.failures = self.failures.saturating_add(1);
-        self.next_try = now.mono.after(pause - pause / 4 + jitter);
-        let failure = self.not_started(&problem, self.next_try.since(now.mono));
-        self.problem = Some(problem);
-        if !self
-            .instances
-            .values()
-            .any(|instance| !instance.is_leaving())
+        self.starts.failed(problem, now.mono, rng);
+        if self.instances.values().all(Instance::is_leaving)
+            && let Some(failure) = self.starts.failure(&self.component.name, now.mono)
         {
             if planted::is(Bug::WaiterForgotten) {
                 self.queue.pop();
@@ -212,20 +205,11 @@ impl Activation {
                 if is_success {
                     reason.push_str(ENDED_ADVICE);
                 }
-                self.start_backoff(
-                    Problem {
-                        // Other nodes must not do the work again either.
-                        phase: if is_success { Phase::Ready } else { phase },
-                        reason,
-                        log,
-                        at: now.wall,
-                    },
-                    now,
-                    rng,
-                    out,
-                );
+                // Other nodes must not do the work again either.
+                let phase = if is_success { Phase::Ready } else { phase };
+                self.start_backoff(Problem::new(phase, reason, log, now), now, rng, out);
                 if is_success {
-                    self.next_try = now.mono.after(ENDED_PAUSE);
+                    self.starts.pause_after_success(now.mono);
                 }
             }
             State::Ready | State::Freezing { .. } | State::Frozen | State::Thawing => {
@@ -235,12 +219,7 @@ impl Activation {
                 if now.mono.since(instance.timings.ready) < MIN_UPTIME {
                     let reason = format!("the instance {how} soon after its start");
                     self.start_backoff(
-                        Problem {
-                            phase: Phase::Handler,
-                            reason,
-                            log,
-                            at: now.wall,
-                        },
+                        Problem::new(Phase::Handler, reason, log, now),
                         now,
                         rng,
                         out,
@@ -255,11 +234,19 @@ impl Activation {
         out.push(Effect::Forget(id));
     }
 
+    pub(super) fn stopped(&mut self, id: InstanceId, now: Mono, out: &mut Vec<Effect>) {
+        if let Some(instance) = self.instances.remove(&id) {
+            self.reset_failures(&instance, now);
+            self.report_stopped(&instance, out);
+            out.push(Effect::Forget(id));
+        }
+    }
+
     /// A stopped instance that had been healthy resets the failure count.
-    pub(super) fn reset_failures(&mut self, instance: &Instance, now: Mono) {
+    fn reset_failures(&mut self, instance: &Instance, now: Mono) {
         let worked = instance.endpoint.is_some() && now.since(instance.timings.ready) >= MIN_UPTIME;
         if worked && instance.fingerprint == self.fingerprint {
-            (self.failures, self.runtime_failures) = (0, 0);
+            self.starts.reset_failures();
         }
     }
 
@@ -339,7 +326,8 @@ impl Activation {
         }
     }
 
-    /// What still computes is not idle: a notebook that trains after its tab was closed.
+    /// Records what an instance uses. An instance that uses the processor is not idle, even without
+    /// requests: a notebook may train a model after its tab was closed.
     pub(super) fn used(&mut self, id: &InstanceId, usage: Usage, now: Mono, out: &mut Vec<Effect>) {
         let (time, idle_timeout) = (usage.processor, self.component.idle_timeout);
         let Some(instance) = self.instances.get_mut(id) else {
@@ -347,7 +335,7 @@ impl Activation {
         };
         instance.add_memory(usage.memory);
         if instance.fingerprint == self.fingerprint {
-            self.used_memory = instance.used_memory();
+            self.memory.set_used(instance.used_memory());
         }
         if self.component.kind == Kind::Worker {
             // It runs because its minimum says so, busy or not.

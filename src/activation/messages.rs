@@ -12,7 +12,7 @@ use crate::model::Component;
 use crate::model::event_kind::EventKind;
 use crate::model::instance::{InstanceState, Usage};
 use crate::model::node_target::NodeTarget;
-use crate::time::{Mono, Wall};
+use crate::time::{Mono, Now, Wall};
 
 /// What a node has left for new instances.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -200,6 +200,15 @@ pub struct Problem {
 }
 
 impl Problem {
+    pub(super) fn new(phase: Phase, reason: String, log: Vec<String>, now: Now) -> Self {
+        Self {
+            phase,
+            reason,
+            log,
+            at: now.wall,
+        }
+    }
+
     /// The reason and the last line of output. Only for the owners of the component: it may contain
     /// passwords.
     pub fn with_output(&self) -> String {

@@ -97,18 +97,15 @@ impl Activation {
         let mut present = self.present();
         let reserve = self.component.memory_reserve;
         let is_unasked = now.mono < self.starts_unasked && self.queue.is_empty();
-        while present < want && now.mono >= self.next_try {
+        while present < want && now.mono >= self.starts.next_try() {
             if is_unasked && present >= self.min_awake() {
                 return;
             }
-            if reserve > room.memory {
-                self.missing_memory = Some(reserve);
-                return;
-            }
-            let size = reserve.max(self.used_memory).max(self.target.used_memory);
+            let size = reserve.max(self.memory.used()).max(self.target.used_memory);
+            // The first instance of the cluster needs only what it reserves.
             let is_first = present + self.target.serving_elsewhere == 0;
-            if !is_first && size > room.unused {
-                self.missing_size = Some(size);
+            let needed = if is_first { 0 } else { size };
+            if !self.memory.fits(reserve, needed, room) {
                 return;
             }
             let is_for_demand = self.component.kind != Kind::Job && present >= self.min_awake();
@@ -154,7 +151,7 @@ impl Activation {
             instance.expected_memory = size;
             instance.is_last_resort = is_served_elsewhere && self.queue.has_unforwardable();
             self.instances.insert(id, instance);
-            self.no_room = None;
+            self.memory.set_no_room(None);
             room.memory -= reserve;
             room.unused = room.unused.saturating_sub(size);
             room.starts -= 1;
@@ -187,12 +184,10 @@ impl Activation {
     /// one, nobody is served, so it gets less time than by default: twice what the last one needed.
     fn component_to_start(&self) -> Arc<Component> {
         let is_usual = self.component.start_timeout == START_TIMEOUT;
-        let last = self.last_start.as_ref();
-        let last = last.filter(|(fingerprint, _)| *fingerprint != self.fingerprint);
-        match last {
-            Some((_, took)) if is_usual && self.is_exclusive() => {
+        match self.starts.took_before(&self.fingerprint) {
+            Some(took) if is_usual && self.is_exclusive() => {
                 let mut component = Component::clone(&self.component);
-                component.start_timeout = (*took * 2).clamp(START_LEAST, START_TIMEOUT);
+                component.start_timeout = (took * 2).clamp(START_LEAST, START_TIMEOUT);
                 Arc::new(component)
             }
             Some(_) | None => Arc::clone(&self.component),

@@ -18,7 +18,7 @@ use crate::time::{Mono, Now};
 impl Activation {
     pub(super) fn settle(&mut self, now: Now, room: Room, rng: &mut Rng, out: &mut Vec<Effect>) {
         self.expire(now.mono, out);
-        (self.missing_memory, self.missing_size) = (None, None);
+        self.memory.forget_missing();
         self.next_start = None;
         self.stop_without_lease(now.mono, out);
         self.set_limits(now.mono);
@@ -59,16 +59,16 @@ impl Activation {
             .filter(|due| *due > settled)
             .into_iter()
             .for_each(&mut at);
-        if self.missing_memory.or(self.missing_size).is_some() {
+        if self.memory.is_short() {
             at(settled.after(MEMORY_WAIT));
         }
         self.next_start.into_iter().for_each(&mut at);
-        if self.next_try > settled
+        if self.starts.next_try() > settled
             && (!self.queue.is_empty()
                 || self.is_below_target()
                 || self.instances.values().any(|i| self.needs_replacement(i)))
         {
-            at(self.next_try);
+            at(self.starts.next_try());
         }
         for instance in self.instances.values() {
             let frozen_at = component
@@ -112,8 +112,9 @@ impl Activation {
                 phase,
                 limit: waiter.deadline.since(waiter.since),
             };
-            let no_room = self.no_room.clone().filter(|_| waiter.waits_for_memory);
-            out.push(Effect::Refuse(waiter.ticket, no_room.unwrap_or_else(late)));
+            let no_room = self.memory.no_room().filter(|_| waiter.waits_for_memory);
+            let failure = no_room.cloned().unwrap_or_else(late);
+            out.push(Effect::Refuse(waiter.ticket, failure));
         }
     }
 
