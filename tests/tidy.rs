@@ -228,6 +228,20 @@ fn every_file_is_part_of_a_target() {
 }
 
 #[test]
+fn no_function_of_the_product_has_more_than_120_lines() {
+    let mut faults = Vec::new();
+    for file in rust_files(&["src", "bin"]) {
+        for (lines, name) in function_lengths(&file.text) {
+            // A test may be a long table of cases.
+            if lines > 120 && !file.path.ends_with("/tests.rs") {
+                faults.push(format!("{}: `{name}` has {lines} lines", file.path));
+            }
+        }
+    }
+    assert_no_faults(faults);
+}
+
+#[test]
 fn reviewers_see_the_longest_files_and_functions() {
     let mut files = Vec::new();
     let mut functions = Vec::new();
@@ -239,7 +253,7 @@ fn reviewers_see_the_longest_files_and_functions() {
     }
     for (what, mut rows) in [("files", files), ("functions", functions)] {
         rows.sort_by(|a, b| b.cmp(a));
-        let mut text = format!("The ten longest {what} (no limit; is each still one idea?)\n");
+        let mut text = format!("The ten longest {what} (is each still one idea?)\n");
         for (lines, name) in rows.iter().take(10) {
             let _ = writeln!(text, "{lines:>6}  {name}");
         }

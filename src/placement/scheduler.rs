@@ -541,12 +541,8 @@ impl Scheduler {
         (count - missing_here + share(&held), missing_here)
     }
 
-    /// Updates the target of this node.
-    fn target(&mut self, name: &ComponentName) {
-        let Some(entry) = self.entries.get(name) else {
-            return;
-        };
-        let targets = self.planner.targets(name);
+    /// What the plan, which has placed `targets`, wants of this node.
+    fn own_target(&self, name: &ComponentName, entry: &Entry, targets: &Targets) -> NodeTarget {
         let here = entry
             .observed
             .running
@@ -580,7 +576,7 @@ impl Scheduler {
             **id != self.me && takes_work(id) && events <= permits(id)
         };
         let room = self.nodes.keys().filter(is_open).map(permits);
-        let (count, held_elsewhere) = self.count_here(&targets, &entry.observed.running);
+        let (count, held_elsewhere) = self.count_here(targets, &entry.observed.running);
         let mode = self
             .nodes
             .get(&self.me)
@@ -610,7 +606,7 @@ impl Scheduler {
         let (min, max) = definition.map_or((0, 0), |definition| {
             (definition.rule.min, definition.rule.max)
         });
-        let target = NodeTarget {
+        NodeTarget {
             count: count.max(kept).max(last),
             warm: self
                 .planner
@@ -632,7 +628,7 @@ impl Scheduler {
             },
             full_elsewhere: elsewhere >= max && max > 0,
             keep_old: here.has_old()
-                && definition.is_some_and(|definition| self.must_wait(entry, definition, &targets)),
+                && definition.is_some_and(|definition| self.must_wait(entry, definition, targets)),
             fingerprint_hash: definition
                 .filter(|_| count.max(last) > 0 || here != Running::default())
                 .map_or(0, |definition| {
@@ -642,10 +638,20 @@ impl Scheduler {
                 .is_some_and(|definition| definition.singleton == Singleton::Strict)
                 && !self.planner.sees_majority(),
             draining: mode == NodeMode::Draining && last == 0,
+        }
+    }
+
+    /// Updates the target of this node.
+    fn target(&mut self, name: &ComponentName) {
+        let Some(entry) = self.entries.get(name) else {
+            return;
         };
+        let targets = self.planner.targets(name);
+        let target = self.own_target(name, entry, &targets);
         let Some(entry) = self.entries.get_mut(name) else {
             return;
         };
+        let is_job = (entry.observed.definition.as_ref()).is_some_and(|one| one.is_job);
         let spread = if is_job { targets } else { Targets::new() };
         if spread != entry.spread {
             entry.spread.clone_from(&spread);
