@@ -1,6 +1,6 @@
 //! The logic of one poller for one queue: when to receive and how many messages, which to deliver
 //! to the component, how long to hold them, and when to delete or release them (make them visible
-//! again).
+//! again). [`poller`] joins the consumers of all queues of a source.
 //!
 //! A state machine without IO. Events and the time go in through `handle_*` and `set_*`,
 //! [`Effect`]s come out, and [`Consumer::poll_timeout`] says when to call again. Knows nothing of
@@ -16,7 +16,9 @@ mod backoff;
 mod budget;
 mod message;
 mod outbox;
+pub mod poller;
 mod polls;
+mod queue;
 #[cfg(test)]
 mod tests;
 mod throttle;
@@ -29,16 +31,15 @@ use std::time::Duration;
 
 pub use answer::{Outcome, Report, read as read_answer};
 pub use backoff::backoff;
-pub use budget::{QueueUsage, divide};
 pub use message::{Attribute, Message};
-pub use polls::Need;
-pub use throttle::Throttle;
+pub use queue::{FoundQueue, QueueAttributes, Redrive};
 
 use crate::planted::{self, Bug};
 use crate::rng::Rng;
 use crate::time::Mono;
+use budget::QueueUsage;
 use outbox::Outbox;
-use polls::Polls;
+use polls::{Need, Polls};
 use waiting::WaitingMessages;
 
 /// The most entries of one delete or visibility call: the limit of SQS.
@@ -445,7 +446,7 @@ impl Consumer {
 
     /// How much of the concurrency this queue uses, including what a receive in progress may
     /// return.
-    pub fn used(&self) -> QueueUsage {
+    fn used(&self) -> QueueUsage {
         QueueUsage {
             held: self.active(),
             asked: self.polls.asked(),
@@ -469,7 +470,7 @@ impl Consumer {
     }
 
     /// Whether another poller of this queue would help.
-    pub fn need(&self, now: Mono) -> Need {
+    fn need(&self, now: Mono) -> Need {
         self.polls.need(now)
     }
 

@@ -231,6 +231,9 @@ bugs! {
     /// A message that is being handled is not given to anyone else. Shows when that takes longer
     /// than its lease.
     LeaseNotExtended = "lease-not-extended", "the visibility timeout of a message is not extended while it is handled";
+    /// A poller never has more messages at its component than its source allows. Shows when two queues of
+    /// a source have messages.
+    ConcurrencyNotDivided = "concurrency-not-divided", "each queue of a source gets the whole concurrency";
 }
 
 impl fmt::Display for Bug {

@@ -6,17 +6,17 @@ use crate::time::Mono;
 
 /// How much of the concurrency one queue uses.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct QueueUsage {
+pub(super) struct QueueUsage {
     /// Messages that wait or are being handled.
-    pub held: usize,
+    pub(super) held: usize,
     /// Messages that receives in progress may return.
-    pub asked: usize,
+    pub(super) asked: usize,
     /// Whether its last receive returned as many messages as requested.
-    pub is_busy: bool,
+    pub(super) is_busy: bool,
     /// Whether it receives no more: it needs nothing beyond what it uses.
-    pub is_closed: bool,
+    pub(super) is_closed: bool,
     /// When its last receive began.
-    pub last: Mono,
+    pub(super) last: Mono,
 }
 
 /// Returns the limit of each queue; `queues` is in order of priority. The first busy queue gets all
@@ -24,7 +24,7 @@ pub struct QueueUsage {
 /// what is free, up to one full receive each; if there is too little for all, the one that was
 /// polled longest ago comes first. Together the limits never exceed `total`, unless more is already
 /// in use.
-pub fn divide(total: usize, queues: &[QueueUsage]) -> Vec<usize> {
+pub(super) fn divide(total: usize, queues: &[QueueUsage]) -> Vec<usize> {
     let used: usize = queues.iter().map(|queue| queue.held + queue.asked).sum();
     let mut free = total.saturating_sub(used);
     let mut limits: Vec<usize> = queues

@@ -38,7 +38,7 @@ const REPEATS_MAX: u32 = 5;
 
 /// Whether another poller would help.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Need {
+pub(super) enum Need {
     /// Yes: receives are full, and there is concurrency to spare.
     More,
     /// No change.

@@ -24,7 +24,7 @@ const PARTS: u64 = 1_000_000;
 
 /// The adaptive concurrency of one poller.
 #[derive(Debug)]
-pub struct Throttle {
+pub(super) struct Throttle {
     max: u32,
     /// In units of 1 / [`PARTS`].
     allowed: u64,
@@ -40,7 +40,7 @@ pub struct Throttle {
 
 impl Throttle {
     /// At most `max` messages at once.
-    pub fn new(max: u32, rng: Rng) -> Self {
+    pub(super) fn new(max: u32, rng: Rng) -> Self {
         let allowed = u64::from(FIRST.min(max).max(1)) * PARTS;
         Self {
             max,
@@ -54,12 +54,12 @@ impl Throttle {
     }
 
     /// Changes the maximum.
-    pub fn set_max(&mut self, max: u32) {
+    pub(super) fn set_max(&mut self, max: u32) {
         self.max = max;
     }
 
     /// How many messages the component may handle at once; at least 1, unless the maximum is 0.
-    pub fn allowed(&self) -> u32 {
+    pub(super) fn allowed(&self) -> u32 {
         u32::try_from(self.allowed / PARTS)
             .unwrap_or(u32::MAX)
             .max(1)
@@ -67,13 +67,13 @@ impl Throttle {
     }
 
     /// Nothing may be delivered before this time.
-    pub fn paused(&self) -> Option<Mono> {
+    pub(super) fn paused(&self) -> Option<Mono> {
         self.paused
     }
 
     /// The outcome of a delivery of `count` messages that began at `begun`. `pause` is what the
     /// component asked for; for [`Outcome::Unserved`] it is when to try again.
-    pub fn handle(
+    pub(super) fn handle(
         &mut self,
         now: Mono,
         begun: Mono,

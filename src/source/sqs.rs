@@ -1,6 +1,6 @@
 //! The source `sqs`: messages of queues, each handed to its component like a request.
 //!
-//! `consumer` decides what to do next; this module does it. `poller` is the loop of one poller,
+//! `consumer` decides what to do next; this module does it. `poller` is the task of one poller,
 //! `calls` talks to the service, `event` converts messages to requests and responses to outcomes.
 
 pub mod advice;

@@ -1,17 +1,22 @@
 //! A queue service that behaves like SQS, and the pollers that read it: visibility timeouts,
 //! redelivery in any order, ordered groups, dead letters and lost answers.
 //!
-//! The pollers use `maelstrom::consumer`. A message that they deliver becomes a request like any
-//! other.
+//! The pollers are those of the daemon, `maelstrom::consumer::poller`. A message that they deliver becomes
+//! a request like any other. Each source has a prefix, which matches two queues and their dead-letter
+//! queue; one [`Queue`] stores the messages of both.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::time::Duration;
 
+use maelstrom::consumer::poller::{self, Listing, Output};
 use maelstrom::consumer::{
-    Consumer, Effect, EntryResult, Message, Options, Outcome, ReceiveError, Report,
+    Effect, EntryResult, FoundQueue, Message, Outcome, QueueAttributes, ReceiveError, Redrive,
+    Report,
 };
 use maelstrom::id::SourceName;
+use maelstrom::model::source::{Refused, Sqs};
 use maelstrom::rng::Rng;
 use maelstrom::time::Mono;
 
@@ -29,12 +34,23 @@ const VISIBILITY: Duration = Duration::from_secs(6);
 const POLL: Duration = Duration::from_secs(2);
 const LOOK: Duration = Duration::from_millis(200);
 
-/// The pause after a message that no instance got. The daemon computes it with a `Throttle`.
-const PAUSE: Duration = Duration::from_millis(200);
+/// How many messages of a source may be handled at once.
+const CONCURRENCY: NonZeroU32 = NonZeroU32::new(4).expect("not zero");
+
+/// The names of the queues of a source, if they are standard queues and if they are FIFO queues.
+const NAMES: [[&str; 3]; 2] = [
+    ["jobs-a", "jobs-b", "jobs-dead"],
+    ["jobs-a.fifo", "jobs-b.fifo", "jobs-dead.fifo"],
+];
+
+/// The position of the dead-letter queue among these names.
+const DEAD: usize = 2;
 
 #[derive(Debug)]
 struct Stored {
     seq: u64,
+    /// The position of its queue in [`NAMES`].
+    position: usize,
     group: Option<Arc<str>>,
     visible: Mono,
     receipt: u64,
@@ -55,11 +71,30 @@ pub struct Queue {
     pub silent_until: Mono,
 }
 
-/// The source worker that reads one queue.
+/// The source worker that reads the queues of one source.
 pub struct Poller {
-    pub consumer: Consumer,
-    queue: usize,
+    pub core: poller::Poller,
+    names: [&'static str; 3],
+    /// The deliveries in progress.
+    deliveries: BTreeSet<u64>,
+    wakes_at: Option<Mono>,
     pub quits: bool,
+}
+
+impl Poller {
+    /// The name of a queue and the number of its call or delivery; see [`join`].
+    fn split(&self, number: u64) -> (&'static str, u64) {
+        (self.names[position(number)], number / 2)
+    }
+}
+
+/// Each queue numbers its calls and deliveries by itself. In the world, one number says both.
+fn join(position: usize, number: u64) -> u64 {
+    number * 2 + position as u64
+}
+
+fn position(number: u64) -> usize {
+    (number % 2) as usize
 }
 
 impl Queue {
@@ -84,11 +119,14 @@ impl Queue {
 
     fn send(&mut self, now: Mono, rng: &mut Rng) {
         self.sent += 1;
+        let group = rng.below(3);
+        let position = position(group);
         let group = self
             .fifo
-            .then(|| ["red", "green", "blue"][rng.below(3) as usize].into());
+            .then(|| ["red", "green", "blue"][group as usize].into());
         self.stored.push(Stored {
             seq: self.sent,
+            position,
             group,
             visible: now,
             receipt: 0,
@@ -96,7 +134,37 @@ impl Queue {
         });
     }
 
-    fn receive(&mut self, now: Mono, max: usize, rng: &mut Rng) -> Vec<Message> {
+    fn names(&self) -> [&'static str; 3] {
+        NAMES[usize::from(self.fifo)]
+    }
+
+    fn attributes(&self, name: &str) -> QueueAttributes {
+        let dead = self.names()[DEAD];
+        let redrive = Redrive {
+            target: dead.to_owned(),
+            max_receives: RECEIVES,
+        };
+        QueueAttributes {
+            redrive: (name != dead).then_some(redrive),
+            ..QueueAttributes::default()
+        }
+    }
+
+    fn list(&self, poller: &poller::Poller) -> Listing {
+        let found = self.names().map(|name| FoundQueue {
+            name: name.to_owned(),
+            url: String::new(),
+        });
+        let new = found.iter().filter(|one| poller.queue(&one.name).is_none());
+        let new = new.map(|one| (one.clone(), Some(self.attributes(&one.name))));
+        Listing {
+            new: new.collect(),
+            found: found.into(),
+            is_incomplete: false,
+        }
+    }
+
+    fn receive(&mut self, now: Mono, position: usize, max: usize, rng: &mut Rng) -> Vec<Message> {
         let mut out = Vec::new();
         let locked: BTreeSet<Arc<str>> = self
             .stored
@@ -114,6 +182,7 @@ impl Queue {
         for at in order {
             let one = &mut self.stored[at];
             if one.visible > now
+                || one.position != position
                 || one
                     .group
                     .as_ref()
@@ -191,148 +260,184 @@ impl World {
     pub fn begin_to_poll(&mut self, host: Host, source: &SourceName) {
         let Some(queue) = index(source) else { return };
         let now = self.net.now();
+        let names = self.queues[queue].names();
         let Some(process) = self.process(host) else {
             return;
         };
-        let options = Options {
-            fifo: false,
+        // The times are shorter than a definition may have them, so that more happens in a world.
+        let settings = Sqs {
+            queue: "jobs".to_owned(),
+            prefix: true,
+            path: "/".to_owned(),
+            concurrency: CONCURRENCY,
             batch: 1,
             window: Duration::ZERO,
+            wait: POLL,
             visibility: VISIBILITY,
-            long_poll: POLL,
             backoff: Duration::from_millis(300),
-            dead_letter_rejected: false,
+            refused: Refused::Retry,
+            region: None,
+            endpoint: None,
+            timeout: None,
         };
-        let rng = process.rng.child("consumer");
-        let fifo = self.queues[queue].fifo;
-        let mut consumer = Consumer::new(Options { fifo, ..options }, rng);
-        consumer.set_limit(now, 4);
-        if let Some(process) = self.process(host) {
-            process.pollers.insert(
-                source.clone(),
-                Poller {
-                    consumer,
-                    queue,
-                    quits: false,
-                },
-            );
-        }
+        let poller = Poller {
+            core: poller::Poller::new(settings, 0, 1, now, process.rng.child("consumer")),
+            names,
+            deliveries: BTreeSet::new(),
+            wakes_at: None,
+            quits: false,
+        };
+        process.pollers.insert(source.clone(), poller);
         self.run_poller(host, source);
     }
 
-    /// Carries out the effects of a consumer.
+    fn poller(&mut self, host: Host, source: &SourceName) -> Option<&mut Poller> {
+        self.process(host)?.pollers.get_mut(source)
+    }
+
+    /// Carries out the outputs of a poller.
     pub fn run_poller(&mut self, host: Host, source: &SourceName) {
+        let Some(at) = index(source) else { return };
         let wall = self.now(host);
         let now = wall.mono;
-        loop {
-            let Some(process) = self.process(host) else {
-                return;
-            };
-            let Some(poller) = process.pollers.get_mut(source) else {
-                return;
-            };
-            let queue = poller.queue;
-            let Some(effect) = poller.consumer.poll_effect() else {
-                let (is_over, due) = (
-                    poller.quits && poller.consumer.is_done(),
-                    poller.consumer.poll_timeout(),
-                );
-                if is_over {
-                    process.pollers.remove(source);
-                    process.node.handle_worker_stopped(source, 0, wall);
-                } else if let Some(due) = due {
-                    self.later(host, due, Todo::Polls(source.clone()));
+        while let Some(process) = self.machines[host].process.as_mut()
+            && let Some(poller) = process.pollers.get_mut(source)
+        {
+            let queue = &self.queues[at];
+            let is_silent = queue.silent_until > now;
+            match poller.core.poll_output(now) {
+                Some(Output::List) if is_silent => _ = poller.core.handle_list_failed(now),
+                Some(Output::List) => _ = poller.core.handle_listed(now, queue.list(&poller.core)),
+                Some(Output::ReadAttributes(FoundQueue { name, .. })) if !is_silent => {
+                    poller
+                        .core
+                        .handle_attributes(&name, queue.attributes(&name));
                 }
-                return;
-            };
-            let is_silent = self.queues[queue].silent_until > now;
-            let back = now.after(Duration::from_micros(500 + self.chance.below(20_000)));
-            match effect {
-                Effect::Receive {
-                    call,
-                    max,
-                    wait,
-                    attempt,
-                } => {
-                    let until = now.after(wait);
-                    let todo = Todo::Receives {
-                        source: source.clone(),
-                        call,
-                        max,
-                        until,
-                        attempt,
-                    };
-                    self.later(host, back, todo);
-                }
-                Effect::Deliver { delivery, messages } => {
-                    // Some take longer than the visibility timeout. Not in the final phase: if a
-                    // single permit serves everything, the remaining messages would take too long.
-                    let longest = if self.chance.below(12) == 0 && !self.is_calm {
-                        12_000
-                    } else {
-                        400
-                    };
-                    let takes = Duration::from_millis(self.chance.below(longest));
-                    let request = self.request(
-                        host,
-                        source,
-                        takes,
-                        Kind::Delivery(source.clone(), delivery),
-                    );
-                    let seqs = messages
-                        .iter()
-                        .filter_map(|message| message.id.parse().ok())
-                        .collect();
-                    self.book.delivered(
-                        queue,
-                        &messages,
-                        request.as_ref().map(|request| request.id),
-                    );
-                    match request {
-                        Some(mut request) => {
-                            request.messages = seqs;
-                            self.later(host, now, Todo::Arrives(request));
-                        }
-                        None => self.answered(host, source, delivery, &Outcome::Unserved),
+                Some(Output::Effect(name, effect)) => {
+                    match poller.names[..DEAD].iter().position(|one| *one == name) {
+                        Some(position) => self.queue_effect(host, source, (at, position), effect),
+                        None => self.fail(
+                            "dead letters are not handled again",
+                            format!("host {host} reads {name}"),
+                        ),
                     }
                 }
-                // The component continues to handle it.
-                Effect::Cancel(_) => {}
-                Effect::Delete { call, receipts } => {
-                    let delete = |queue: &mut Queue, at: usize| {
-                        let gone = queue.stored.remove(at);
-                        queue.deleted.insert(gone.seq);
-                    };
-                    let queue = &mut self.queues[queue];
-                    let results = receipts.iter().map(|receipt| match is_silent {
-                        true => EntryResult::Failed,
-                        false => queue.entry(now, receipt, delete),
-                    });
-                    let results = results.collect();
-                    self.later(host, back, Todo::Called(source.clone(), call, results));
+                Some(Output::Partitions(count)) => process.node.set_partition_count(source, count),
+                Some(Output::ReadAttributes(_) | Output::Added(_) | Output::Gone(_)) => {}
+                None if poller.core.is_done() => {
+                    process.pollers.remove(source);
+                    process.node.handle_worker_stopped(source, 0, wall);
                 }
-                Effect::Change { call, changes } => {
-                    let queue = &mut self.queues[queue];
-                    let results = changes.iter().map(|(receipt, hidden)| match is_silent {
-                        true => EntryResult::Failed,
-                        false => queue.entry(now, receipt, |queue, at| {
-                            queue.stored[at].visible = now.after(*hidden)
-                        }),
-                    });
-                    let results = results.collect();
-                    self.later(host, back, Todo::Called(source.clone(), call, results));
-                }
-                Effect::SendToDeadLetterQueue { call, .. } => self.later(
-                    host,
-                    back,
-                    Todo::Called(source.clone(), call, vec![EntryResult::Failed]),
-                ),
-                Effect::Lost(message) => {
-                    self.seen.note("lease lost");
-                    let start = self.process(host).map_or(0, |process| process.start);
-                    self.judge_lease(&message.id, (host, start));
+                None => {
+                    let due = poller.core.poll_timeout();
+                    if poller.wakes_at.is_none_or(|at| due < at) {
+                        poller.wakes_at = Some(due);
+                        self.later(host, due, Todo::Polls(source.clone()));
+                    }
+                    return;
                 }
             }
+        }
+    }
+
+    fn queue_effect(
+        &mut self,
+        host: Host,
+        source: &SourceName,
+        (at, position): (usize, usize),
+        effect: Effect,
+    ) {
+        let now = self.net.now();
+        let back = now.after(Duration::from_micros(500 + self.chance.below(20_000)));
+        let queue = &mut self.queues[at];
+        let is_silent = queue.silent_until > now;
+        let called = |call, results| Todo::Called(source.clone(), join(position, call), results);
+        match effect {
+            Effect::Receive {
+                call,
+                max,
+                wait,
+                attempt,
+            } => {
+                let todo = Todo::Receives {
+                    source: source.clone(),
+                    call: join(position, call),
+                    max,
+                    until: now.after(wait),
+                    attempt: join(position, attempt),
+                };
+                self.later(host, back, todo);
+            }
+            Effect::Deliver { delivery, messages } => {
+                self.deliver_messages(host, source, at, join(position, delivery), &messages);
+            }
+            // The component continues to handle it.
+            Effect::Cancel(_) => {}
+            Effect::Delete { call, receipts } => {
+                let delete = |queue: &mut Queue, at: usize| {
+                    let gone = queue.stored.remove(at);
+                    queue.deleted.insert(gone.seq);
+                };
+                let results = receipts.iter().map(|receipt| match is_silent {
+                    true => EntryResult::Failed,
+                    false => queue.entry(now, receipt, delete),
+                });
+                let results = results.collect();
+                self.later(host, back, called(call, results));
+            }
+            Effect::Change { call, changes } => {
+                let results = changes.iter().map(|(receipt, hidden)| match is_silent {
+                    true => EntryResult::Failed,
+                    false => queue.entry(now, receipt, |queue, at| {
+                        queue.stored[at].visible = now.after(*hidden)
+                    }),
+                });
+                let results = results.collect();
+                self.later(host, back, called(call, results));
+            }
+            Effect::SendToDeadLetterQueue { call, .. } => {
+                self.later(host, back, called(call, vec![EntryResult::Failed]));
+            }
+            Effect::Lost(message) => {
+                self.seen.note("lease lost");
+                let start = self.process(host).map_or(0, |process| process.start);
+                self.judge_lease(&message.id, (host, start));
+            }
+        }
+    }
+
+    fn deliver_messages(
+        &mut self,
+        host: Host,
+        source: &SourceName,
+        queue: usize,
+        delivery: u64,
+        messages: &[Arc<Message>],
+    ) {
+        let Some(poller) = self.poller(host, source) else {
+            return;
+        };
+        poller.deliveries.insert(delivery);
+        let count = poller.deliveries.len();
+        if count > CONCURRENCY.get() as usize {
+            let text = format!("host {host} has {count} messages of {source} at the component");
+            self.fail("a poller keeps to the concurrency of its source", text);
+        }
+        // Some take longer than the visibility timeout. Not in the final phase: if a single permit serves
+        // everything, the remaining messages would take too long.
+        let is_slow = self.chance.below(12) == 0 && !self.is_calm;
+        let takes = Duration::from_millis(self.chance.below(if is_slow { 12_000 } else { 400 }));
+        let kind = Kind::Delivery(source.clone(), delivery);
+        let request = self.request(host, source, takes, kind);
+        let id = request.as_ref().map(|request| request.id);
+        self.book.delivered(queue, messages, id);
+        match request {
+            Some(mut request) => {
+                let seqs = messages.iter().filter_map(|one| one.id.parse().ok());
+                request.messages = seqs.collect();
+                self.later(host, self.net.now(), Todo::Arrives(request));
+            }
+            None => self.answered(host, source, delivery, &Outcome::Unserved),
         }
     }
 
@@ -350,7 +455,7 @@ impl World {
         let answer = if self.queues[at].silent_until > now {
             // The service may have handed out messages although its answer was lost.
             if self.chance.below(2) == 0 {
-                let lost = self.queues[at].receive(now, max, &mut self.chance);
+                let lost = self.queues[at].receive(now, position(call), max, &mut self.chance);
                 let of = lost
                     .iter()
                     .filter_map(|message| message.id.parse().ok())
@@ -375,7 +480,7 @@ impl World {
                 .filter(|one| again.contains(&one.seq) && one.visible > now && queue.fifo);
             let mut messages: Vec<Message> = again.map(message).collect();
             if messages.is_empty() {
-                messages = queue.receive(now, max, &mut self.chance);
+                messages = queue.receive(now, position(call), max, &mut self.chance);
             }
             if messages.is_empty() && now < until {
                 let todo = Todo::Receives {
@@ -389,48 +494,40 @@ impl World {
             }
             Ok(messages)
         };
-        if let Some(poller) = self
-            .process(host)
-            .and_then(|process| process.pollers.get_mut(source))
-        {
-            poller.consumer.handle_received(now, call, answer);
+        if let Some(poller) = self.poller(host, source) {
+            let (name, call) = poller.split(call);
+            poller.core.handle_received(now, name, call, answer);
         }
         self.run_poller(host, source);
     }
 
     pub fn called(&mut self, host: Host, source: &SourceName, call: u64, results: &[EntryResult]) {
         let now = self.net.now();
-        if let Some(poller) = self
-            .process(host)
-            .and_then(|process| process.pollers.get_mut(source))
-        {
-            poller.consumer.handle_called(now, call, results);
+        if let Some(poller) = self.poller(host, source) {
+            let (name, call) = poller.split(call);
+            poller.core.handle_called(now, name, call, results);
         }
         self.run_poller(host, source);
     }
 
     pub fn answered(&mut self, host: Host, source: &SourceName, delivery: u64, outcome: &Outcome) {
         let now = self.net.now();
-        if let Some(poller) = self
-            .process(host)
-            .and_then(|process| process.pollers.get_mut(source))
-        {
-            if *outcome == Outcome::Unserved {
-                poller.consumer.set_pause(now, Some(now.after(PAUSE)));
-            }
-            poller.consumer.handle_answered(now, delivery, outcome);
+        if let Some(poller) = self.poller(host, source) {
+            poller.deliveries.remove(&delivery);
+            let (name, delivery) = poller.split(delivery);
+            poller
+                .core
+                .handle_answered(now, name, delivery, outcome, None);
         }
         self.run_poller(host, source);
     }
 
     pub fn polls(&mut self, host: Host, source: &SourceName) {
         let now = self.net.now();
-        if let Some(poller) = self
-            .process(host)
-            .and_then(|process| process.pollers.get_mut(source))
-            && poller.consumer.poll_timeout().is_some_and(|due| due <= now)
+        if let Some(poller) = self.poller(host, source)
+            && poller.wakes_at.take_if(|at| *at <= now).is_some()
         {
-            poller.consumer.handle_tick(now);
+            poller.core.handle_tick(now);
             self.run_poller(host, source);
         }
     }

@@ -188,7 +188,7 @@ impl World {
                     .and_then(|process| process.pollers.get_mut(&name))
                 {
                     poller.quits = true;
-                    poller.consumer.handle_stop(now.mono);
+                    poller.core.handle_stop(now.mono);
                     self.run_poller(host, &name);
                 }
             }

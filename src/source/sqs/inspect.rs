@@ -15,6 +15,7 @@ use serde::Deserialize;
 use super::calls;
 use super::client::{Clients, Location};
 use super::error::SqsError;
+pub use crate::consumer::{FoundQueue, QueueAttributes, Redrive};
 use crate::model::source::Sqs;
 
 /// The most locations whose clients are kept; a cluster has queues in a handful of regions.
@@ -41,44 +42,7 @@ pub struct Queues {
     clients: Mutex<BTreeMap<Location, Clients>>,
 }
 
-/// A queue that was found.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct FoundQueue {
-    pub name: String,
-    pub url: String,
-}
-
-/// The attributes of a queue.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct QueueAttributes {
-    /// Messages that can be received now; approximate.
-    pub visible: u64,
-    /// Messages that were received and not deleted yet; approximate.
-    pub in_flight: u64,
-    /// Messages whose delay has not passed yet; approximate.
-    pub delayed: u64,
-    /// The default visibility timeout.
-    pub visibility: Duration,
-    /// The dead-letter queue, if there is one.
-    pub redrive: Option<Redrive>,
-    pub arn: String,
-}
-
-/// The redrive policy: where messages go that failed too often.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Redrive {
-    /// The ARN of the dead-letter queue.
-    pub target: String,
-    /// How often a message may be received.
-    pub max_receives: u32,
-}
-
 impl Redrive {
-    /// The name of the dead-letter queue.
-    pub fn name(&self) -> &str {
-        self.target.rsplit(':').next().unwrap_or_default()
-    }
-
     /// Parses the queue's `RedrivePolicy`, in which the count is a number or a string.
     fn parse(policy: &str) -> Option<Self> {
         #[derive(Deserialize)]

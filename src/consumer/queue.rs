@@ -1,0 +1,53 @@
+//! What the service says about a queue.
+
+use std::time::Duration;
+
+/// With this many messages in flight we stop receiving from a queue. It is nine tenths of the limit
+/// of SQS, because a FIFO queue does not report the limit but returns no more messages.
+const IN_FLIGHT_MAX: u64 = 120_000 * 9 / 10;
+
+/// A queue that was found.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct FoundQueue {
+    pub name: String,
+    pub url: String,
+}
+
+/// The attributes of a queue.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct QueueAttributes {
+    /// Messages that can be received now; approximate.
+    pub visible: u64,
+    /// Messages that were received and not deleted yet; approximate.
+    pub in_flight: u64,
+    /// Messages whose delay has not passed yet; approximate.
+    pub delayed: u64,
+    /// The default visibility timeout.
+    pub visibility: Duration,
+    /// The dead-letter queue, if there is one.
+    pub redrive: Option<Redrive>,
+    pub arn: String,
+}
+
+impl QueueAttributes {
+    /// Whether the queue has so many messages in flight that it may return no more.
+    pub fn is_at_limit(&self) -> bool {
+        self.in_flight >= IN_FLIGHT_MAX
+    }
+}
+
+/// The redrive policy: where messages go that failed too often.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Redrive {
+    /// The ARN of the dead-letter queue.
+    pub target: String,
+    /// How often a message may be received.
+    pub max_receives: u32,
+}
+
+impl Redrive {
+    /// The name of the dead-letter queue.
+    pub fn name(&self) -> &str {
+        self.target.rsplit(':').next().unwrap_or_default()
+    }
+}
