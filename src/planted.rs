@@ -213,8 +213,8 @@ bugs! {
     /// An instance in use is never stopped as idle. Shows when a request takes longer than the idle
     /// timeout.
     BusyStopped = "busy-stopped", "an instance is stopped as idle in the middle of a long request";
-    /// A job gets one event. Shows when another one waits as it ends.
-    JobReused = "job-reused", "a job that has answered gets another event before it ends";
+    /// A job gets one event. Shows when another one comes while it runs.
+    JobReused = "job-reused", "a job has a permit for a second event";
     /// Every waiting event gets a permit or a failure by its deadline. Shows when a start fails.
     WaiterForgotten = "waiter-forgotten", "the first waiting event is forgotten when a start fails";
     /// At most one start is under way for each wanted instance. Shows when several events find
@@ -252,6 +252,9 @@ bugs! {
     /// A message that is being handled is not given to anyone else. Shows when that takes longer
     /// than its lease.
     LeaseNotExtended = "lease-not-extended", "the visibility timeout of a message is not extended while it is handled";
+    /// A poller never has more messages at its component than its source allows. Shows when two queues of
+    /// a source have messages.
+    ConcurrencyNotDivided = "concurrency-not-divided", "each queue of a source gets the whole concurrency";
 }
 
 impl fmt::Display for Bug {
