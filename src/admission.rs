@@ -123,13 +123,13 @@ pub enum Admitted {
 /// Counts an event that the core decided to forward, until dropped.
 #[derive(Debug)]
 pub struct ForwardGuard {
-    core: Arc<dyn Admission>,
+    admission: Arc<dyn Admission>,
     component: ComponentName,
 }
 
 impl Drop for ForwardGuard {
     fn drop(&mut self) {
-        self.core.forward_ended(&self.component);
+        self.admission.forward_ended(&self.component);
     }
 }
 
@@ -139,7 +139,7 @@ impl Drop for ForwardGuard {
 pub struct Permit {
     endpoint: Arc<Endpoint>,
     endpoints: Arc<EndpointSet>,
-    core: Arc<dyn Admission>,
+    admission: Arc<dyn Admission>,
     /// The event is a WebSocket or an event stream, and other events may use the permit.
     is_connection: bool,
 }
@@ -150,26 +150,20 @@ impl Permit {
     /// # Errors
     /// As [`Admission::wait`].
     pub async fn acquire(
-        core: &Arc<dyn Admission>,
+        admission: &Arc<dyn Admission>,
         request: PermitRequest,
     ) -> Result<Admitted, Failure> {
         if request.instance.is_none()
-            && let Some(permit) = Self::try_acquire(core, &request.endpoints, &[])
+            && let Some(permit) = Self::try_acquire(admission, &request.endpoints, &[])
         {
             return Ok(Admitted::Permit(permit));
         }
         let endpoints = Arc::clone(&request.endpoints);
-        let (endpoint, core) = (core.wait(request).await?, Arc::clone(core));
-        Ok(match endpoint {
-            Some(endpoint) => Admitted::Permit(Self {
-                endpoint,
-                endpoints,
-                core,
-                is_connection: false,
-            }),
+        Ok(match admission.wait(request).await? {
+            Some(endpoint) => Admitted::Permit(Self::new(admission, &endpoints, endpoint, false)),
             None => Admitted::Elsewhere(ForwardGuard {
                 component: endpoints.component.clone(),
-                core,
+                admission: Arc::clone(admission),
             }),
         })
     }
@@ -177,30 +171,25 @@ impl Permit {
     /// Acquires a permit of an instance that is not in `avoid`, if one is free at once. This takes
     /// no lock and does not wait for the core's loop.
     pub fn try_acquire(
-        core: &Arc<dyn Admission>,
+        admission: &Arc<dyn Admission>,
         endpoints: &Arc<EndpointSet>,
         avoid: &[InstanceId],
     ) -> Option<Self> {
         let endpoint = if avoid.is_empty() {
-            endpoints.try_acquire(core.random())
+            endpoints.try_acquire(admission.random())
         } else {
             let is_free = |endpoint: &&Arc<Endpoint>| {
                 !avoid.contains(&endpoint.instance) && endpoint.try_acquire()
             };
             endpoints.live().iter().find(is_free).map(Arc::clone)
         };
-        Some(Self {
-            endpoint: endpoint?,
-            endpoints: Arc::clone(endpoints),
-            core: Arc::clone(core),
-            is_connection: false,
-        })
+        Some(Self::new(admission, endpoints, endpoint?, false))
     }
 
     /// Acquires a permit of the instance that the client had before. `connections`: it opens a
     /// WebSocket or an event stream, of which an instance may have so many.
     pub fn try_return(
-        core: &Arc<dyn Admission>,
+        admission: &Arc<dyn Admission>,
         endpoints: &Arc<EndpointSet>,
         instance: &InstanceId,
         connections: Option<u32>,
@@ -209,18 +198,13 @@ impl Permit {
         let is_connection = connections.is_some_and(|limit| endpoint.try_connect(limit));
         let has_permit =
             is_connection || (endpoints.waiting() == 0 && endpoint.try_acquire_again());
-        has_permit.then(|| Self {
-            endpoint,
-            endpoints: Arc::clone(endpoints),
-            core: Arc::clone(core),
-            is_connection,
-        })
+        has_permit.then(|| Self::new(admission, endpoints, endpoint, is_connection))
     }
 
     /// For a WebSocket or an event stream, of which an instance may have `limit` beside its
     /// requests: opens it at the instance that has the fewest.
     pub fn try_connect(
-        core: &Arc<dyn Admission>,
+        admission: &Arc<dyn Admission>,
         endpoints: &Arc<EndpointSet>,
         avoid: &[InstanceId],
         limit: u32,
@@ -230,12 +214,22 @@ impl Permit {
             .iter()
             .filter(|endpoint| !endpoint.is_retiring() && !avoid.contains(&endpoint.instance));
         let endpoint = usable.min_by_key(|endpoint| endpoint.connections())?;
-        endpoint.try_connect(limit).then(|| Self {
-            endpoint: Arc::clone(endpoint),
+        let is_open = endpoint.try_connect(limit);
+        is_open.then(|| Self::new(admission, endpoints, Arc::clone(endpoint), true))
+    }
+
+    fn new(
+        admission: &Arc<dyn Admission>,
+        endpoints: &Arc<EndpointSet>,
+        endpoint: Arc<Endpoint>,
+        is_connection: bool,
+    ) -> Self {
+        Self {
+            endpoint,
             endpoints: Arc::clone(endpoints),
-            core: Arc::clone(core),
-            is_connection: true,
-        })
+            admission: Arc::clone(admission),
+            is_connection,
+        }
     }
 
     /// The request has become such a connection, or waits for nothing more of its instance, and
@@ -245,9 +239,9 @@ impl Permit {
             return self.is_connection;
         }
         self.is_connection = true;
-        self.endpoint.release(self.core.now());
+        self.endpoint.release(self.admission.now());
         if self.endpoints.waiting() > 0 {
-            self.core.freed(&self.endpoints.component);
+            self.admission.freed(&self.endpoints.component);
         }
         true
     }
@@ -261,12 +255,12 @@ impl Permit {
 impl Drop for Permit {
     fn drop(&mut self) {
         if self.is_connection {
-            self.endpoint.disconnect(self.core.now());
+            self.endpoint.disconnect(self.admission.now());
         } else {
-            self.endpoint.release(self.core.now());
+            self.endpoint.release(self.admission.now());
         }
         if self.endpoints.waiting() > 0 || self.endpoint.is_ending() {
-            self.core.freed(&self.endpoints.component);
+            self.admission.freed(&self.endpoints.component);
         }
     }
 }

@@ -35,7 +35,7 @@ use crate::id::ComponentName;
 use crate::model::event_kind::EventKind;
 use crate::node::status::NodeInfo;
 use crate::node::{Node, Start};
-use crate::proxy::{Forwarder, KeptFiles, Peers};
+use crate::proxy::{Forwarder, KeptFiles};
 use crate::rng::Rng;
 use crate::runtime::logs::LogBook;
 use crate::runtime::reserve::Reserve;
@@ -327,8 +327,7 @@ impl Daemon {
         ));
         let streams = Arc::new(Streams(cluster.clone()));
         let files = KeptFiles::open(config.data_dir.join("files"), Clock::wall);
-        let forwarder = Forwarder::new(crate::proxy::Options::default())
-            .with_peers(streams as Arc<dyn Peers>)
+        let forwarder = Forwarder::new(Arc::clone(&admission), streams, Default::default())
             .with_files(Arc::clone(&files));
         let forwarder = Arc::new(forwarder);
         let jobs = Arc::new(JobSearch {
@@ -339,7 +338,6 @@ impl Daemon {
         });
         let let_go = CancellationToken::new();
         let event_sender = EventSender::new(
-            Arc::clone(&admission),
             Arc::clone(&forwarder),
             Arc::clone(&catalog) as Arc<dyn Components>,
             Arc::clone(&jobs) as Arc<dyn Deliveries>,
@@ -501,7 +499,6 @@ impl Daemon {
         let peer_requests = cluster.transport.peer_streams();
         let server = Arc::new(node::streams::Server {
             catalog: Arc::clone(&catalog),
-            core: Arc::clone(&admission),
             forwarder: Arc::clone(&forwarder),
             logs: Arc::clone(&logs),
             name: config.name.clone(),
@@ -572,10 +569,10 @@ impl Daemon {
             admin::Options::public("Invoke API", config.drain_timeout),
             stop_http.clone(),
         );
+        telemetry::spawn("pool", Arc::clone(&forwarder).maintain(stop_http.clone()));
         let http_source = HttpSource::serve(
             http_listener,
             table,
-            admission,
             forwarder,
             crate::source::Options {
                 drain: config.drain_timeout,

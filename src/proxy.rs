@@ -6,6 +6,7 @@
 
 mod affinity;
 pub mod body;
+mod deliver;
 pub mod forward;
 pub mod headers;
 pub mod hop;
@@ -24,4 +25,4 @@ pub use headers::{DELIVERY, DELIVERY_ID, EVENT, ExitCode, RUN_ID};
 pub(crate) use hop::wire::put_question;
 pub use hop::{Opening, PeerStream, Peers, Question, Silence};
 pub use kept_files::KeptFiles;
-pub use origin::{Origin, TrustedProxies};
+pub use origin::{Ends, Origin, Scheme, TrustedProxies};

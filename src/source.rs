@@ -12,7 +12,6 @@ pub mod http;
 pub mod once;
 pub mod respond;
 pub mod sqs;
-mod stream;
 pub mod worker;
 
 pub use http::{HEALTH, HttpSource, Options};

@@ -3,7 +3,7 @@
 //!
 //! Knows nothing of listeners or of how failures are shown to a client.
 
-mod deliver;
+mod carrier;
 mod exchange;
 mod missing;
 mod response;
@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use http::header::HeaderValue;
 use http::uri::PathAndQuery;
-use http::{HeaderMap, Method, Request, Response, Uri, Version, request};
+use http::{HeaderMap, Method, Request, Response, StatusCode, Uri, Version, request};
 use http_body::Body as _;
 use tokio_util::sync::CancellationToken;
 
@@ -22,11 +22,13 @@ use crate::admission::Admission;
 use crate::failure::Failure;
 use crate::id::InstanceId;
 use crate::model::component::Kind;
+use crate::placement::dispatch::{Dispatch, Scope};
 use crate::proxy::affinity::Visitor;
 use crate::proxy::body::{Body, Payload};
+use crate::proxy::deliver::Outcome;
 use crate::proxy::headers::{self, ForwardingInfo};
-use crate::proxy::hop::{NoPeers, Peers};
-use crate::proxy::kept_files::KeptFiles;
+use crate::proxy::hop::Peers;
+use crate::proxy::kept_files::{FileRequest, KeptFiles};
 use crate::proxy::origin::Origin;
 use crate::proxy::pool::Pool;
 use crate::proxy::upgrade::Tunnels;
@@ -85,6 +87,7 @@ pub struct Timing {
 /// Forwards requests to instances. Shared by all event sources.
 #[derive(Debug)]
 pub struct Forwarder {
+    admission: Arc<dyn Admission>,
     options: Options,
     pool: Pool,
     tunnels: Arc<Tunnels>,
@@ -93,22 +96,18 @@ pub struct Forwarder {
 }
 
 impl Forwarder {
-    /// Opens no connection before the first request.
-    pub fn new(options: Options) -> Self {
+    /// A request that finds no free instance on this node may be forwarded to `peers`. Opens no
+    /// connection before the first request.
+    pub fn new(admission: Arc<dyn Admission>, peers: Arc<dyn Peers>, options: Options) -> Self {
         let pool = Pool::new(options.idle_per_instance);
         Self {
+            admission,
             options,
             pool,
             tunnels: Arc::default(),
-            peers: Arc::new(NoPeers),
+            peers,
             files: None,
         }
-    }
-
-    /// Adds peers: a request that finds no free instance on this node may be forwarded to them.
-    #[must_use]
-    pub fn with_peers(self, peers: Arc<dyn Peers>) -> Self {
-        Self { peers, ..self }
     }
 
     /// Keeps the files of earlier versions.
@@ -116,6 +115,11 @@ impl Forwarder {
     pub fn with_files(self, files: Arc<KeptFiles>) -> Self {
         let files = Some(files);
         Self { files, ..self }
+    }
+
+    /// Where the requests get their permits.
+    pub fn admission(&self) -> &Arc<dyn Admission> {
+        &self.admission
     }
 
     /// The connections to instances; call [`Pool::forget`] when an instance is gone.
@@ -153,12 +157,11 @@ impl Forwarder {
     /// the request: the connection to the instance is closed and the permit released.
     pub async fn forward(
         &self,
-        core: &Arc<dyn Admission>,
         target: &Target,
         request: Request<Payload>,
         origin: &Origin,
     ) -> Result<Response<Body>, Failure> {
-        self.run(core, target, request, origin, None)
+        self.run(target, request, origin, None)
             .await
             .map(|(response, _)| response)
     }
@@ -172,20 +175,13 @@ impl Forwarder {
     /// As [`Forwarder::forward`].
     pub async fn call(
         &self,
-        core: &Arc<dyn Admission>,
         target: &Target,
         request: Request<Payload>,
         event_headers: HeaderMap,
         limit: Option<Duration>,
     ) -> Result<Response<Body>, Failure> {
         let (mut response, timing) = self
-            .run(
-                core,
-                target,
-                request,
-                &Origin::internal(event_headers),
-                limit,
-            )
+            .run(target, request, &Origin::internal(event_headers), limit)
             .await?;
         response.extensions_mut().insert(timing);
         Ok(response)
@@ -193,7 +189,6 @@ impl Forwarder {
 
     async fn run(
         &self,
-        core: &Arc<dyn Admission>,
         target: &Target,
         mut request: Request<Payload>,
         origin: &Origin,
@@ -209,20 +204,21 @@ impl Forwarder {
         // A gRPC stream may have any length; gRPC servers limit each message instead.
         let is_grpc = headers::is_grpc(request.headers()) && request.version() == Version::HTTP_2;
         let max_body = component.max_body.filter(|_| !is_grpc);
+        let too_large = |limit| {
+            let component = component.name.clone();
+            self.admission.too_large(&component);
+            Failure::BodyTooLarge { component, limit }
+        };
         if let Some(limit) = max_body
             && !request.body_mut().limit(limit)
         {
-            core.too_large(&component.name);
-            return Err(Failure::BodyTooLarge {
-                component: component.name.clone(),
-                limit,
-            });
+            return Err(too_large(limit));
         }
         let on_upgrade = hyper::upgrade::on(&mut request);
         let (mut parts, payload) = request.into_parts();
         let protocol = headers::upgrade(&parts);
         let upgrade = protocol.is_some().then_some(on_upgrade);
-        let request_id = request_id(core.random());
+        let request_id = request_id(self.admission.random());
         let info = ForwardingInfo {
             origin,
             component: &component.name,
@@ -241,26 +237,27 @@ impl Forwarder {
         }
         let request = Request::from_parts(parts, payload);
         let limit = limit.unwrap_or(component.request_timeout);
-        let mut context = self.context(core, live, limit, &request);
-        context.instance = visitor.instance.clone();
+        let (mut delivery, mut carrier) = self.prepare(live, limit, &request);
+        let dispatch = &mut Dispatch::new(Scope::Cluster, visitor.instance.clone());
         let is_visit = component.kind == Kind::Service && !is_grpc && !origin.is_internal();
-        let mut delivered = self.deliver(&mut context, request).await;
-        if is_visit && let Ok(first) = delivered {
-            delivered = Ok(self.with_other_version(&mut context, first).await);
+        let mut outcome = delivery.run(&mut carrier, dispatch, request).await;
+        if let Ok(Outcome::Answered(first)) = &mut outcome
+            && is_visit
+            && first.status() == StatusCode::NOT_FOUND
+        {
+            // Boxed, or it would enlarge the future of every request, which is copied several times.
+            Box::pin(self.ask_other_version(&mut delivery, &mut carrier, first)).await;
         }
-        let answered = match delivered {
-            Ok(Delivered::Local(local)) => self.local_response(local, upgrade, request_id),
-            Ok(Delivered::Remote(head, rest)) => {
+        let answered = match outcome {
+            Ok(Outcome::Answered(Delivered::Local(local))) => {
+                self.local_response(local, upgrade, request_id)
+            }
+            Ok(Outcome::Answered(Delivered::Remote(head, rest))) => {
                 self.peer_response(head, rest, upgrade, request_id)
             }
-            Err(failure) => Err(match (context.progress.as_deref(), max_body) {
-                (Some(progress), Some(limit)) if progress.is_too_large() => {
-                    core.too_large(&component.name);
-                    Failure::BodyTooLarge {
-                        component: component.name.clone(),
-                        limit,
-                    }
-                }
+            Ok(Outcome::Elsewhere(_)) => unreachable!("no instance is outside of the cluster"),
+            Err(failure) => Err(match (carrier.progress.as_deref(), max_body) {
+                (Some(progress), Some(limit)) if progress.is_too_large() => too_large(limit),
                 // The component is not to blame for a body that it never got.
                 (Some(progress), _) if progress.is_broken() => {
                     Failure::BrokenBody(component.name.clone())
@@ -270,7 +267,9 @@ impl Forwarder {
         };
         let (mut response, timing) = answered?;
         if is_visit {
-            response = self.with_kept_files(&context, response).await;
+            let head = carrier.retries.head();
+            let file = || FileRequest::of(head?, &component.name);
+            response = self.with_kept_files(response, file).await;
             visitor.mark(&mut response, &timing.instance);
         }
         Ok((response, timing))

@@ -10,7 +10,7 @@ use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use http::{Method, Version, request, response};
 
 use crate::id::ComponentName;
-use crate::proxy::origin::{Claim, Origin, claim};
+use crate::proxy::origin::{HeaderKind, Origin, header_kind};
 
 /// The id of the request, sent to the instance and back to the client.
 pub const REQUEST_ID: HeaderName = HeaderName::from_static("maelstrom-request-id");
@@ -198,10 +198,10 @@ pub(crate) fn to_client(parts: &mut response::Parts, request_id: HeaderValue, up
 /// Removes hop-by-hop headers and those that only Maelstrom may set from a request or its trailers.
 /// Forwarding headers stay if the sender is a trusted proxy.
 pub(crate) fn strip_request(headers: &mut HeaderMap, is_trusted: bool) {
-    let claims = |name: &str| match claim(name) {
-        Claim::None => false,
-        Claim::Proxy => !is_trusted,
-        Claim::Lookalike => true,
+    let claims = |name: &str| match header_kind(name) {
+        HeaderKind::Ordinary => false,
+        HeaderKind::Forwarding => !is_trusted,
+        HeaderKind::Lookalike => true,
     };
     strip(headers, |name| {
         is_hop_by_hop(name) || is_reserved(name) || claims(name) || name == "expect"
@@ -274,6 +274,7 @@ pub(super) fn join_cookies(headers: &mut HeaderMap) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::proxy::origin::{Ends, Scheme};
 
     fn parts(headers: &[(&'static str, &str)]) -> request::Parts {
         let mut request = http::Request::builder().uri("/");
@@ -287,8 +288,11 @@ mod tests {
         let mut parts = parts(headers);
         let info = ForwardingInfo {
             origin: &Origin::connection(
-                [192, 0, 2, 7].into(),
-                ([127, 0, 0, 1], 8008).into(),
+                Ends {
+                    client: ([192, 0, 2, 7], 50_000).into(),
+                    local: ([127, 0, 0, 1], 8008).into(),
+                    scheme: Scheme::Http,
+                },
                 false,
             ),
             component: &"api".parse().expect("a name"),

@@ -70,13 +70,3 @@ pub type Opening<'a> =
 pub trait Peers: fmt::Debug + Send + Sync + 'static {
     fn open(&self, node: NodeId) -> Opening<'_>;
 }
-
-/// For a node that is alone.
-#[derive(Debug)]
-pub(crate) struct NoPeers;
-
-impl Peers for NoPeers {
-    fn open(&self, _: NodeId) -> Opening<'_> {
-        Box::pin(async { Err("this node has no peers".to_owned()) })
-    }
-}

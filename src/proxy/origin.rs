@@ -120,6 +120,30 @@ impl TrustedProxies {
     }
 }
 
+/// What a client speaks: `Https` if this node has ended its TLS.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Scheme {
+    Http,
+    Https,
+}
+
+impl Scheme {
+    fn name(self) -> &'static str {
+        match self {
+            Self::Http => "http",
+            Self::Https => "https",
+        }
+    }
+}
+
+/// The two ends of a client's connection, and its scheme.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Ends {
+    pub client: SocketAddr,
+    pub local: SocketAddr,
+    pub scheme: Scheme,
+}
+
 /// Where a request came from; created once per connection.
 #[derive(Debug, Clone)]
 pub struct Origin(Kind);
@@ -137,16 +161,17 @@ struct Connection {
     address: HeaderValue,
     /// Our address, for clients that send no `Host`.
     host: HeaderValue,
-    /// `for=ADDRESS;proto=http;host=`
+    /// `for=ADDRESS;proto=SCHEME;host=`
     forwarded: String,
+    scheme: Scheme,
     is_trusted: bool,
 }
 
 impl Origin {
-    /// A connection without TLS from `client` to `local`. If `is_trusted`, the client is a proxy
-    /// and its forwarding headers are kept.
-    pub fn connection(client: IpAddr, local: SocketAddr, is_trusted: bool) -> Self {
-        let client = client.to_canonical();
+    /// A client's connection. If `is_trusted`, the client is a proxy and its forwarding headers are
+    /// kept.
+    pub fn connection(ends: Ends, is_trusted: bool) -> Self {
+        let client = ends.client.ip().to_canonical();
         let node = match client {
             IpAddr::V4(address) => address.to_string(),
             IpAddr::V6(address) => format!("\"[{address}]\""),
@@ -155,9 +180,10 @@ impl Origin {
             // An address is always a header value.
             address: HeaderValue::try_from(client.to_string())
                 .unwrap_or(HeaderValue::from_static("unknown")),
-            host: HeaderValue::try_from(local.to_string())
+            host: HeaderValue::try_from(ends.local.to_string())
                 .unwrap_or(HeaderValue::from_static("localhost")),
-            forwarded: format!("for={node};proto=http;host="),
+            forwarded: format!("for={node};proto={};host=", ends.scheme.name()),
+            scheme: ends.scheme,
             is_trusted,
         }))
     }
@@ -205,7 +231,7 @@ impl Origin {
                 if connection.is_trusted
                     && headers
                         .keys()
-                        .any(|name| claim(name.as_str()) == Claim::Proxy) =>
+                        .any(|name| header_kind(name.as_str()) == HeaderKind::Forwarding) =>
             {
                 connection.extend_for_proxy(headers, host);
             }
@@ -218,10 +244,17 @@ impl Connection {
     /// Sets the forwarding headers for a client that connected directly.
     fn add_for_client(&self, headers: &mut HeaderMap, host: Option<&HeaderValue>) {
         headers.insert(FORWARDED_FOR, self.address.clone());
-        headers.insert(FORWARDED_PROTO, HeaderValue::from_static("http"));
+        headers.insert(
+            FORWARDED_PROTO,
+            HeaderValue::from_static(self.scheme.name()),
+        );
         // The port that the client used. The local port differs behind `docker run -p 80:8008` or a
         // load balancer.
-        let port = host.and_then(port_of).unwrap_or(80);
+        let default = match self.scheme {
+            Scheme::Http => 80,
+            Scheme::Https => 443,
+        };
+        let port = host.and_then(port_of).unwrap_or(default);
         headers.insert(FORWARDED_PORT, HeaderValue::from(port));
         if let Some(host) = host {
             if let Some(forwarded) = forwarded(&self.forwarded, host) {
@@ -251,10 +284,8 @@ impl Connection {
                         .contains("proto=https")
                 })
             });
-            headers.insert(
-                FORWARDED_PROTO,
-                HeaderValue::from_static(if is_https { "https" } else { "http" }),
-            );
+            let scheme = if is_https { Scheme::Https } else { self.scheme };
+            headers.insert(FORWARDED_PROTO, HeaderValue::from_static(scheme.name()));
         }
         if let (Some(host), false) = (host, headers.contains_key(FORWARDED_HOST)) {
             headers.insert(FORWARDED_HOST, host.clone());
@@ -289,11 +320,11 @@ fn port_of(host: &HeaderValue) -> Option<u16> {
 
 /// What a header says about the origin of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Claim {
-    /// Nothing.
-    None,
+pub(super) enum HeaderKind {
+    /// It says nothing about that.
+    Ordinary,
     /// A proxy uses it to describe its client.
-    Proxy,
+    Forwarding,
     /// Some servers read it as one of those headers. No legitimate request needs it.
     Lookalike,
 }
@@ -301,18 +332,18 @@ pub(super) enum Claim {
 /// Handlers behind CGI or WSGI cannot tell `X_Forwarded_For` and `X.Forwarded.For` from
 /// `X-Forwarded-For`. They also read `Proxy` as the variable `HTTP_PROXY`, and then send their own
 /// requests through that proxy (httpoxy).
-pub(super) fn claim(name: &str) -> Claim {
+pub(super) fn header_kind(name: &str) -> HeaderKind {
     if name == "proxy" {
-        return Claim::Lookalike;
+        return HeaderKind::Lookalike;
     }
     // Fast path: all these headers begin with one of these letters.
     if !matches!(name.as_bytes().first(), Some(b'c' | b'f' | b't' | b'x')) {
-        return Claim::None;
+        return HeaderKind::Ordinary;
     }
     match name.contains(['_', '.']) {
-        false if describes_origin(name) => Claim::Proxy,
-        true if describes_origin(&name.replace(['_', '.'], "-")) => Claim::Lookalike,
-        _ => Claim::None,
+        false if describes_origin(name) => HeaderKind::Forwarding,
+        true if describes_origin(&name.replace(['_', '.'], "-")) => HeaderKind::Lookalike,
+        _ => HeaderKind::Ordinary,
     }
 }
 
@@ -383,8 +414,11 @@ mod tests {
         said: &[(&'static str, &'static str)],
     ) -> HeaderMap {
         let origin = Origin::connection(
-            [192, 0, 2, 7].into(),
-            ([127, 0, 0, 1], 8008).into(),
+            Ends {
+                client: ([192, 0, 2, 7], 50_000).into(),
+                local: ([127, 0, 0, 1], 8008).into(),
+                scheme: Scheme::Http,
+            },
             is_trusted,
         );
         let mut headers = HeaderMap::new();
@@ -444,19 +478,19 @@ mod tests {
     #[test]
     fn headers_that_a_framework_takes_for_a_forwarding_header_are_known() {
         for (name, expected) in [
-            ("x-forwarded-for", Claim::Proxy),
-            ("x-real-ip", Claim::Proxy),
-            ("true-client-ip", Claim::Proxy),
-            ("forwarded", Claim::Proxy),
-            ("x_forwarded_for", Claim::Lookalike),
-            ("x.forwarded.for", Claim::Lookalike),
-            ("x_real.ip", Claim::Lookalike),
-            ("proxy", Claim::Lookalike),
-            ("x-custom", Claim::None),
-            ("x_custom", Claim::None),
-            ("cookie", Claim::None),
+            ("x-forwarded-for", HeaderKind::Forwarding),
+            ("x-real-ip", HeaderKind::Forwarding),
+            ("true-client-ip", HeaderKind::Forwarding),
+            ("forwarded", HeaderKind::Forwarding),
+            ("x_forwarded_for", HeaderKind::Lookalike),
+            ("x.forwarded.for", HeaderKind::Lookalike),
+            ("x_real.ip", HeaderKind::Lookalike),
+            ("proxy", HeaderKind::Lookalike),
+            ("x-custom", HeaderKind::Ordinary),
+            ("x_custom", HeaderKind::Ordinary),
+            ("cookie", HeaderKind::Ordinary),
         ] {
-            assert_eq!(claim(name), expected, "{name}");
+            assert_eq!(header_kind(name), expected, "{name}");
         }
     }
 }

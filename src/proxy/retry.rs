@@ -9,7 +9,7 @@ use http::{Method, Request, request};
 use http_body::Body as _;
 
 use crate::failure::Failure;
-use crate::id::{ComponentName, InstanceId};
+use crate::id::ComponentName;
 use crate::model::component::Kind;
 use crate::proxy::body::Payload;
 use crate::proxy::headers::DELIVERY;
@@ -31,7 +31,6 @@ pub(crate) struct Retries {
     left: u32,
     /// The head of a safe request, kept to repeat it once after it was sent.
     head: Option<request::Parts>,
-    avoid: Vec<InstanceId>,
     /// Whether an instance may have got the request and ended because of it.
     is_sent: bool,
 }
@@ -53,7 +52,6 @@ impl Retries {
         Self {
             left: tries.saturating_sub(1),
             head,
-            avoid: Vec::new(),
             is_sent: false,
         }
     }
@@ -61,11 +59,6 @@ impl Retries {
     /// Whether an instance may have got the request and ended because of it.
     pub(crate) fn is_sent(&self) -> bool {
         self.is_sent
-    }
-
-    /// Instances that failed.
-    pub(crate) fn avoid(&self) -> &[InstanceId] {
-        &self.avoid
     }
 
     /// A safe request without a body, unless it was repeated.
@@ -78,20 +71,6 @@ impl Retries {
         self.head.is_some() && self.left > 0
     }
 
-    /// The request for the next attempt, after this instance failed.
-    ///
-    /// # Errors
-    /// [`Failure::Upstream`] if there is none.
-    pub(crate) fn next(
-        &mut self,
-        instance: &InstanceId,
-        error: AttemptError,
-    ) -> Result<Request<Payload>, Failure> {
-        let request = self.again(instance.component(), error)?;
-        self.avoid.push(instance.clone());
-        Ok(request)
-    }
-
     /// As [`Retries::next`], after a peer failed that may have handed the request to an instance.
     ///
     /// # Errors
@@ -101,16 +80,20 @@ impl Retries {
         component: &ComponentName,
         reason: &str,
     ) -> Result<Request<Payload>, Failure> {
-        self.again(component.clone(), AttemptError::Lost(reason.to_owned()))
+        self.next(component, AttemptError::Lost(reason.to_owned()))
             .map_err(|_| Failure::NodeLost {
                 component: component.clone(),
                 reason: reason.to_owned(),
             })
     }
 
-    fn again(
+    /// The request for the next attempt, after an instance failed.
+    ///
+    /// # Errors
+    /// [`Failure::Upstream`] if there is none.
+    pub(crate) fn next(
         &mut self,
-        component: ComponentName,
+        component: &ComponentName,
         error: AttemptError,
     ) -> Result<Request<Payload>, Failure> {
         self.is_sent |= matches!(error, AttemptError::Lost(_));
@@ -119,11 +102,13 @@ impl Retries {
             AttemptError::Lost(reason) => (self.repeated(), true, reason),
             AttemptError::GivenUp => (self.repeated(), true, "its health checks fail".to_owned()),
         };
-        let request = request.filter(|_| self.left > 0).ok_or(Failure::Upstream {
-            component,
-            sent,
-            reason,
-        })?;
+        let request = request
+            .filter(|_| self.left > 0)
+            .ok_or_else(|| Failure::Upstream {
+                component: component.clone(),
+                sent,
+                reason,
+            })?;
         self.left -= 1;
         Ok(request)
     }
@@ -154,13 +139,13 @@ mod tests {
         request
     }
 
-    fn instance() -> InstanceId {
-        InstanceId::new(&"api".parse().expect("a name"), 1)
+    fn api() -> ComponentName {
+        "api".parse().expect("a name")
     }
 
     fn failure(sent: bool, reason: &str) -> Option<Failure> {
         Some(Failure::Upstream {
-            component: instance().component(),
+            component: api(),
             sent,
             reason: reason.to_owned(),
         })
@@ -172,14 +157,10 @@ mod tests {
         for _ in 0..2 {
             let error =
                 AttemptError::Unsent(Box::new(request(Method::POST, "x")), "refused".into());
-            assert!(retries.next(&instance(), error).is_ok());
+            assert!(retries.next(&api(), error).is_ok());
         }
         let error = AttemptError::Unsent(Box::new(request(Method::POST, "x")), "refused".into());
-        assert_eq!(
-            retries.next(&instance(), error).err(),
-            failure(false, "refused")
-        );
-        assert_eq!(retries.avoid().len(), 2);
+        assert_eq!(retries.next(&api(), error).err(), failure(false, "refused"));
     }
 
     #[test]
@@ -192,23 +173,22 @@ mod tests {
             let mut retries = Retries::new(3, Kind::Service, &request(method.clone(), body));
             assert_eq!(
                 retries
-                    .next(&instance(), AttemptError::Lost("reset".into()))
+                    .next(&api(), AttemptError::Lost("reset".into()))
                     .is_ok(),
                 again,
                 "{method} {body}"
             );
-            let second = retries.next(&instance(), AttemptError::Lost("reset".into()));
+            let second = retries.next(&api(), AttemptError::Lost("reset".into()));
             assert_eq!(second.err(), failure(true, "reset"));
         }
         let get = request(Method::GET, "");
-        let job =
-            Retries::new(3, Kind::Job, &get).next(&instance(), AttemptError::Lost("reset".into()));
+        let job = Retries::new(3, Kind::Job, &get).next(&api(), AttemptError::Lost("reset".into()));
         assert_eq!(job.err(), failure(true, "reset"));
         let mut once = request(Method::GET, "");
         once.headers_mut()
             .insert(DELIVERY, http::HeaderValue::from_static("at-most-once"));
-        let lost = Retries::new(3, Kind::Service, &once)
-            .next(&instance(), AttemptError::Lost("reset".into()));
+        let lost =
+            Retries::new(3, Kind::Service, &once).next(&api(), AttemptError::Lost("reset".into()));
         assert_eq!(lost.err(), failure(true, "reset"));
     }
 }

@@ -14,7 +14,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, Status
 use http_body_util::BodyExt as _;
 use tokio_util::sync::CancellationToken;
 
-use crate::admission::{Admission, Destination, Permit, PermitRequest};
+use crate::admission::{Destination, Permit, PermitRequest};
 use crate::endpoints::EndpointSet;
 use crate::failure::{Failure, Phase};
 use crate::id::{ComponentName, SourceName};
@@ -151,7 +151,6 @@ const BODY_GRACE: Duration = Duration::from_secs(5);
 /// Sends events to components. Shared by all sources.
 #[derive(Debug, Clone)]
 pub struct EventSender {
-    core: Arc<dyn Admission>,
     forwarder: Arc<Forwarder>,
     components: Arc<dyn Components>,
     deliveries: Arc<dyn Deliveries>,
@@ -162,14 +161,12 @@ pub struct EventSender {
 
 impl EventSender {
     pub fn new(
-        core: Arc<dyn Admission>,
         forwarder: Arc<Forwarder>,
         components: Arc<dyn Components>,
         deliveries: Arc<dyn Deliveries>,
         let_go: CancellationToken,
     ) -> Self {
         Self {
-            core,
             forwarder,
             components,
             deliveries,
@@ -192,13 +189,15 @@ impl EventSender {
         let permit_request = PermitRequest {
             endpoints,
             component,
-            deadline: self.core.now().after(limit),
+            deadline: self.forwarder.admission().now().after(limit),
             bytes: 0,
             must_not_forward: true,
             waits_for_memory: false,
             instance: None,
         };
-        Permit::acquire(&self.core, permit_request).await.map(drop)
+        Permit::acquire(self.forwarder.admission(), permit_request)
+            .await
+            .map(drop)
     }
 
     /// The component, which the node that asks may know a moment before this one.
@@ -218,29 +217,29 @@ impl EventSender {
     /// Which node would handle the next event for this component.
     pub fn destination(&self, name: &ComponentName) -> Destination {
         let has_room = self.components.live(name).is_some_and(|(_, endpoints)| {
-            Permit::try_acquire(&self.core, &endpoints, &[]).is_some()
+            Permit::try_acquire(self.forwarder.admission(), &endpoints, &[]).is_some()
         });
         if has_room {
             Destination::Local
         } else {
-            self.core.destination(name, &[], false)
+            self.forwarder.admission().destination(name, &[], false)
         }
     }
 
     /// The monotonic clock.
     pub fn now(&self) -> Mono {
-        self.core.now()
+        self.forwarder.admission().now()
     }
 
     /// Since when this node knows what the others do. `None` after a standstill: then it must fire
     /// nothing.
     pub fn current_since(&self) -> Option<Mono> {
-        self.core.current_since()
+        self.forwarder.admission().current_since()
     }
 
     /// Random bits.
     pub fn random(&self) -> u64 {
-        self.core.random()
+        self.forwarder.admission().random()
     }
 
     /// Waits for the result of an event that was sent before, perhaps by another process or node.
@@ -254,7 +253,7 @@ impl EventSender {
         delivery: &str,
     ) -> Result<Option<Answer>, Failure> {
         let is_job = (self.component(component)).is_some_and(|found| found.kind == Kind::Job);
-        let now = || self.core.now();
+        let now = || self.forwarder.admission().now();
         let result = delivery::result(&*self.deliveries, component, delivery, now);
         if is_job {
             self.held(result).await
@@ -407,7 +406,7 @@ impl EventSender {
             }
         }
         self.forwarder
-            .call(&self.core, &target, request, event_headers, timeout)
+            .call(&target, request, event_headers, timeout)
             .await
     }
 }

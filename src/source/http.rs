@@ -6,34 +6,26 @@
 //! that a load balancer's health check starts no instance: 200, or 503 once the node is draining.
 //! Knows nothing of instances; [`super::respond`] turns failures into responses.
 
-use std::convert::Infallible;
+mod connection;
+mod request;
+mod stream;
+
 use std::net::SocketAddr;
-use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use http::{HeaderValue, Method, Request, Response, StatusCode, Version, header};
-use http_body::Body as _;
-use hyper::body::Incoming;
-use hyper::server::conn::{http1, http2};
-use hyper::service::service_fn;
-use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use crate::admission::Admission;
 use crate::connections::Connections;
-use crate::failure::Failure;
-use crate::proxy::headers::{self, FIELDS_MAX};
-use crate::proxy::{Body, Forwarder, Origin, Payload, TrustedProxies};
+use crate::proxy::{Ends, Forwarder, Scheme, TrustedProxies};
 use crate::router::Table;
-use crate::source::respond::{self, Reader, Refusal};
-use crate::source::stream::{self, Activity, ClientStream, Ends};
 use crate::telemetry;
+pub use stream::Stream;
 
 /// The path of the health check, which the node itself answers.
 pub const HEALTH: &str = "/.well-known/maelstrom/health";
@@ -45,13 +37,6 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 /// The most connections that are accepted at shutdown: the system's backlog holds as many
 /// (`net.core.somaxconn`).
 const BACKLOG_MAX: usize = 4096;
-
-/// How often a connection is checked within `head_timeout`. A slow head is cut off late by one such
-/// interval at most.
-const CHECKS: u32 = 4;
-
-/// The shortest time between two checks, so that no setting makes the timer spin.
-const CHECK_MIN: Duration = Duration::from_millis(10);
 
 /// Settings of the listener. Each default is explained.
 #[derive(Debug, Clone)]
@@ -100,19 +85,6 @@ impl Default for Options {
     }
 }
 
-/// Counters of the listener since its start.
-#[derive(Debug, Default)]
-pub struct Stats {
-    /// Connections accepted.
-    pub connections: AtomicU64,
-    /// Connections open now.
-    pub open: AtomicU64,
-    /// Requests, whatever the response.
-    pub requests: AtomicU64,
-    /// Requests that no component answered.
-    pub failures: AtomicU64,
-}
-
 /// A running listener.
 #[derive(Debug)]
 pub struct HttpSource {
@@ -121,22 +93,18 @@ pub struct HttpSource {
 }
 
 impl HttpSource {
-    /// Serves until `shutdown`, then drains. Also runs [`Forwarder::maintain`].
+    /// Serves until `shutdown`, then drains.
     pub fn serve(
         listener: TcpListener,
         table: Arc<ArcSwap<Table>>,
-        core: Arc<dyn Admission>,
         forwarder: Arc<Forwarder>,
         options: Options,
         shutdown: CancellationToken,
     ) -> Self {
-        telemetry::spawn("pool", Arc::clone(&forwarder).maintain(shutdown.clone()));
         let server = Arc::new(Server {
             table,
-            core,
             forwarder,
             options,
-            stats: Stats::default(),
             connections: Connections::new(&shutdown),
             shutdown,
             has_successor: AtomicBool::new(false),
@@ -147,8 +115,10 @@ impl HttpSource {
         }
     }
 
-    pub fn stats(&self) -> &Stats {
-        &self.server.stats
+    /// Serves a connection that was accepted elsewhere. It ends and drains like those of the listener;
+    /// the caller limits how many there are.
+    pub fn serve_stream(&self, stream: impl Stream, ends: Ends) {
+        self.server.serve(stream, ends, None);
     }
 
     /// Prepares the shutdown when another process shares the listening socket and will take over.
@@ -188,10 +158,8 @@ impl HttpSource {
 #[derive(Debug)]
 struct Server {
     table: Arc<ArcSwap<Table>>,
-    core: Arc<dyn Admission>,
     forwarder: Arc<Forwarder>,
     options: Options,
-    stats: Stats,
     /// Cancelled when no more connections are accepted.
     shutdown: CancellationToken,
     connections: Connections,
@@ -200,6 +168,20 @@ struct Server {
 }
 
 impl Server {
+    /// Serves a connection in a task of its own, which holds its place among the open ones.
+    fn serve(
+        self: &Arc<Self>,
+        stream: impl Stream,
+        ends: Ends,
+        place: Option<OwnedSemaphorePermit>,
+    ) {
+        let server = Arc::clone(self);
+        self.connections.serve("http connection", async move {
+            let _place = place;
+            connection::serve(&server, stream, ends).await;
+        });
+    }
+
     async fn until_no_tunnel(&self) {
         while self.forwarder.tunnels() > 0 {
             tokio::time::sleep(ACCEPT_PAUSE).await;
@@ -209,15 +191,20 @@ impl Server {
 
 async fn run(server: Arc<Server>, listener: TcpListener) {
     let room = Arc::new(Semaphore::new(server.options.connections));
-    let take = |stream, peer, permit: Option<OwnedSemaphorePermit>| {
-        let shared = Arc::clone(&server);
-        server.connections.serve("http connection", async move {
-            let _permit = permit;
-            shared.stats.connections.fetch_add(1, Ordering::Relaxed);
-            shared.stats.open.fetch_add(1, Ordering::Relaxed);
-            let _open = Open(&shared.stats.open);
-            connection(&shared, stream, peer).await;
-        });
+    let take = |stream: TcpStream, client, permit| {
+        if let (Ok(local), Ok(())) = (stream.local_addr(), stream.set_nodelay(true)) {
+            watch(&stream);
+            let scheme = Scheme::Http;
+            server.serve(
+                stream,
+                Ends {
+                    client,
+                    local,
+                    scheme,
+                },
+                permit,
+            );
+        }
     };
     loop {
         let accept = async {
@@ -282,157 +269,6 @@ fn backlog(listener: TcpListener) -> Vec<(TcpStream, SocketAddr)> {
 /// (`send_timeout`).
 const STALLED: Duration = Duration::from_secs(60);
 
-/// HTTP/2 flow control windows: what a client may send ahead on one stream, and on the whole
-/// connection. The latter is larger, so that a stream that waits for its instance does not stall
-/// the others.
-const WINDOWS: (u32, u32) = (1 << 20, 8 << 20);
-
-struct Open<'a>(&'a AtomicU64);
-
-impl Drop for Open<'_> {
-    fn drop(&mut self) {
-        self.0.fetch_sub(1, Ordering::Relaxed);
-    }
-}
-
-async fn connection(server: &Arc<Server>, mut stream: TcpStream, peer: SocketAddr) {
-    let options = &server.options;
-    let Ok(local) = stream.local_addr() else {
-        return;
-    };
-    if stream.set_nodelay(true).is_err() {
-        return;
-    }
-    watch(&stream);
-    // The first byte may take as long as the idle timeout, because load balancers open connections
-    // in advance. `peek` and not `readable`, which may return too early; the connection would then
-    // count as one with a slow head.
-    let mut byte = [0; 1];
-    let first = tokio::time::timeout(options.idle_timeout, stream.peek(&mut byte));
-    let first = tokio::select! {
-        biased;
-        first = first => first,
-        () = until_lingered(server) => return,
-    };
-    let Ok(Ok(1..)) = first else { return };
-    let begin = async {
-        let (mut ends, mut read) = (
-            Ends {
-                client: peer,
-                local,
-            },
-            Vec::new(),
-        );
-        if options.proxy_protocol && options.trusted_proxies.contains(peer.ip()) {
-            ends = stream::proxied(&mut stream, &mut read)
-                .await?
-                .unwrap_or(ends);
-        }
-        let http2 = stream::is_http2(&mut stream, &mut read).await?;
-        Ok::<_, std::io::Error>((ends, read, http2))
-    };
-    let (ends, first, http2) = match tokio::time::timeout(options.head_timeout, begin).await {
-        Ok(Ok(begun)) => begun,
-        Ok(Err(error)) => {
-            tracing::debug!(%peer, %error, "connection ended before its first request");
-            return;
-        }
-        Err(_) => return,
-    };
-    let activity = Activity::new(options.head_max);
-    let client = ends.client.ip();
-    let origin = Arc::new(Origin::connection(
-        client,
-        ends.local,
-        options.trusted_proxies.contains(client),
-    ));
-    let service = service_fn(|request| {
-        let visit = activity.begin();
-        let head = (!http2).then(|| Arc::clone(&activity));
-        let (server, origin) = (Arc::clone(server), Arc::clone(&origin));
-        async move {
-            let mut response = answer(&server, &origin, head.as_ref(), request).await;
-            let switched = response.status() == StatusCode::SWITCHING_PROTOCOLS;
-            let is_last = |head: &Arc<Activity>| {
-                server.connections.closing().is_cancelled() || head.should_end()
-            };
-            if !switched && head.as_ref().is_some_and(is_last) {
-                response
-                    .headers_mut()
-                    .insert(header::CONNECTION, HeaderValue::from_static("close"));
-            }
-            Ok::<_, Infallible>(response.map(|body| body.keep(Box::new(visit))))
-        }
-    });
-    let result = if http2 {
-        let io = TokioIo::new(ClientStream::new(stream, first, None));
-        let connection = http2::Builder::new(Spawner)
-            .timer(TokioTimer::new())
-            .max_concurrent_streams(options.streams)
-            .max_header_list_size(u32::try_from(options.head_max).unwrap_or(u32::MAX))
-            .keep_alive_interval(options.idle_timeout)
-            .initial_stream_window_size(WINDOWS.0)
-            .initial_connection_window_size(WINDOWS.1)
-            .serve_connection(io, service);
-        let mut connection = pin!(connection);
-        let end = async {
-            // A connection accepted after `closing` has not sent its first request yet.
-            if server.connections.closing().is_cancelled() {
-                until_lingered(server).await;
-            }
-            until_closing_slow(server, &activity).await;
-        };
-        tokio::select! {
-            biased;
-            result = connection.as_mut() => result,
-            () = end => {
-                connection.as_mut().graceful_shutdown();
-                connection.await
-            }
-        }
-    } else {
-        let io = TokioIo::new(ClientStream::new(
-            stream,
-            first,
-            Some(Arc::clone(&activity)),
-        ));
-        let connection = http1::Builder::new()
-            // hyper's own timer also runs between requests and is created again for each one;
-            // `until_closing_slow` covers both.
-            .header_read_timeout(None)
-            .max_header_size(options.head_max)
-            // Room for the largest head and what arrived with it.
-            .max_buf_size(options.head_max * 2)
-            .max_headers(FIELDS_MAX)
-            // Some old clients and applications depend on it.
-            .preserve_header_case(true)
-            .serve_connection(io, service)
-            .with_upgrades();
-        let mut connection = pin!(connection);
-        tokio::select! {
-            biased;
-            result = connection.as_mut() => result,
-            slow = until_closing_slow(server, &activity) => {
-                if slow {
-                    return;
-                }
-                // From now on each response is the last on its connection.
-                tokio::select! {
-                    biased;
-                    result = connection.as_mut() => result,
-                    () = until_lingered(server) => {
-                        connection.as_mut().graceful_shutdown();
-                        connection.await
-                    }
-                }
-            }
-        }
-    };
-    if let Err(error) = result {
-        tracing::debug!(%peer, %error, "connection ended");
-    }
-}
-
 /// Detects clients that are gone without closing the connection or that read nothing: they must not
 /// hold a permit forever.
 fn watch(stream: &TcpStream) {
@@ -444,244 +280,4 @@ fn watch(stream: &TcpStream) {
         stream,
         u32::try_from(STALLED.as_millis()).unwrap_or(u32::MAX),
     );
-}
-
-/// Until connections must end, and requests that were on their way have had time to arrive.
-async fn until_lingered(server: &Server) {
-    server.connections.closing().cancelled().await;
-    tokio::time::sleep(server.options.linger).await;
-}
-
-/// Waits until connections must end (false) or this one made no progress for too long (true),
-/// between requests or within a head.
-async fn until_closing_slow(server: &Server, activity: &Activity) -> bool {
-    let options = &server.options;
-    let step = (options.head_timeout / CHECKS).max(CHECK_MIN);
-    let mut tick = tokio::time::interval(step);
-    let (mut before, mut idle) = (activity.state(), Duration::ZERO);
-    while server
-        .connections
-        .closing()
-        .run_until_cancelled(tick.tick())
-        .await
-        .is_some()
-    {
-        let now = activity.state();
-        idle = if now == before && now.0 == 0 {
-            idle + step
-        } else {
-            Duration::ZERO
-        };
-        before = now;
-        let limit = if activity.in_head() {
-            options.head_timeout
-        } else {
-            options.idle_timeout
-        };
-        if idle >= limit {
-            return true;
-        }
-    }
-    false
-}
-
-/// Runs the streams of HTTP/2 connections.
-#[derive(Debug, Clone, Copy)]
-struct Spawner;
-
-impl<F> hyper::rt::Executor<F> for Spawner
-where
-    F: Future + Send + 'static,
-    F::Output: Send + 'static,
-{
-    fn execute(&self, future: F) {
-        telemetry::spawn("http stream", future);
-    }
-}
-
-async fn answer(
-    server: &Server,
-    origin: &Origin,
-    head: Option<&Arc<Activity>>,
-    request: Request<Incoming>,
-) -> Response<Body> {
-    server.stats.requests.fetch_add(1, Ordering::Relaxed);
-    let reader = Reader::of(request.headers());
-    let version = request.version();
-    let (parts, body) = request.into_parts();
-    let payload = Payload::incoming(body, &parts);
-    let mut request = Request::from_parts(parts, payload);
-    if let Some(activity) = head {
-        let length = request.body().size_hint().exact();
-        let length = length.filter(|_| !headers::expects_continue(request.headers()));
-        activity.uploads(request.body().progress(), length);
-    }
-    if let Err(refusal) = check(&request, head.map(|activity| &**activity)) {
-        server.stats.failures.fetch_add(1, Ordering::Relaxed);
-        return respond::refused(refusal, &reader, head.is_some());
-    }
-    let path = request.uri().path();
-    if path == HEALTH && matches!(*request.method(), Method::GET | Method::HEAD) {
-        return respond::health(
-            server.connections.closing().is_cancelled() || server.core.is_drained(),
-        );
-    }
-    let target = server
-        .table
-        .load()
-        .lookup(host(&request), path)
-        .map(Arc::clone);
-    let result = match target {
-        Some(target) => {
-            if let Some(activity) = head.filter(|_| version == Version::HTTP_11) {
-                let activity = Arc::clone(activity);
-                hyper::ext::on_informational(&mut request, move |hints| {
-                    if hints.status() == StatusCode::EARLY_HINTS {
-                        let mut headers = hints.headers().clone();
-                        headers::strip_response(&mut headers);
-                        activity.hint(&headers);
-                    }
-                });
-            }
-            server
-                .forwarder
-                .forward(&server.core, &target, request, origin)
-                .await
-        }
-        None => Err(Failure::NoRoute),
-    };
-    result.unwrap_or_else(|failure| {
-        server.stats.failures.fetch_add(1, Ordering::Relaxed);
-        tracing::debug!(%failure, "a request failed before a component answered it");
-        respond::failed(&failure, &reader)
-    })
-}
-
-/// The host as the client wrote it. The authority in the request target takes precedence over the
-/// `Host` header.
-fn host(request: &Request<Payload>) -> &str {
-    let named = request
-        .headers()
-        .get(header::HOST)
-        .and_then(|value| value.to_str().ok());
-    request
-        .uri()
-        .authority()
-        .map_or_else(|| named.unwrap_or_default(), |authority| authority.as_str())
-}
-
-fn check(request: &Request<Payload>, head: Option<&Activity>) -> Result<(), Refusal> {
-    let headers = request.headers();
-    // hyper decodes `chunked` and removes the header. With any other coding, the instance would get
-    // a coded body without the header that says so.
-    let mut codings = headers.get_all(header::TRANSFER_ENCODING).iter();
-    let is_chunked = codings
-        .next()
-        .is_none_or(|value| value.as_bytes().eq_ignore_ascii_case(b"chunked"));
-    if !is_chunked || codings.next().is_some() {
-        return Err(Refusal::Coding);
-    }
-    if headers.get_all(header::CONTENT_LENGTH).iter().count() > 1 {
-        return Err(Refusal::TwoLengths);
-    }
-    if let Some(activity) = head {
-        let chunked = headers.contains_key(header::TRANSFER_ENCODING);
-        if activity.take_head(|head| chunked && stream::has_two_lengths(head)) {
-            return Err(Refusal::TwoLengths);
-        }
-    }
-    if *request.method() == Method::CONNECT {
-        return Err(Refusal::Connect);
-    }
-    if leaves_prefix(request.uri().path()) {
-        return Err(Refusal::Path);
-    }
-    if request
-        .uri()
-        .authority()
-        .is_some_and(|authority| !valid_host(authority.as_str().as_bytes()))
-    {
-        return Err(Refusal::Host);
-    }
-    let mut hosts = headers.get_all(header::HOST).iter();
-    match (hosts.next(), hosts.next()) {
-        (_, Some(_)) => Err(Refusal::Host),
-        (Some(host), None) if !valid_host(host.as_bytes()) => Err(Refusal::Host),
-        (None, None) if request.version() == Version::HTTP_11 => Err(Refusal::Host),
-        _ => Ok(()),
-    }
-}
-
-/// Whether a component that resolves the path would leave the prefix of its source. Servers differ
-/// in what they decode and treat as a separator, so every interpretation counts.
-fn leaves_prefix(path: &str) -> bool {
-    let may = path.contains("..") || path.contains("%2e") || path.contains("%2E");
-    let plain = || {
-        path.to_ascii_lowercase()
-            .replace("%2e", ".")
-            .replace("%2f", "/")
-            .replace("%5c", "/")
-            .replace('\\', "/")
-    };
-    may && plain()
-        .split('/')
-        .any(|segment| segment.split(';').next() == Some(".."))
-}
-
-/// A name or an address, and optionally a port. Anything else could be read differently by the next
-/// server.
-fn valid_host(host: &[u8]) -> bool {
-    let end = host
-        .iter()
-        .rposition(|&byte| byte == b']')
-        .map_or(0, |end| end + 1);
-    let colon = host[end..]
-        .iter()
-        .position(|&byte| byte == b':')
-        .map_or(host.len(), |colon| end + colon);
-    let (address, port) = host.split_at(colon);
-    let is_part = |byte: &u8| {
-        byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-' | b'_' | b':' | b'[' | b']')
-    };
-    address.iter().all(is_part) && port.iter().skip(1).all(u8::is_ascii_digit)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_path_that_some_server_resolves_to_outside_of_its_prefix_is_refused() {
-        for path in [
-            "/pub/../x",
-            "/pub/%2e%2E/x",
-            "/pub/.%2e%2fx",
-            "/pub/..%5Cx",
-            "/pub/..;a=1/x",
-            "/..",
-            "/pub\\..\\x",
-        ] {
-            assert!(leaves_prefix(path), "{path}");
-        }
-        for path in ["/", "/a..b/..c/d..", "/...", "/v1.2/%2e", "/a%2fb"] {
-            assert!(!leaves_prefix(path), "{path}");
-        }
-    }
-
-    #[test]
-    fn a_host_has_a_name_or_an_address_and_perhaps_a_port() {
-        for host in [
-            "a.example",
-            "a_b-c:80",
-            "[fd00::5]:8080",
-            "[::1]",
-            "10.0.0.1",
-            "",
-        ] {
-            assert!(valid_host(host.as_bytes()), "{host}");
-        }
-        for host in ["a:x@evil", "a:evil.com", "a@b", "a b", "[::1]:x", "a/b"] {
-            assert!(!valid_host(host.as_bytes()), "{host}");
-        }
-    }
 }

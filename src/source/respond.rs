@@ -55,12 +55,12 @@ impl Refusal {
 /// The format in which the client wants to read a failure. Taken from the request before it is
 /// forwarded.
 #[derive(Debug, Clone)]
-pub struct Reader {
+pub struct ErrorFormat {
     accept: Option<HeaderValue>,
     grpc: bool,
 }
 
-impl Reader {
+impl ErrorFormat {
     /// Reads `Accept` and `Content-Type`.
     pub fn of(request: &HeaderMap) -> Self {
         Self {
@@ -91,7 +91,7 @@ struct Problem<'a> {
 }
 
 /// The response to a request that failed.
-pub fn failed(failure: &Failure, reader: &Reader) -> Response<Body> {
+pub fn failed(failure: &Failure, format: &ErrorFormat) -> Response<Body> {
     use Failure as F;
     let (status, code, phase, component) = match failure {
         F::NoRoute => (StatusCode::NOT_FOUND, "no_route", None, None),
@@ -178,7 +178,7 @@ pub fn failed(failure: &Failure, reader: &Reader) -> Response<Body> {
             phase,
             component,
         },
-        reader,
+        format,
     );
     if let Some(after) = retry_after {
         // Whole seconds and never 0, which would make clients retry in a loop.
@@ -193,7 +193,7 @@ pub fn failed(failure: &Failure, reader: &Reader) -> Response<Body> {
 /// The response to a request that is rejected. With `close` an HTTP/1 connection ends after it,
 /// because the bytes that follow cannot be trusted. HTTP/2 separates requests reliably and has no
 /// such header.
-pub fn refused(refusal: Refusal, reader: &Reader, close: bool) -> Response<Body> {
+pub fn refused(refusal: Refusal, format: &ErrorFormat, close: bool) -> Response<Body> {
     let (status, code) = refusal.status();
     let problem = Problem {
         error: refusal.to_string(),
@@ -201,7 +201,7 @@ pub fn refused(refusal: Refusal, reader: &Reader, close: bool) -> Response<Body>
         phase: None,
         component: None,
     };
-    let mut response = build(status, &problem, reader);
+    let mut response = build(status, &problem, format);
     if close {
         response
             .headers_mut()
@@ -224,11 +224,11 @@ pub fn health(draining: bool) -> Response<Body> {
     )
 }
 
-fn build(status: StatusCode, problem: &Problem<'_>, reader: &Reader) -> Response<Body> {
-    if reader.grpc {
+fn build(status: StatusCode, problem: &Problem<'_>, format: &ErrorFormat) -> Response<Body> {
+    if format.grpc {
         return grpc(status, &problem.error);
     }
-    if reader.wants_text() {
+    if format.wants_text() {
         return plain(
             status,
             "text/plain; charset=utf-8",
@@ -281,8 +281,8 @@ fn plain(status: StatusCode, kind: &'static str, body: Bytes) -> Response<Body> 
 mod tests {
     use super::*;
 
-    fn reader(accept: &'static str) -> Reader {
-        Reader {
+    fn format(accept: &'static str) -> ErrorFormat {
+        ErrorFormat {
             accept: Some(HeaderValue::from_static(accept)),
             grpc: false,
         }
@@ -363,7 +363,7 @@ mod tests {
             ),
             (Failure::BrokenBody(component()), 400, None),
         ] {
-            let response = failed(&failure, &reader("*/*"));
+            let response = failed(&failure, &format("*/*"));
             assert_eq!(response.status().as_u16(), status, "{failure}");
             assert_eq!(
                 response
@@ -382,17 +382,17 @@ mod tests {
             ("*/*", false),
             ("application/json, text/plain, */*", false),
         ] {
-            assert_eq!(reader(accept).wants_text(), text, "{accept}");
+            assert_eq!(format(accept).wants_text(), text, "{accept}");
         }
     }
 
     #[test]
     fn a_grpc_client_reads_its_own_status() {
-        let reader = Reader {
+        let format = ErrorFormat {
             accept: None,
             grpc: true,
         };
-        let response = failed(&Failure::Draining, &reader);
+        let response = failed(&Failure::Draining, &format);
         assert_eq!(
             (
                 response.status().as_u16(),

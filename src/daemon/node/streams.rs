@@ -6,7 +6,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::admission::Admission;
 use crate::daemon::cluster::{Cluster, peer_logs};
 use crate::daemon::registry::catalog::Catalog;
 use crate::id::{NodeId, NodeName};
@@ -49,7 +48,6 @@ impl Peers for Streams {
 #[derive(Debug)]
 pub(crate) struct Server {
     pub(crate) catalog: Arc<Catalog>,
-    pub(crate) core: Arc<dyn Admission>,
     pub(crate) forwarder: Arc<Forwarder>,
     pub(crate) logs: Arc<LogBook>,
     pub(crate) name: NodeName,
@@ -66,12 +64,7 @@ pub(crate) async fn serve(cluster: Cluster, server: Arc<Server>, requests: TaskT
             let stream = PeerStream { send, receive };
             let question = server
                 .forwarder
-                .serve_peer(
-                    &server.core,
-                    |name| server.catalog.live(name),
-                    stream,
-                    abandoned,
-                )
+                .serve_peer(|name| server.catalog.live(name), stream, abandoned)
                 .await;
             if let Some(question) = question {
                 // Not tracked: a node that stops does not wait for it.

@@ -4,16 +4,15 @@
 //! Knows nothing of deadlines and retries.
 
 use std::pin::pin;
-use std::sync::Arc;
 use std::time::Duration;
 
 use http::{Request, Response};
 use hyper::body::Incoming;
 
-use super::Forwarder;
-use super::deliver::RequestContext;
+use super::carrier::HttpCarrier;
 use crate::admission::{Admission, Permit};
 use crate::failure::with_causes;
+use crate::model::Component;
 use crate::proxy::body::{Payload, Progress};
 use crate::proxy::headers;
 use crate::proxy::retry::AttemptError;
@@ -31,45 +30,38 @@ const CROWDED: Duration = Duration::from_secs(60);
 /// timeout: the instance is restarting, or has a limit of requests per connection.
 const IDLE_MIN: Duration = Duration::from_millis(200);
 
-impl Forwarder {
+impl HttpCarrier<'_> {
     /// Returns the head of the response, and the connection that delivers its body.
     pub(super) async fn exchange(
-        &self,
-        context: &mut RequestContext<'_>,
+        &mut self,
+        component: &Component,
         permit: &Permit,
         request: Request<Payload>,
     ) -> Result<(Response<Incoming>, Link), AttemptError> {
-        if context.is_grpc {
-            return self.over_http2(context, permit, request).await;
+        if self.is_grpc {
+            return self.over_http2(permit, request).await;
         }
-        self.over_http1(context, permit, request).await
+        let limit = match permit.endpoint().in_flight() > component.concurrency.get() {
+            true => CROWDED,
+            false => self.forwarder.options.connect_timeout,
+        };
+        self.over_http1(permit, request, limit).await
     }
 
-    fn connect_timeout(&self, context: &RequestContext<'_>, permit: &Permit) -> Duration {
-        let is_crowded = permit.endpoint().in_flight() > context.component.concurrency.get();
-        if is_crowded {
-            CROWDED
-        } else {
-            self.options.connect_timeout
-        }
-    }
-
+    /// `limit` is the time for a new connection.
     async fn over_http1(
-        &self,
-        context: &mut RequestContext<'_>,
+        &mut self,
         permit: &Permit,
         mut request: Request<Payload>,
+        limit: Duration,
     ) -> Result<(Response<Incoming>, Link), AttemptError> {
-        let (address, limit) = (
-            permit.endpoint().address,
-            self.connect_timeout(context, permit),
-        );
+        let (admission, address) = (&*self.forwarder.admission, permit.endpoint().address);
         let instance = &permit.endpoint().instance;
-        let pool = self.pool.instance(instance);
+        let pool = self.forwarder.pool.instance(instance);
         // A connection that switches its protocol does not return to the pool, so a new one is
         // used: it cannot be stale.
-        let mut started = context.core.now();
-        let mut waiting = if context.is_upgrade {
+        let mut started = admission.now();
+        let mut waiting = if self.is_upgrade {
             None
         } else {
             pool.check_out(started)
@@ -78,14 +70,14 @@ impl Forwarder {
             let reused = waiting.is_some();
             let opened = match waiting.take() {
                 Some(upstream) => Ok(upstream),
-                None if context.is_upgrade => Upstream::open_to_upgrade(address, limit).await,
+                None if self.is_upgrade => Upstream::open_to_upgrade(address, limit).await,
                 None => Upstream::open(address, limit).await,
             };
             let mut upstream = match opened {
                 Ok(upstream) => upstream,
-                Err(error) => return Err(refused(context.core, permit, request, &error)),
+                Err(error) => return Err(refused(admission, permit, request, &error)),
             };
-            let connected = if reused { started } else { context.core.now() };
+            let connected = if reused { started } else { admission.now() };
             let response = {
                 let mut response = pin!(upstream.exchange(request));
                 if reused || !pool.may_be_serial() {
@@ -102,19 +94,16 @@ impl Forwarder {
             };
             let mut error = match response {
                 Ok(response) => {
-                    context.connect = connected.since(started);
-                    upstream.answered = context.core.now();
-                    context.first_byte = upstream.answered.since(connected);
+                    self.connect = connected.since(started);
+                    upstream.answered = admission.now();
+                    self.first_byte = upstream.answered.since(connected);
                     if !reused {
                         pool.learn();
                     }
                     if let Some(rest) = headers::keep_alive(response.headers()) {
                         pool.closes_after(rest);
                     }
-                    let early = context
-                        .progress
-                        .as_deref()
-                        .is_some_and(Progress::is_running);
+                    let early = self.progress.as_deref().is_some_and(Progress::is_running);
                     return Ok((response, upstream.into_link(pool, early)));
                 }
                 Err(error) => error,
@@ -128,20 +117,20 @@ impl Forwarder {
                     if idle_time > IDLE_MIN {
                         pool.closes_after(idle_time);
                     }
-                    (request, started) = (unsent, context.core.now());
+                    (request, started) = (unsent, admission.now());
                 }
                 Some(unsent) => {
-                    context.core.suspect(instance, &reason);
+                    admission.suspect(instance, &reason);
                     return Err(AttemptError::Unsent(Box::new(unsent), reason));
                 }
                 None => {
                     if !reused
-                        && context
+                        && self
                             .progress
                             .as_deref()
                             .is_none_or(|progress| !progress.failed())
                     {
-                        context.core.suspect(instance, &reason);
+                        admission.suspect(instance, &reason);
                     }
                     return Err(AttemptError::Lost(reason));
                 }
@@ -150,23 +139,25 @@ impl Forwarder {
     }
 
     async fn over_http2(
-        &self,
-        context: &mut RequestContext<'_>,
+        &mut self,
         permit: &Permit,
         request: Request<Payload>,
     ) -> Result<(Response<Incoming>, Link), AttemptError> {
-        let (address, limit) = (permit.endpoint().address, self.options.connect_timeout);
-        let pool = self.pool.instance(&permit.endpoint().instance);
-        let started = context.core.now();
-        let mut sender = match pool.shared(address, limit).await {
+        let (admission, address) = (&*self.forwarder.admission, permit.endpoint().address);
+        let pool = self.forwarder.pool.instance(&permit.endpoint().instance);
+        let started = admission.now();
+        let mut sender = match pool
+            .shared(address, self.forwarder.options.connect_timeout)
+            .await
+        {
             Ok(sender) => sender,
-            Err(error) => return Err(refused(context.core, permit, request, &error)),
+            Err(error) => return Err(refused(admission, permit, request, &error)),
         };
-        let connected = context.core.now();
+        let connected = admission.now();
         match sender.try_send_request(request).await {
             Ok(response) => {
-                context.connect = connected.since(started);
-                context.first_byte = context.core.now().since(connected);
+                self.connect = connected.since(started);
+                self.first_byte = admission.now().since(connected);
                 Ok((response, Link::Stream))
             }
             Err(mut error) => {
@@ -184,12 +175,12 @@ impl Forwarder {
 }
 
 fn refused(
-    core: &Arc<dyn Admission>,
+    admission: &dyn Admission,
     permit: &Permit,
     request: Request<Payload>,
     error: &ConnectError,
 ) -> AttemptError {
     let reason = with_causes(error);
-    core.suspect(&permit.endpoint().instance, &reason);
+    admission.suspect(&permit.endpoint().instance, &reason);
     AttemptError::Unsent(Box::new(request), reason)
 }

@@ -1,53 +1,55 @@
 //! Files of another version: while two versions of a component run, a page of one may ask the other
 //! for its files; and later there are only the kept ones.
 
-use std::ops::ControlFlow;
-
-use http::{Request, Response, StatusCode};
+use http::{Request, Response, StatusCode, request};
 
 use super::Forwarder;
-use super::deliver::RequestContext;
+use super::carrier::HttpCarrier;
 use super::response::Delivered;
+use crate::placement::dispatch::{Dispatch, Scope};
 use crate::proxy::body::{Body, Payload};
+use crate::proxy::deliver::{Delivery, Outcome};
 use crate::proxy::kept_files::FileRequest;
 
 impl Forwarder {
-    /// If an instance does not have a file, asks one of another version. Only what that one has
-    /// replaces the 404.
-    pub(super) async fn with_other_version(
+    /// Asks an instance of another version for a file. If that one has the file, its response replaces
+    /// `first`, a 404.
+    pub(super) async fn ask_other_version(
         &self,
-        context: &mut RequestContext<'_>,
-        mut first: Delivered,
-    ) -> Delivered {
-        if first.status() != StatusCode::NOT_FOUND || context.file_request().is_none() {
-            return first;
-        }
-        let Some(other) = context.core.other_version(first.instance()) else {
-            return first;
+        delivery: &mut Delivery<'_>,
+        carrier: &mut HttpCarrier<'_>,
+        first: &mut Delivered,
+    ) {
+        let is_file =
+            |head: &&request::Parts| FileRequest::of(head, &delivery.component.name).is_some();
+        let Some(head) = carrier.retries.head().filter(is_file).cloned() else {
+            return;
         };
-        let Some(head) = context.retries.head().cloned() else {
-            return first;
+        let Some(other) = self.admission.other_version(first.instance()) else {
+            return;
         };
         // If requests held a permit of one instance while they wait for the other, both could be
         // blocked for good.
-        if let Delivered::Local(local) = &mut first
+        if let Delivered::Local(local) = first
             && !local.permit.become_connection(u32::MAX)
         {
-            return first;
+            return;
         }
-        context.instance = Some(other);
+        let dispatch = &mut Dispatch::new(Scope::Instance, Some(other));
         let again = Request::from_parts(head, Payload::default());
-        match self.return_to_instance(context, again).await {
-            Ok(ControlFlow::Break(second)) if second.status() == StatusCode::OK => second,
-            Ok(_) | Err(_) => first,
+        if let Ok(Outcome::Answered(second)) = delivery.run(carrier, dispatch, again).await
+            && second.status() == StatusCode::OK
+        {
+            *first = second;
         }
     }
 
-    /// Keeps a file that never changes, and replaces a 404 by such a file.
+    /// Keeps a file that never changes, and replaces a 404 by such a file. `request` returns the
+    /// request if that asks for something that is the same for everybody.
     pub(super) async fn with_kept_files(
         &self,
-        context: &RequestContext<'_>,
         response: Response<Body>,
+        request: impl FnOnce() -> Option<FileRequest>,
     ) -> Response<Body> {
         let is_missing = response.status() == StatusCode::NOT_FOUND;
         let Some(files) = self
@@ -58,19 +60,12 @@ impl Forwarder {
             return response;
         };
         if !is_missing {
-            return files.keep(response, || context.file_request());
+            return files.keep(response, request);
         }
-        let found = match context.file_request() {
+        let found = match request() {
             Some(request) => files.find(&request).await,
             None => None,
         };
         found.unwrap_or(response)
-    }
-}
-
-impl RequestContext<'_> {
-    /// The request, if it asks for something that is the same for everybody.
-    fn file_request(&self) -> Option<FileRequest> {
-        FileRequest::of(self.retries.head()?, &self.component.name)
     }
 }

@@ -1,24 +1,24 @@
 //! Serves requests that peers forwarded, with the instances of this node.
 
 use std::future::Future;
-use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use bytes::BytesMut;
-use http::{Request, StatusCode};
+use http::StatusCode;
 use hyper::upgrade::OnUpgrade;
 use tokio::io::AsyncWrite;
 
 use super::Forwarder;
-use super::deliver::RequestContext;
-use super::response::LocalResponse;
-use crate::admission::{Admission, Admitted, Permit};
+use super::response::{Delivered, LocalResponse};
+use crate::admission::Permit;
 use crate::endpoints::EndpointSet;
 use crate::failure::Failure;
 use crate::id::ComponentName;
 use crate::model::Component;
+use crate::placement::dispatch::{Dispatch, Scope};
 use crate::proxy::body::Payload;
-use crate::proxy::hop::serve::{BodyReader, Continue, First};
+use crate::proxy::deliver::Outcome;
+use crate::proxy::hop::serve::{BodyReader, First};
 use crate::proxy::hop::wire::{RequestHead, ResponseHead};
 use crate::proxy::hop::{self, PeerStream, Question};
 use crate::proxy::upstream::Link;
@@ -31,7 +31,6 @@ impl Forwarder {
     /// instead of a request.
     pub async fn serve_peer<F, A>(
         &self,
-        core: &Arc<dyn Admission>,
         find: F,
         stream: PeerStream,
         abandoned: A,
@@ -59,7 +58,7 @@ impl Forwarder {
         let (mut body_reader, payload) = BodyReader::new(frames, &head);
         let switched = tokio::select! {
             biased;
-            switched = self.serve_one(core, live, head, payload, &mut send) => switched,
+            switched = self.serve_one(live, head, payload, &mut send) => switched,
             () = body_reader.run() => None,
             () = abandoned => None,
         };
@@ -77,7 +76,6 @@ impl Forwarder {
     /// Returns the instance's end of the connection if it switched the protocol.
     async fn serve_one(
         &self,
-        core: &Arc<dyn Admission>,
         live: Option<(Arc<Component>, Arc<EndpointSet>)>,
         head: RequestHead,
         payload: Payload,
@@ -87,18 +85,17 @@ impl Forwarder {
         let served = match &live {
             None => Err(Failure::NoComponent(head.component.clone())),
             Some(live) => {
-                let (limit, is_due) = (head.remaining, head.has_body);
-                let instance = head.instance.clone();
+                let (limit, has_body) = (head.remaining, head.has_body);
+                let dispatch = &mut Dispatch::new(Scope::Node, head.instance.clone());
                 let request = head.into_request(payload);
-                let mut context = self.context(core, live, limit, &request);
-                context.instance = instance;
-                self.serve_here(&mut context, request, Continue { send, is_due })
-                    .await
+                let (mut delivery, mut carrier) = self.prepare(live, limit, &request);
+                carrier.body_owner = has_body.then_some(&mut *send);
+                delivery.run(&mut carrier, dispatch, request).await
             }
         };
         // A failed write needs no handling here: the peer notices that the response is missing.
         let _ = match served {
-            Ok(Some(local)) => {
+            Ok(Outcome::Answered(Delivered::Local(local))) => {
                 let LocalResponse {
                     mut response,
                     link,
@@ -123,7 +120,16 @@ impl Forwarder {
                 let mut body = self.body(body, link, permit, is_events);
                 hop::call::send_rest(&mut body, send, &mut buf).await
             }
-            Ok(None) => {
+            Ok(Outcome::Answered(Delivered::Remote(..))) => {
+                unreachable!("a request that a peer forwarded is not forwarded again")
+            }
+            Ok(Outcome::Elsewhere(guard)) => {
+                // Count it as forwarded until the node status of the others shows it.
+                let pause = self.options.backoff;
+                telemetry::spawn("sent back", async move {
+                    tokio::time::sleep(pause).await;
+                    drop(guard);
+                });
                 hop::wire::put_elsewhere(&mut buf);
                 hop::call::write(send, &mut buf, true).await
             }
@@ -133,34 +139,5 @@ impl Forwarder {
             }
         };
         None
-    }
-
-    /// Returns `None` if the peer should send the request to another node.
-    async fn serve_here(
-        &self,
-        context: &mut RequestContext<'_>,
-        mut request: Request<Payload>,
-        mut body_request: Continue<'_>,
-    ) -> Result<Option<LocalResponse>, Failure> {
-        loop {
-            let permit = match self.acquire(context, false, false).await? {
-                Admitted::Permit(permit) => permit,
-                Admitted::Elsewhere(guard) => {
-                    // Count it as forwarded until the node status of the others shows it.
-                    let pause = self.options.backoff;
-                    telemetry::spawn("sent back", async move {
-                        tokio::time::sleep(pause).await;
-                        drop(guard);
-                    });
-                    return Ok(None);
-                }
-            };
-            body_request.request_body().await;
-            context.instance = None;
-            request = match self.attempt(context, permit, request).await? {
-                ControlFlow::Continue(request) => request,
-                ControlFlow::Break(response) => return Ok(Some(response)),
-            };
-        }
     }
 }

@@ -31,7 +31,7 @@ const GRACE: Duration = Duration::from_millis(500);
 /// Bytes to collect before they are written: a typical read and a frame header.
 const GATHER: usize = 16 * 1024;
 
-/// The result of a call to a peer.
+/// The result of a hop.
 pub(crate) enum Outcome {
     /// The head of the response and the source of its body.
     Answer(ResponseHead, Source),
@@ -59,7 +59,7 @@ pub(crate) enum Source {
 }
 
 /// A request to be forwarded to a peer.
-pub(crate) struct PeerCall<'a> {
+pub(crate) struct HopRequest<'a> {
     pub(crate) peers: &'a dyn Peers,
     pub(crate) node: NodeId,
     pub(crate) component: &'a ComponentName,
@@ -74,7 +74,7 @@ pub(crate) struct PeerCall<'a> {
     pub(crate) may_repeat: bool,
 }
 
-impl PeerCall<'_> {
+impl HopRequest<'_> {
     pub(crate) async fn send(self, request: Request<Payload>) -> Outcome {
         let limit = self.remaining.saturating_add(self.end_grace + GRACE);
         tokio::time::timeout(limit, self.exchange(request))

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::StreamExt as _;
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite};
 use tokio::sync::mpsc;
 use tokio_util::codec::FramedRead;
 
@@ -118,22 +118,10 @@ impl BodyReader {
     }
 }
 
-/// Asks the peer for the body of its request, once there is a permit.
-pub(crate) struct Continue<'a> {
-    pub(crate) send: &'a mut Box<dyn AsyncWrite + Send + Unpin>,
-    pub(crate) is_due: bool,
-}
-
-impl Continue<'_> {
-    /// Asks, but only the first time. If that fails the peer is gone, which the reader of the
-    /// stream notices.
-    pub(crate) async fn request_body(&mut self) {
-        if std::mem::take(&mut self.is_due) {
-            let mut buf = bytes::BytesMut::new();
-            wire::put_go(&mut buf);
-            if self.send.write_all(&buf).await.is_ok() {
-                let _ = self.send.flush().await;
-            }
-        }
-    }
+/// Asks the peer for the body of its request, once there is a permit. If that fails the peer is gone,
+/// which the reader of the stream notices.
+pub(crate) async fn request_body(send: &mut Box<dyn AsyncWrite + Send + Unpin>) {
+    let mut buf = bytes::BytesMut::new();
+    wire::put_go(&mut buf);
+    let _ = super::call::write(send, &mut buf, false).await;
 }

@@ -127,6 +127,31 @@ impl Fixed {
             destinations: Mutex::default(),
         })
     }
+
+    /// A proxy that gets its permits here, with the sweeper of its pool.
+    fn forwarder(self: &Arc<Self>, peers: impl Peers) -> Arc<Forwarder> {
+        let admission = Arc::<Self>::clone(self);
+        let forwarder = Arc::new(Forwarder::new(
+            admission,
+            Arc::new(peers),
+            proxy::Options::default(),
+        ));
+        telemetry::spawn(
+            "pool",
+            Arc::clone(&forwarder).maintain(CancellationToken::new()),
+        );
+        forwarder
+    }
+}
+
+/// For a node that is alone.
+#[derive(Debug)]
+struct NoPeers;
+
+impl Peers for NoPeers {
+    fn open(&self, _: NodeId) -> Opening<'_> {
+        Box::pin(async { Err("this node has no peers".to_owned()) })
+    }
 }
 
 impl Entry {
@@ -134,7 +159,6 @@ impl Entry {
     fn before(
         component: &Arc<Component>,
         far: &Arc<Forwarder>,
-        core: &Arc<Fixed>,
         endpoints: &Arc<EndpointSet>,
     ) -> Self {
         let (near, remote) = (quic(1), quic(2));
@@ -144,38 +168,31 @@ impl Entry {
             address: remote.local_addr(),
             silence: silence.clone(),
         };
-        let forwarder = Forwarder::new(proxy::Options::default()).with_peers(Arc::new(peers));
         let (local_core, local_endpoints) = (
             Fixed::new(),
             Arc::new(EndpointSet::new(component.name.clone())),
         );
         let entry = Self {
-            forwarder: Arc::new(forwarder),
+            forwarder: local_core.forwarder(peers),
             core: local_core,
             endpoints: local_endpoints,
             far: remote.clone(),
             silence,
         };
         *entry.core.destinations.lock().expect("no panic") = vec![NodeId(2)];
-        telemetry::spawn("pool", Arc::clone(far).maintain(CancellationToken::new()));
-        let (far, core, live) = (
+        let (far, live) = (
             Arc::clone(far),
-            Arc::clone(core),
             (Arc::clone(component), Arc::clone(endpoints)),
         );
         telemetry::spawn("serving", async move {
             while let Some((_, stream)) = remote.accept_data().await {
                 let abandoned = stream.abandoned();
                 let (receive, send) = stream.into_halves();
-                let (far, core, live) = (
-                    Arc::clone(&far),
-                    Arc::clone(&core) as Arc<dyn Admission>,
-                    live.clone(),
-                );
+                let (far, live) = (Arc::clone(&far), live.clone());
                 telemetry::spawn("serve", async move {
                     let find = |_: &ComponentName| Some(live);
                     let question = far
-                        .serve_peer(&core, find, PeerStream { send, receive }, abandoned)
+                        .serve_peer(find, PeerStream { send, receive }, abandoned)
                         .await;
                     assert!(question.is_none(), "nobody asks for anything else here");
                 });
@@ -288,8 +305,8 @@ impl Rig {
             ..source.clone()
         };
         let component = Arc::new(component);
-        let far = Arc::new(Forwarder::new(proxy::Options::default()));
-        let entry = is_hop.then(|| Entry::before(&component, &far, &core, &endpoints));
+        let far = core.forwarder(NoPeers);
+        let entry = is_hop.then(|| Entry::before(&component, &far, &endpoints));
         let forwarder = Arc::clone(entry.as_ref().map_or(&far, |entry| &entry.forwarder));
         let shown = entry.as_ref().map_or(&endpoints, |entry| &entry.endpoints);
         let live = Some((Arc::clone(&component), Arc::clone(shown)));
@@ -301,7 +318,6 @@ impl Rig {
         let source = HttpSource::serve(
             listener,
             Arc::clone(&table),
-            Arc::clone(entry.as_ref().map_or(&core, |entry| &entry.core)) as Arc<dyn Admission>,
             Arc::clone(&forwarder),
             options,
             shutdown.clone(),
@@ -322,13 +338,11 @@ impl Rig {
         rig
     }
 
-    /// The proxy and admission of the node that receives the requests.
-    pub(crate) fn entrance(&self) -> (&Arc<Forwarder>, &Arc<Fixed>) {
+    /// The proxy of the node that receives the requests.
+    pub(crate) fn entrance(&self) -> &Forwarder {
         self.entry
             .as_ref()
-            .map_or((&self.forwarder, &self.core), |entry| {
-                (&entry.forwarder, &entry.core)
-            })
+            .map_or(&self.forwarder, |entry| &entry.forwarder)
     }
 
     /// Replaces the live instances.

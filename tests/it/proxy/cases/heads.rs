@@ -349,3 +349,26 @@ async fn the_health_path_wakes_nothing_and_unknown_hosts_are_404_in_the_form_ask
         "HTTP/1.1 405",
     );
 }
+
+#[tokio::test]
+async fn a_stream_that_is_not_tcp_is_served_and_the_instance_learns_its_scheme() {
+    let (instance, _) = honest().await;
+    let rig = Rig::new(IS_HOP, &[instance]).await;
+    let (mut client, stream) = tokio::io::duplex(4096);
+    let ends = Ends {
+        client: ([192, 0, 2, 7], 50_000).into(),
+        local: ([192, 0, 2, 1], 8443).into(),
+        scheme: Scheme::Https,
+    };
+    let source = rig.source.as_ref().expect("a listener");
+    source.serve_stream(stream, ends);
+    let request = b"GET /head HTTP/1.1\r\nHost: shop.example\r\nConnection: close\r\n\r\n";
+    client.write_all(request).await.expect("room");
+    let mut answer = String::new();
+    let read = tokio::time::timeout(PATIENCE, client.read_to_string(&mut answer));
+    read.await.expect("it ends").expect("an answer");
+    has(&answer, "x-forwarded-for: 192.0.2.7\n");
+    has(&answer, "x-forwarded-proto: https\n");
+    has(&answer, "x-forwarded-port: 443\n");
+    has(&answer, "forwarded: for=192.0.2.7;proto=https;host=");
+}

@@ -66,14 +66,12 @@ async fn an_internal_call_reports_its_timing() {
     let (instance, _) = honest().await;
     let rig = Rig::new(IS_HOP, &[instance]).await;
     let target = Arc::clone(rig.table.load().lookup("a", "/").expect("a target"));
-    let core: Arc<dyn maelstrom::admission::Admission> = rig.entrance().1.clone();
     let request = Request::post("/head")
         .body(Payload::from(Bytes::from_static(b"abc")))
         .expect("a request");
     let answer = rig
         .entrance()
-        .0
-        .call(&core, &target, request, HeaderMap::new(), None)
+        .call(&target, request, HeaderMap::new(), None)
         .await
         .expect("an answer");
     let timing = answer.extensions().get::<Timing>().expect("timing").clone();
@@ -188,10 +186,12 @@ async fn connections_without_a_first_request_do_not_delay_a_drain() {
     let mut rig = Rig::with(IS_HOP, component(), options, &[]).await;
     let mut silent = [rig.connect().await, rig.connect().await];
     let mut source = rig.source.take().expect("a listener");
-    eventually("both are taken in", || {
-        source.stats().connections.load(Ordering::Relaxed) == 2
-    })
-    .await;
+    // Connections are accepted in order, so the silent ones are open once this one is answered.
+    let health = format!(
+        "GET {} HTTP/1.1\r\nHost: a\r\n\r\n",
+        maelstrom::source::HEALTH
+    );
+    has(&rig.ask(&health).await, "HTTP/1.1 200");
     rig.shutdown.cancel();
     tokio::time::timeout(PATIENCE, source.drained())
         .await

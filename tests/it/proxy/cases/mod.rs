@@ -17,7 +17,7 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use http::{HeaderMap, Request};
 use http_body_util::{BodyExt as _, Empty, Full};
-use maelstrom::proxy::{Payload, Timing};
+use maelstrom::proxy::{Ends, Payload, Scheme, Timing};
 use maelstrom::source::http::Options;
 use maelstrom::telemetry;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};

@@ -17,17 +17,21 @@ use futures_util::task::AtomicWaker;
 use http::HeaderMap;
 use ppp::{HeaderResult, PartialResult as _, v1, v2};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
-use tokio::net::TcpStream;
 use tokio::time::Sleep;
 
 use crate::proxy::body::Progress;
 
+/// The bytes from and to a client, whatever carries them: TCP, TLS, a Unix socket.
+pub trait Stream: AsyncRead + AsyncWrite + Unpin + Send + 'static {}
+
+impl<S: AsyncRead + AsyncWrite + Unpin + Send + 'static> Stream for S {}
+
 /// The connection preface of HTTP/2.
-const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+pub(super) const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 /// Reads until it is clear whether the client speaks HTTP/2 without TLS. `read` holds the bytes
 /// read so far, and grows.
-pub(super) async fn is_http2(stream: &mut TcpStream, read: &mut Vec<u8>) -> io::Result<bool> {
+pub(super) async fn is_http2(stream: &mut impl Stream, read: &mut Vec<u8>) -> io::Result<bool> {
     loop {
         let length = read.len().min(PREFACE.len());
         if read[..length] != PREFACE[..length] {
@@ -53,12 +57,8 @@ const PROXY: [&[u8]; 2] = [b"PROXY ", v2::PROTOCOL_PREFIX];
 /// balancers add some hundred.
 const PROXY_MAX: usize = 4096;
 
-/// The two ends of a connection.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Ends {
-    pub(super) client: SocketAddr,
-    pub(super) local: SocketAddr,
-}
+/// The address of a client, and the address to which it connected.
+type Addresses = (SocketAddr, SocketAddr);
 
 /// Reads the PROXY protocol header, if there is one, and returns the two ends of the original
 /// connection. `None` if there is no header or the proxy speaks for itself. Afterwards `read` holds
@@ -67,9 +67,9 @@ pub(super) struct Ends {
 /// # Errors
 /// The connection broke, or the header is invalid.
 pub(super) async fn proxied(
-    stream: &mut TcpStream,
+    stream: &mut impl Stream,
     read: &mut Vec<u8>,
-) -> io::Result<Option<Ends>> {
+) -> io::Result<Option<Addresses>> {
     loop {
         let begins = |prefix: &[u8]| {
             read.iter()
@@ -92,25 +92,16 @@ pub(super) async fn proxied(
     }
 }
 
-fn ends(header: &HeaderResult<'_>) -> io::Result<(usize, Option<Ends>)> {
-    let ends = |client: (std::net::IpAddr, u16), local: (std::net::IpAddr, u16)| {
-        Some(Ends {
-            client: client.into(),
-            local: local.into(),
-        })
-    };
+fn ends(header: &HeaderResult<'_>) -> io::Result<(usize, Option<Addresses>)> {
     let v4 = |ip: &v2::IPv4| {
-        ends(
-            (ip.source_address.into(), ip.source_port),
-            (ip.destination_address.into(), ip.destination_port),
-        )
+        let client = (ip.source_address, ip.source_port).into();
+        Some((client, (ip.destination_address, ip.destination_port).into()))
     };
     let v6 = |ip: &v2::IPv6| {
-        ends(
-            (ip.source_address.into(), ip.source_port),
-            (ip.destination_address.into(), ip.destination_port),
-        )
+        let client = (ip.source_address, ip.source_port).into();
+        Some((client, (ip.destination_address, ip.destination_port).into()))
     };
+    let invalid = |text| io::Error::new(io::ErrorKind::InvalidData, text);
     match header {
         HeaderResult::V1(Ok(header)) => {
             let ends = match &header.addresses {
@@ -129,14 +120,8 @@ fn ends(header: &HeaderResult<'_>) -> io::Result<(usize, Option<Ends>)> {
             };
             Ok((header.len(), ends))
         }
-        HeaderResult::V1(Err(error)) => Err(io::Error::new(
-            io::ErrorKind::InvalidData,
-            error.to_string(),
-        )),
-        HeaderResult::V2(Err(error)) => Err(io::Error::new(
-            io::ErrorKind::InvalidData,
-            error.to_string(),
-        )),
+        HeaderResult::V1(Err(error)) => Err(invalid(error.to_string())),
+        HeaderResult::V2(Err(error)) => Err(invalid(error.to_string())),
     }
 }
 
@@ -320,8 +305,8 @@ pub(super) fn has_two_lengths(head: &[u8]) -> bool {
 
 /// The stream of a client, preceded by the bytes that [`is_http2`] has already read.
 #[derive(Debug)]
-pub(super) struct ClientStream {
-    stream: TcpStream,
+pub(super) struct ClientStream<S> {
+    stream: S,
     first: Vec<u8>,
     activity: Option<Arc<Activity>>,
     /// The unsent rest of a hint.
@@ -330,9 +315,9 @@ pub(super) struct ClientStream {
     linger: Option<Pin<Box<Sleep>>>,
 }
 
-impl ClientStream {
+impl<S: Stream> ClientStream<S> {
     /// `activity` is only for HTTP/1, where heads are recorded.
-    pub(super) fn new(stream: TcpStream, first: Vec<u8>, activity: Option<Arc<Activity>>) -> Self {
+    pub(super) fn new(stream: S, first: Vec<u8>, activity: Option<Arc<Activity>>) -> Self {
         Self {
             stream,
             first,
@@ -369,7 +354,7 @@ impl ClientStream {
     }
 }
 
-impl AsyncRead for ClientStream {
+impl<S: Stream> AsyncRead for ClientStream<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -391,7 +376,7 @@ impl AsyncRead for ClientStream {
     }
 }
 
-impl AsyncWrite for ClientStream {
+impl<S: Stream> AsyncWrite for ClientStream<S> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
