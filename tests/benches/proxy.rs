@@ -34,7 +34,7 @@ mod backend;
 mod bench;
 
 use bench::{
-    Lines, Process, START, exchange, free_address, median, number, start_backend, wait_for_answer,
+    Lines, Process, START, free_address, median, number, put, start_backend, wait_for_answer,
 };
 
 /// The host name that all proxies route to the backend.
@@ -425,19 +425,6 @@ fn binary_beside(this: &Path) -> anyhow::Result<PathBuf> {
         "maelstromd is not built beside this benchmark; run it by ./scripts/bench"
     );
     Ok(binary)
-}
-
-fn put(api: SocketAddr, path: &str, body: &serde_json::Value) -> anyhow::Result<()> {
-    let body = body.to_string();
-    let head = format!(
-        "PUT {path} HTTP/1.1\r\nHost: {api}\r\nConnection: close\r\nContent-Type: application/json\r\n"
-    );
-    let answer = exchange(
-        api,
-        &format!("{head}Content-Length: {}\r\n\r\n{body}", body.len()),
-    )?;
-    ensure!(answer.starts_with("HTTP/1.1 2"), "PUT {path}: {answer}");
-    Ok(())
 }
 
 fn wait_for_port(address: SocketAddr, process: &mut Process) -> anyhow::Result<()> {

@@ -2,9 +2,11 @@
 //! benchmarks measure what runs in front of it.
 //!
 //! Paths: `/` answers about 100 bytes · `/once?id=&ms=` records the id, waits and answers with the
-//! id and `VERSION` · `/sink` reads the body · `/bytes?n=` answers n bytes · an upgrade is accepted
-//! and then everything is echoed. With `RECORD` set, each process writes its start time and every
-//! id that it received to a file of its own in that directory.
+//! id and `VERSION` · `/sink` reads the body · `/bytes?n=` answers n bytes · `/echo` returns the
+//! body piece by piece · an upgrade is accepted and then everything is echoed.
+//!
+//! With `RECORD` set, each process writes its start time and every id that it received to
+//! a file of its own in that directory.
 
 #![allow(
     dead_code,
@@ -31,6 +33,10 @@ const ANSWER: &[u8] =
 
 /// Large enough for a request head. Bodies are read and written in parts of this size.
 const BUFFER: usize = 64 * 1024;
+
+/// `/echo` reads so many bytes before it returns them. Its client sends the body after the head of
+/// the response.
+pub const PIECE: usize = 16 * 1024;
 
 struct Backend {
     version: String,
@@ -129,6 +135,16 @@ async fn serve(backend: &Backend, mut stream: TcpStream) -> std::io::Result<()> 
         let length: usize = header("content-length:")
             .and_then(|text| text.parse().ok())
             .unwrap_or(0);
+        if target == "/echo" {
+            let head = format!("HTTP/1.1 200 OK\r\nContent-Length: {length}\r\n\r\n");
+            stream.write_all(head.as_bytes()).await?;
+            for _ in 0..length / PIECE {
+                stream.read_exact(&mut buffer[..PIECE]).await?;
+                stream.write_all(&buffer[..PIECE]).await?;
+            }
+            filled = 0;
+            continue;
+        }
         let mut left = length.saturating_sub(filled - end);
         let next = (end + length).min(filled);
         buffer.copy_within(next..filled, 0);

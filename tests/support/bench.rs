@@ -229,6 +229,20 @@ pub fn exchange(address: SocketAddr, request: &str) -> anyhow::Result<String> {
     Ok(String::from_utf8_lossy(&answer).into_owned())
 }
 
+/// Puts a definition over the admin API.
+pub fn put(api: SocketAddr, path: &str, body: &serde_json::Value) -> anyhow::Result<()> {
+    let body = body.to_string();
+    let head = format!(
+        "PUT {path} HTTP/1.1\r\nHost: {api}\r\nConnection: close\r\nContent-Type: application/json\r\n"
+    );
+    let answer = exchange(
+        api,
+        &format!("{head}Content-Length: {}\r\n\r\n{body}", body.len()),
+    )?;
+    ensure!(answer.starts_with("HTTP/1.1 2"), "PUT {path}: {answer}");
+    Ok(())
+}
+
 pub fn wait_for_answer(address: SocketAddr, host: &str) -> anyhow::Result<()> {
     let request = format!("GET / HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n");
     let end = Instant::now() + START;

@@ -1,0 +1,422 @@
+//! Counts the instructions and allocations of a daemon for each request, and compares them with
+//! `counts.txt`. Run by `./scripts/bench counts [--write] [--daemon FILE]`.
+//!
+//! The counts do not depend on the load of the machine:
+//! - The daemon runs in callgrind, on one worker thread.
+//! - Its clock runs 50 times slower (libfaketime), so heartbeats and timers hardly ever run.
+//! - Client and instance take turns, also within a body, so each read finds the same bytes.
+//! - A count is the difference between a long and a short series, each the least of several.
+//!
+//! Instructions are those of the daemon and of libc. The kernel, the clock and the allocator are left
+//! out: what `malloc` costs depends on the history of the heap.
+
+#![expect(
+    clippy::print_stdout,
+    clippy::print_stderr,
+    reason = "a benchmark reports to the terminal"
+)]
+#![expect(
+    clippy::disallowed_methods,
+    reason = "a benchmark waits on the real clock"
+)]
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::io::{Read as _, Write as _};
+use std::net::{SocketAddr, TcpStream};
+use std::path::{Path, PathBuf};
+use std::process::{Command, ExitCode};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, ensure};
+
+#[path = "../support/backend.rs"]
+mod backend;
+#[path = "../support/bench.rs"]
+mod bench;
+
+use backend::PIECE;
+use bench::{Process, exchange, free_address, put};
+
+const RECORD: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/benches/counts.txt");
+/// A count fails if it is more than so many times the recorded one.
+const ALLOWED: f64 = 1.05;
+/// How often each series is sent.
+const ROUNDS: usize = 5;
+/// The longest time for a step of a daemon, which is slow and has a slow clock.
+const PATIENCE: Duration = Duration::from_secs(180);
+const ALLOCATORS: [&str; 4] = ["malloc", "calloc", "realloc", "posix_memalign"];
+
+/// Sends one request and reads its response.
+type Client = Box<dyn FnMut() -> anyhow::Result<()>>;
+
+fn main() -> ExitCode {
+    let arguments: Vec<String> = std::env::args().skip(1).collect();
+    let result = match arguments.iter().any(|argument| argument == "--backend") {
+        true => backend::run(),
+        false => run(&arguments),
+    };
+    result.unwrap_or_else(|error| {
+        eprintln!("!!!! {error:#}");
+        ExitCode::FAILURE
+    })
+}
+
+fn run(arguments: &[String]) -> anyhow::Result<ExitCode> {
+    let named = arguments.windows(2).rfind(|pair| pair[0] == "--daemon");
+    let daemon = fs::canonicalize(&named.context("run it by ./scripts/bench counts")?[1])?;
+    let counts = measure(&daemon)?;
+    let version = output(Command::new("rustc").arg("--version"))?;
+    let compiler = format!("{version} {}", std::env::consts::ARCH);
+    if arguments.iter().any(|argument| argument == "--write") {
+        let mut text =
+            format!("# Written by `./scripts/bench counts --write`.\ncompiler={compiler}\n");
+        text.extend(
+            counts
+                .iter()
+                .map(|(name, count)| format!("{name}={count}\n")),
+        );
+        fs::write(RECORD, text)?;
+    }
+    compare(&counts, &compiler)
+}
+
+/// Prints the counts beside the recorded ones.
+fn compare(counts: &[(String, f64)], compiler: &str) -> anyhow::Result<ExitCode> {
+    let text = fs::read_to_string(RECORD).context(RECORD)?;
+    let record: BTreeMap<_, _> = text
+        .lines()
+        .filter_map(|line| line.split_once('='))
+        .collect();
+    let recorded = |name: &str| {
+        record
+            .get(name)
+            .with_context(|| format!("{RECORD} lacks {name}"))
+    };
+    let mut is_worse = false;
+    println!(
+        "\n{:<24} {:>10} {:>10} {:>8}",
+        "for each request", "now", "recorded", "change"
+    );
+    for (name, count) in counts {
+        let before: f64 = recorded(name)?.parse()?;
+        let change = if *count == before {
+            0.0
+        } else {
+            (count / before - 1.0) * 100.0
+        };
+        let mark = if *count > before * ALLOWED {
+            "  !!!!"
+        } else {
+            ""
+        };
+        is_worse |= !mark.is_empty();
+        println!("{name:<24} {count:>10} {before:>10} {change:>+7.1}%{mark}");
+    }
+    let (theirs, renew) = (recorded("compiler")?, "./scripts/bench counts --write");
+    if *theirs != compiler {
+        println!("!!!! NOT COMPARED: the record is of {theirs}, and this is {compiler}: {renew}");
+        return Ok(ExitCode::SUCCESS);
+    }
+    ensure!(
+        !is_worse,
+        "a request costs over 5 % more than recorded. If it has to: {renew}"
+    );
+    Ok(ExitCode::SUCCESS)
+}
+
+// ---- measurement ----
+
+fn measure(daemon: &Path) -> anyhow::Result<Vec<(String, f64)>> {
+    let folder = tempfile::Builder::new()
+        .prefix("maelstrom-bench-")
+        .tempdir()?;
+    let mut home = Node::start(daemon, folder.path(), "home", &[])?;
+    until_ok(home.api, "/v1/version")?;
+    let component = serde_json::json!({
+        "command": [std::env::current_exe()?, "--backend"],
+        "instances": {"min": 1, "max": 1}, "constraints": ["node=home"],
+    });
+    put(home.api, "/v1/components/bench", &component)?;
+    let source = serde_json::json!({"component": "bench", "http": {"host": "localhost"}});
+    put(home.api, "/v1/sources/bench", &source)?;
+    let http = home.http;
+    until_ok(http, "/")?;
+    let mut counts = Vec::new();
+    counts.extend(count("http1", &mut [&mut home], http1(http)?, 40)?);
+    counts.extend(count("http2", &mut [&mut home], http2(http)?, 40)?);
+    counts.extend(count("websocket", &mut [&mut home], websocket(http)?, 100)?);
+    counts.extend(count("mebibyte", &mut [&mut home], mebibyte(http)?, 2)?);
+
+    let token = output(
+        Command::new(daemon)
+            .args(["token", "--data-dir"])
+            .arg(&home.data),
+    )?;
+    let join = ["--join", &http.to_string(), "--token", &token];
+    let mut away = Node::start(daemon, folder.path(), "away", &join)?;
+    until_ok(away.http, "/")?;
+    let client = http1(away.http)?;
+    counts.extend(count("hop", &mut [&mut home, &mut away], client, 40)?);
+    Ok(counts)
+}
+
+/// Instructions and allocations of all `nodes` for one request. A short series has `short` requests.
+fn count(
+    name: &str,
+    nodes: &mut [&mut Node],
+    mut client: Client,
+    short: u32,
+) -> anyhow::Result<[(String, f64); 2]> {
+    eprintln!("counting {name}");
+    let mut series = |requests: u32| -> anyhow::Result<Cost> {
+        (0..requests)
+            .try_for_each(|_| client())
+            .context(name.to_owned())?;
+        let mut cost = Cost::default();
+        nodes
+            .iter_mut()
+            .try_for_each(|node| node.collect(&mut cost))?;
+        Ok(cost)
+    };
+    // The first 250 requests of a connection allocate less: its first buffers are not used up.
+    series(10 * short)?;
+    let (mut few, mut many) = (Vec::new(), Vec::new());
+    for _ in 0..ROUNDS {
+        few.push(series(short)?);
+        many.push(series(4 * short)?);
+    }
+    let each = |of: fn(&Cost) -> u64| {
+        let least = |costs: &[Cost]| costs.iter().map(of).min().unwrap_or(0) as f64;
+        (least(&many) - least(&few)).max(0.0) / f64::from(3 * short)
+    };
+    let instructions = each(|cost| cost.instructions).round();
+    let allocations = (each(|cost| cost.allocations) * 10.0).round() / 10.0;
+    ensure!(instructions > 0.0, "{name}: callgrind counted nothing");
+    Ok([
+        (format!("{name}.instructions"), instructions),
+        (format!("{name}.allocations"), allocations),
+    ])
+}
+
+#[derive(Debug, Default)]
+struct Cost {
+    instructions: u64,
+    allocations: u64,
+}
+
+impl Cost {
+    /// Adds what `daemon` has done according to a file of callgrind
+    /// (<https://valgrind.org/docs/manual/cl-format.html>).
+    fn add(&mut self, daemon: &Path, dump: &str) -> Option<()> {
+        let cost = |line: &str| line.split(' ').nth(1)?.parse::<u64>().ok();
+        let (mut is_ours, mut calls_libc, mut callee) = (false, false, "");
+        let mut lines = dump.lines();
+        while let Some(line) = lines.next() {
+            match line.split_once('=') {
+                Some(("ob", object)) => is_ours = Path::new(object) == daemon,
+                Some(("cob", object)) => calls_libc = object.contains("/libc.so"),
+                Some(("cfn", name)) => callee = name,
+                Some(("calls", calls)) => {
+                    let inclusive = cost(lines.next()?).unwrap_or(0);
+                    if std::mem::take(&mut calls_libc) && is_ours {
+                        if ALLOCATORS.contains(&callee) {
+                            self.allocations += calls.split(' ').next()?.parse::<u64>().ok()?;
+                        } else if callee != "free" {
+                            self.instructions += inclusive;
+                        }
+                    }
+                }
+                None if is_ours && line.starts_with(|first: char| first.is_ascii_digit()) => {
+                    self.instructions += cost(line)?;
+                }
+                _ => {}
+            }
+        }
+        Some(())
+    }
+}
+
+/// A daemon in callgrind.
+struct Node {
+    process: Process,
+    daemon: PathBuf,
+    data: PathBuf,
+    /// Also the address for peers, over UDP.
+    http: SocketAddr,
+    api: SocketAddr,
+    /// How many files of callgrind were read.
+    dumps: u32,
+}
+
+impl Node {
+    fn start(daemon: &Path, folder: &Path, name: &str, more: &[&str]) -> anyhow::Result<Self> {
+        let (data, http, api) = (folder.join(name), free_address()?, free_address()?);
+        let mut command = Command::new("valgrind");
+        command
+            .args(["--quiet", "--tool=callgrind", "--vgdb=no"])
+            .args(["--compress-strings=no", "--compress-pos=no"])
+            // The daemon calls it once for each new connection.
+            .arg("--dump-before=getsockname")
+            .arg(format!("--callgrind-out-file={}.out", data.display()))
+            .arg(daemon)
+            .args(["serve", "--runtime", "process", "--log", "error", "--name", name])
+            .args(["--http", &http.to_string(), "--peer", &http.to_string()])
+            .args(["--api", &api.to_string(), "--data-dir"])
+            .arg(&data)
+            // With the slow clock, the daemon must not wait for its connections when it stops.
+            .args(["--drain-timeout", "1ms"])
+            .args(more)
+            .env("TOKIO_WORKER_THREADS", "1")
+            .env("LD_PRELOAD", "/usr/$LIB/faketime/libfaketime.so.1")
+            .env("FAKETIME", "+0 x0.02")
+            // Otherwise some processors copy with `rep movsb`, which counts once for each byte.
+            .env(
+                "GLIBC_TUNABLES",
+                "glibc.cpu.x86_rep_movsb_threshold=0x10000000:glibc.cpu.x86_rep_stosb_threshold=0x10000000",
+            );
+        Ok(Self {
+            process: Process::start(command)?,
+            daemon: daemon.to_owned(),
+            data,
+            http,
+            api,
+            dumps: 0,
+        })
+    }
+
+    /// Adds what the daemon has done since the last call.
+    fn collect(&mut self, cost: &mut Cost) -> anyhow::Result<()> {
+        // The new connection makes callgrind write a file, before the response.
+        until_ok(self.http, maelstrom::source::HEALTH)?;
+        let (before, data) = (self.dumps, self.data.display());
+        while let Ok(dump) = fs::read_to_string(format!("{data}.out.{}", self.dumps + 1)) {
+            self.dumps += 1;
+            cost.add(&self.daemon, &dump)
+                .context("a file of callgrind is malformed")?;
+        }
+        ensure!(self.dumps > before, "callgrind wrote no file");
+        Ok(())
+    }
+}
+
+impl Drop for Node {
+    /// Removes what libfaketime leaves behind.
+    fn drop(&mut self) {
+        let pid = self.process.0.id();
+        for name in ["faketime_shm", "sem.faketime_sem"] {
+            let _ = fs::remove_file(format!("/dev/shm/{name}_{pid}"));
+        }
+    }
+}
+
+fn until_ok(address: SocketAddr, path: &str) -> anyhow::Result<()> {
+    let request = format!("GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n");
+    let end = Instant::now() + PATIENCE;
+    loop {
+        let answer = exchange(address, &request);
+        if matches!(&answer, Ok(text) if text.starts_with("HTTP/1.1 200")) {
+            return Ok(());
+        }
+        ensure!(
+            Instant::now() < end,
+            "no 200 from {address}{path}: {answer:?}"
+        );
+        std::thread::sleep(Duration::from_millis(500));
+    }
+}
+
+fn output(command: &mut Command) -> anyhow::Result<String> {
+    let output = command.output()?;
+    ensure!(output.status.success(), "{command:?} failed");
+    Ok(String::from_utf8(output.stdout)?.trim().to_owned())
+}
+
+// ---- clients ----
+
+fn connect(address: SocketAddr) -> anyhow::Result<TcpStream> {
+    let stream = TcpStream::connect(address)?;
+    stream.set_nodelay(true)?;
+    stream.set_read_timeout(Some(PATIENCE))?;
+    Ok(stream)
+}
+
+/// Sends the head of a request, and reads a response with this status until `end`.
+fn ask(stream: &mut TcpStream, head: &str, status: &str, end: &str) -> anyhow::Result<()> {
+    stream.write_all(format!("{head}\r\nHost: localhost\r\n\r\n").as_bytes())?;
+    let (mut text, mut buffer) = (String::new(), [0; 1024]);
+    while !text.ends_with(end) {
+        let count = stream.read(&mut buffer)?;
+        text.push_str(&String::from_utf8_lossy(&buffer[..count]));
+        ensure!(
+            count > 0 && text.split(' ').nth(1) == Some(status),
+            "{text:?}"
+        );
+    }
+    Ok(())
+}
+
+fn echo(stream: &mut TcpStream, bytes: &mut [u8]) -> anyhow::Result<()> {
+    stream.write_all(bytes)?;
+    Ok(stream.read_exact(bytes)?)
+}
+
+fn http1(address: SocketAddr) -> anyhow::Result<Client> {
+    let mut stream = connect(address)?;
+    Ok(Box::new(move || {
+        ask(&mut stream, "GET / HTTP/1.1", "200", "world\n")
+    }))
+}
+
+/// Writes its frames by hand, because a library decides by itself when it writes.
+fn http2(address: SocketAddr) -> anyhow::Result<Client> {
+    const SETTINGS: &[u8] = b"\0\0\0\x04\0\0\0\0\0";
+    const SETTINGS_ACK: &[u8] = b"\0\0\0\x04\x01\0\0\0\0";
+    /// The header of a HEADERS frame that ends its stream, without the stream's id.
+    const HEADERS: &[u8] = b"\0\0\x0e\x01\x05";
+    /// `GET http://localhost/` in HPACK.
+    const GET: &[u8] = b"\x82\x86\x84\x01\x09localhost";
+    let mut stream = connect(address)?;
+    stream.write_all(&[b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", SETTINGS].concat())?;
+    let mut id = 1_u32;
+    Ok(Box::new(move || {
+        stream.write_all(&[HEADERS, &id.to_be_bytes(), GET].concat())?;
+        id += 2;
+        loop {
+            let mut header = [0; 9];
+            stream.read_exact(&mut header)?;
+            let mut payload = vec![0; usize::from(u16::from_be_bytes([header[1], header[2]]))];
+            stream.read_exact(&mut payload)?;
+            // The type and the flags: SETTINGS, and DATA that ends the stream.
+            match (header[3], header[4]) {
+                (4, 0) => stream.write_all(SETTINGS_ACK)?,
+                (0, 1) => {
+                    ensure!(payload.ends_with(b"world\n"), "{payload:?}");
+                    return Ok(());
+                }
+                _ => {}
+            }
+        }
+    }))
+}
+
+/// A request is one frame of 64 bytes to the instance, and one back.
+fn websocket(address: SocketAddr) -> anyhow::Result<Client> {
+    let mut stream = connect(address)?;
+    let head = "GET / HTTP/1.1\r\nConnection: Upgrade\r\nUpgrade: websocket";
+    ask(&mut stream, head, "101", "\r\n\r\n")?;
+    // Binary and masked, with a payload of 58 bytes.
+    let mut frame = [&[0x82, 0x80 | 58][..], &[0; 62]].concat();
+    Ok(Box::new(move || echo(&mut stream, &mut frame)))
+}
+
+/// Request and response have a body of 1 MiB each.
+fn mebibyte(address: SocketAddr) -> anyhow::Result<Client> {
+    const LENGTH: usize = 1 << 20;
+    let (mut stream, mut piece) = (connect(address)?, vec![0; PIECE]);
+    let head = format!("POST /echo HTTP/1.1\r\nContent-Length: {LENGTH}");
+    Ok(Box::new(move || {
+        ask(&mut stream, &head, "200", "\r\n\r\n")?;
+        (0..LENGTH / PIECE).try_for_each(|_| echo(&mut stream, &mut piece))
+    }))
+}
