@@ -133,10 +133,11 @@ impl Daemon {
             admin::Options::public("Invoke API", config.drain_timeout),
             shutdown.servers.clone(),
         );
+        let maintain = Arc::clone(&services.forwarder).maintain(shutdown.servers.clone());
+        crate::telemetry::spawn("pool", maintain);
         let http_source = HttpSource::serve(
             http_listener,
             Arc::clone(&services.catalog.table),
-            Arc::clone(&services.admission),
             Arc::clone(&services.forwarder),
             source::Options {
                 drain: config.drain_timeout,

@@ -135,7 +135,7 @@ pub(crate) fn start(
         Arc::clone(catalog),
     ));
     let files = KeptFiles::open(config.data_dir.join("files"), Clock::wall);
-    let forwarder = Forwarder::new(proxy::Options::default())
+    let forwarder = Forwarder::new(Arc::clone(&admission), proxy::Options::default())
         .with_peers(Arc::new(Streams(cluster.clone())))
         .with_files(Arc::clone(&files));
     let forwarder = Arc::new(forwarder);
@@ -146,7 +146,6 @@ pub(crate) fn start(
         cluster: cluster.clone(),
     });
     let event_sender = EventSender::new(
-        Arc::clone(&admission),
         Arc::clone(&forwarder),
         Arc::clone(catalog) as Arc<_>,
         Arc::clone(&jobs) as Arc<_>,
@@ -288,7 +287,6 @@ impl Services {
         let peer_requests = self.cluster.transport.peer_streams();
         let server = Arc::new(streams::Server {
             catalog: Arc::clone(&self.catalog),
-            core: Arc::clone(&self.admission),
             forwarder: Arc::clone(&self.forwarder),
             logs: Arc::clone(&self.logs),
             name: config.name.clone(),
