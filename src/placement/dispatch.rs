@@ -42,6 +42,17 @@ pub enum Step {
     Fail(Failure),
 }
 
+/// Why a peer did not take a request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum NotTaken {
+    /// It believes that other nodes have the instances. That changes within moments.
+    Elsewhere,
+    /// It cannot run the component, or cannot start an instance.
+    Refused,
+    /// It could not be reached, or the connection to it was lost.
+    Unreachable,
+}
+
 /// Which instances may get a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Scope {
@@ -67,6 +78,8 @@ pub struct Dispatch {
     is_redirected: bool,
     /// A peer that should have taken it was unreachable: admission must not send it there again.
     peer_unreachable: bool,
+    /// A peer has pointed to other nodes, so the component runs somewhere.
+    runs_elsewhere: bool,
     must_pause: bool,
     waits_for_memory: bool,
     /// How many more times it may begin again.
@@ -84,6 +97,7 @@ impl Default for Dispatch {
             peers_left: PEERS_MAX,
             is_redirected: false,
             peer_unreachable: false,
+            runs_elsewhere: false,
             must_pause: false,
             waits_for_memory: false,
             rounds_left: ROUNDS_MAX,
@@ -160,6 +174,13 @@ impl Dispatch {
                     ..Self::default()
                 };
             }
+            // That this node cannot start the component says nothing about the others.
+            Some(_) if self.runs_elsewhere && self.rounds_left > 0 => {
+                self.rounds_left -= 1;
+                self.begin_again();
+                self.must_pause = false;
+                return Step::Pause;
+            }
             Some(failure) => return Step::Fail(failure),
             None => {}
         }
@@ -173,13 +194,14 @@ impl Dispatch {
         self.is_redirected || self.peers_left == 0 || self.peer_unreachable
     }
 
-    /// The peer did not take the request, because it refused or was unreachable.
-    pub fn peer_failed(&mut self, is_refused: bool) {
+    /// The peer did not take the request.
+    pub fn peer_failed(&mut self, why: NotTaken) {
         if self.instance.take().is_some() {
             return;
         }
         self.is_redirected = false;
-        self.peer_unreachable |= !is_refused;
+        self.peer_unreachable |= why == NotTaken::Unreachable;
+        self.runs_elsewhere |= why == NotTaken::Elsewhere;
     }
 
     /// Admission sent the waiting request to other nodes: one of them has room, or no instance may
@@ -334,7 +356,7 @@ mod tests {
     #[test]
     fn after_a_failed_return_a_request_is_like_a_new_one_unless_it_wants_no_other_instance() {
         let setbacks: [fn(&mut Dispatch); 3] = [
-            |dispatch| dispatch.peer_failed(false),
+            |dispatch| dispatch.peer_failed(NotTaken::Unreachable),
             |dispatch| dispatch.instance_failed(true),
             Dispatch::redirected,
         ];
@@ -363,6 +385,21 @@ mod tests {
     }
 
     #[test]
+    fn a_failed_start_on_this_node_is_not_the_answer_while_the_component_runs_on_others() {
+        let failure = not_started(Phase::Start);
+        for (why, expected) in [
+            (NotTaken::Elsewhere, Step::Pause),
+            (NotTaken::Refused, Step::Fail(failure.clone())),
+        ] {
+            let mut dispatch = Dispatch::default();
+            assert_eq!(dispatch.refused(ME, failure.clone()), Ok(()));
+            assert_eq!(next(&mut dispatch, &[2]), Step::Forward(NodeId(2)));
+            dispatch.peer_failed(why);
+            assert_eq!(next(&mut dispatch, &[2]), expected);
+        }
+    }
+
+    #[test]
     fn three_peers_are_asked_at_most_and_then_the_request_waits_until_it_is_served() {
         let mut dispatch = Dispatch::default();
         for node in 2..5 {
@@ -370,7 +407,7 @@ mod tests {
                 next(&mut dispatch, &[2, 3, 4, 5]),
                 Step::Forward(NodeId(node))
             );
-            dispatch.peer_failed(true);
+            dispatch.peer_failed(NotTaken::Refused);
         }
         assert_eq!(next(&mut dispatch, &[2, 3, 4, 5]), WAITS_HERE);
     }
@@ -380,7 +417,11 @@ mod tests {
         for (is_refused, expected) in [(true, WAITS), (false, WAITS_HERE)] {
             let mut dispatch = Dispatch::default();
             assert_eq!(next(&mut dispatch, &[2]), Step::Forward(NodeId(2)));
-            dispatch.peer_failed(is_refused);
+            dispatch.peer_failed(if is_refused {
+                NotTaken::Refused
+            } else {
+                NotTaken::Unreachable
+            });
             assert_eq!(next(&mut dispatch, &[2]), expected);
         }
     }
@@ -401,7 +442,7 @@ mod tests {
     fn a_request_that_may_wait_nowhere_asks_all_peers_again_after_a_pause() {
         let mut dispatch = Dispatch::default();
         assert_eq!(next(&mut dispatch, &[2]), Step::Forward(NodeId(2)));
-        dispatch.peer_failed(false);
+        dispatch.peer_failed(NotTaken::Unreachable);
         assert_eq!(next(&mut dispatch, &[2]), WAITS_HERE);
         dispatch.redirected();
         assert_eq!(next(&mut dispatch, &[2]), Step::Pause);
@@ -414,7 +455,7 @@ mod tests {
         let mut dispatch = Dispatch::default();
         assert_eq!(dispatch.refused(me, failure.clone()), Ok(()));
         assert_eq!(next(&mut dispatch, &[1, 2]), Step::Forward(NodeId(2)));
-        dispatch.peer_failed(true);
+        dispatch.peer_failed(NotTaken::Refused);
         assert_eq!(next(&mut dispatch, &[1, 2]), Step::Fail(failure));
         let failure = Failure::Draining;
         assert_eq!(dispatch.refused(me, failure.clone()), Err(failure));
@@ -442,7 +483,7 @@ mod tests {
         };
         for _ in 0..=ROUNDS_MAX {
             assert_eq!(next(&mut dispatch, &[2]), Step::Forward(NodeId(2)));
-            dispatch.peer_failed(true);
+            dispatch.peer_failed(NotTaken::Refused);
             assert_eq!(next(&mut dispatch, &[2]), WAITS);
             assert_eq!(dispatch.refused(Some(NodeId(1)), nowhere.clone()), Ok(()));
             if dispatch.must_pause {
@@ -481,7 +522,7 @@ mod tests {
         assert_eq!(next(&mut dispatch, &[]), WAITS);
         assert_eq!(dispatch.refused(Some(NodeId(1)), no_room()), Ok(()));
         assert_eq!(next(&mut dispatch, &[2]), Step::Forward(NodeId(2)));
-        dispatch.peer_failed(true);
+        dispatch.peer_failed(NotTaken::Refused);
         let patient = Step::Wait {
             must_not_forward: false,
             waits_for_memory: true,

@@ -11,7 +11,7 @@ use crate::endpoints::EndpointSet;
 use crate::failure::{Failure, Phase};
 use crate::id::{InstanceId, NodeId};
 use crate::model::Component;
-use crate::placement::dispatch::{Dispatch, Step};
+use crate::placement::dispatch::{Dispatch, NotTaken, Step};
 use crate::time::Mono;
 
 /// How long after its deadline a waiting event may still be told why it got no instance: the core
@@ -44,6 +44,8 @@ pub(super) trait Carrier {
 /// The result of one attempt. The event is returned if another attempt is allowed.
 pub(super) enum Attempt<C: Carrier + ?Sized> {
     Answered(C::Answer),
+    /// The peer believes that other nodes have the instances.
+    Elsewhere(C::Event),
     /// The instance or the peer did not take the event.
     Refused(C::Event),
     /// The event may have crashed an instance, or the peer was unreachable.
@@ -119,12 +121,14 @@ impl<'a> Delivery<'a> {
                     Some(Step::Forward(node)) => {
                         let instance = dispatch.instance().cloned();
                         let attempt = carrier.ask_peer(self, node, instance, event).await?;
-                        let is_refused = matches!(attempt, Attempt::Refused(_));
-                        event = match attempt {
+                        let why;
+                        (event, why) = match attempt {
                             Attempt::Answered(answer) => return Ok(Outcome::Answered(answer)),
-                            Attempt::Refused(event) | Attempt::Failed(event) => event,
+                            Attempt::Elsewhere(event) => (event, NotTaken::Elsewhere),
+                            Attempt::Refused(event) => (event, NotTaken::Refused),
+                            Attempt::Failed(event) => (event, NotTaken::Unreachable),
                         };
-                        dispatch.peer_failed(is_refused);
+                        dispatch.peer_failed(why);
                     }
                     Some(Step::Wait {
                         must_not_forward,
@@ -155,7 +159,9 @@ impl<'a> Delivery<'a> {
             let is_sent = matches!(attempt, Attempt::Failed(_));
             event = match attempt {
                 Attempt::Answered(answer) => return Ok(Outcome::Answered(answer)),
-                Attempt::Refused(event) | Attempt::Failed(event) => event,
+                Attempt::Elsewhere(event) | Attempt::Refused(event) | Attempt::Failed(event) => {
+                    event
+                }
             };
             self.failed.push(instance);
             dispatch.instance_failed(is_sent);

@@ -12,7 +12,7 @@ use maelstrom::failure::Failure;
 use maelstrom::id::{ComponentName, InstanceId, NodeId, SourceName};
 use maelstrom::model::component::Kind as ComponentKind;
 use maelstrom::node::ComponentDefinitions as _;
-use maelstrom::placement::dispatch::{Dispatch, Scope, Step, may_go_elsewhere};
+use maelstrom::placement::dispatch::{Dispatch, NotTaken, Scope, Step, may_go_elsewhere};
 use maelstrom::schedule::ledger::Run;
 use maelstrom::time::Mono;
 
@@ -443,14 +443,14 @@ impl World {
             self.finish(request, end);
         } else {
             let node = self.machines[request.entrance.0].id;
-            self.stream(host, node, Message::Done(request.hop, Some(end)));
+            self.stream(host, node, Message::Done(request.hop, Ok(end)));
         }
         self.turn(host);
     }
 
     /// The node that received the request learns how it ended on another node, or that the other
     /// node did not take it.
-    pub fn done(&mut self, host: Host, from: NodeId, id: u64, end: Option<End>) {
+    pub fn done(&mut self, host: Host, from: NodeId, id: u64, end: Result<End, NotTaken>) {
         let Some(process) = self.process(host) else {
             return;
         };
@@ -461,8 +461,8 @@ impl World {
             return;
         };
         match end {
-            Some(end) => self.finish(away.request, end),
-            None => {
+            Ok(end) => self.finish(away.request, end),
+            Err(why) => {
                 self.note(host, || {
                     format!("{}: {from} does not take it", away.request.id)
                 });
@@ -470,7 +470,7 @@ impl World {
                 if away.request.dispatch.instance().is_none() {
                     away.request.refused_by.push(from);
                 }
-                away.request.dispatch.peer_failed(true);
+                away.request.dispatch.peer_failed(why);
                 self.arrive(host, away.request);
             }
         }
@@ -494,7 +494,7 @@ impl World {
             else {
                 continue;
             };
-            away.request.dispatch.peer_failed(false);
+            away.request.dispatch.peer_failed(NotTaken::Unreachable);
             if let Some(visit) = &mut away.request.visit {
                 visit.expected = None;
             }
@@ -612,7 +612,11 @@ impl World {
             return self.later(host, now, Todo::Arrives(request));
         }
         let node = self.machines[request.entrance.0].id;
-        self.stream(host, node, Message::Done(request.hop, None));
+        self.stream(
+            host,
+            node,
+            Message::Done(request.hop, Err(NotTaken::Elsewhere)),
+        );
         let ended = Todo::Fact(request.component, Fact::ForwardEnded);
         self.later(host, now.after(PAUSE), ended);
     }
@@ -642,6 +646,7 @@ impl World {
             };
         }
         let end = (!may_go_elsewhere(&failure)).then_some(End::Refused);
+        let end = end.ok_or(NotTaken::Refused);
         let entrance = self.machines[entrance].id;
         self.stream(by, entrance, Message::Done(request.hop, end));
     }

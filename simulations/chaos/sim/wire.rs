@@ -8,6 +8,7 @@ use maelstrom::detour::{Traffic, Way};
 use maelstrom::gossip::{Evidence, Peer};
 use maelstrom::id::{ComponentName, NodeId, SourceName};
 use maelstrom::node::{Answer as NodeAnswer, Request as NodeRequest};
+use maelstrom::placement::dispatch::NotTaken;
 use maelstrom::rollout::Deploy;
 use maelstrom::schedule::Ledger;
 use maelstrom::schedule::ledger::RunId;
@@ -52,7 +53,7 @@ pub enum Message {
     /// flight.
     Go(u64, u64),
     Body(u64),
-    Done(u64, Option<End>),
+    Done(u64, Result<End, NotTaken>),
     /// A task for the process with this start, or for the host itself.
     Todo(Option<u64>, Box<Todo>),
 }

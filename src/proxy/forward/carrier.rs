@@ -18,6 +18,7 @@ use crate::failure::{Failure, Phase};
 use crate::id::{InstanceId, NodeId};
 use crate::model::Component;
 use crate::model::component::Kind;
+use crate::placement::dispatch::NotTaken;
 use crate::proxy::body::{Payload, Progress};
 use crate::proxy::deliver::{Attempt, Carrier, Delivery};
 use crate::proxy::headers;
@@ -172,13 +173,14 @@ impl Carrier for HttpCarrier<'_> {
             Outcome::Back {
                 request,
                 reason,
-                is_refused,
+                why,
             } => {
                 tracing::debug!(%node, %component, reason, "a peer does not take a request");
                 delivery.not_taken = Some(reason);
-                match is_refused {
-                    true => Attempt::Refused(*request),
-                    false => Attempt::Failed(*request),
+                match why {
+                    NotTaken::Elsewhere => Attempt::Elsewhere(*request),
+                    NotTaken::Refused => Attempt::Refused(*request),
+                    NotTaken::Unreachable => Attempt::Failed(*request),
                 }
             }
             Outcome::Lost(reason) => Attempt::Failed(self.retries.next_node(component, &reason)?),

@@ -20,7 +20,7 @@ use super::wire::{self, Frame, Frames, RequestHead, ResponseHead, WireError};
 use super::{PeerStream, Peers, ROOM, Silence};
 use crate::failure::Failure;
 use crate::id::{ComponentName, InstanceId, NodeId};
-use crate::placement::dispatch::may_go_elsewhere;
+use crate::placement::dispatch::{NotTaken, may_go_elsewhere};
 use crate::proxy::body::Payload;
 use crate::telemetry;
 
@@ -39,9 +39,7 @@ pub(crate) enum Outcome {
     Back {
         request: Box<Request<Payload>>,
         reason: String,
-        /// The peer refused it. Otherwise the peer could not be reached, or the connection to it
-        /// was lost.
-        is_refused: bool,
+        why: NotTaken,
     },
     /// An instance may have got the request, and there will be no response.
     Lost(String),
@@ -89,7 +87,7 @@ impl HopRequest<'_> {
                 return Outcome::Back {
                     request: Box::new(request),
                     reason,
-                    is_refused: false,
+                    why: NotTaken::Unreachable,
                 };
             }
         };
@@ -125,7 +123,7 @@ impl HopRequest<'_> {
             let reason = format!("the stream to the other node broke: {error}");
             // Without a body the head is the whole request, and it may have arrived.
             return if head.has_body {
-                back(head, payload, reason, false)
+                back(head, payload, reason, NotTaken::Unreachable)
             } else {
                 Outcome::Lost(reason)
             };
@@ -153,7 +151,7 @@ impl HopRequest<'_> {
                     Ok(Ok(response)) => return answer(response, frames, hold),
                     Ok(Err(failure)) => match payload {
                         Some(payload) if may_go_elsewhere(&failure) => {
-                            return back(head, payload, failure.to_string(), true);
+                            return back(head, payload, failure.to_string(), NotTaken::Refused);
                         }
                         Some(_) | None => return Outcome::Failed(failure),
                     },
@@ -162,7 +160,7 @@ impl HopRequest<'_> {
                 Some(Ok(Frame::Elsewhere)) => {
                     let reason = "its instances are on other nodes now".to_owned();
                     return match payload {
-                        Some(payload) => back(head, payload, reason, true),
+                        Some(payload) => back(head, payload, reason, NotTaken::Elsewhere),
                         None => Outcome::Failed(Failure::Upstream {
                             component: head.component,
                             sent: false,
@@ -177,7 +175,9 @@ impl HopRequest<'_> {
             return match payload {
                 // The instance gets nothing of a request with a body until the peer asks for that
                 // body.
-                Some(payload) if head.has_body => back(head, payload, reason, false),
+                Some(payload) if head.has_body => {
+                    back(head, payload, reason, NotTaken::Unreachable)
+                }
                 Some(_) | None => Outcome::Lost(reason),
             };
         }
@@ -191,11 +191,11 @@ async fn falls_silent(silence: &mut Silence) {
     }
 }
 
-fn back(head: RequestHead, payload: Payload, reason: String, is_refused: bool) -> Outcome {
+fn back(head: RequestHead, payload: Payload, reason: String, why: NotTaken) -> Outcome {
     Outcome::Back {
         request: Box::new(head.into_request(payload)),
         reason,
-        is_refused,
+        why,
     }
 }
 
