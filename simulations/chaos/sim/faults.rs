@@ -324,6 +324,9 @@ impl World {
     }
 
     pub fn heal(&mut self) {
+        if self.torn {
+            self.harmed_at = self.net.now();
+        }
         (self.torn, self.mtu) = (false, 1_500);
         self.net.heal();
         let now = self.net.now();

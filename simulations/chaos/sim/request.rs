@@ -346,7 +346,9 @@ impl World {
         instance.woken = 0;
         instance.handled += 1;
         self.book.handles(&flight.request, instance, now);
+        // A job that gets its event after the deadline is ended at once.
         if instance.kind == ComponentKind::Job
+            && now < flight.request.deadline
             && let Kind::Run(source, run) = &flight.request.kind
         {
             let job = RunningJob {

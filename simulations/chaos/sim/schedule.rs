@@ -150,7 +150,8 @@ impl World {
     }
 
     /// Fails the world if a node that stood still fires what others have fired meanwhile. Without room
-    /// on any disk, nobody could write down what was fired.
+    /// on any disk, nobody could write down what was fired; and runs that a clock has dated far ahead
+    /// take the place of the true ones in the ledger.
     fn judge_send(&mut self, host: Host, name: &SourceName, run: &Run) {
         let now = self.net.now();
         let is_well = |since: Mono| now.since(since) > TOGETHER;
@@ -158,6 +159,7 @@ impl World {
         let mut others = others.filter(|(other, _)| *other != host);
         let is_fair = !self.torn
             && self.full_since.is_none()
+            && !self.book.has_wrong_clock
             && self.air.loss <= 100
             && others.all(|(_, machine)| machine.well.is_some_and(is_well));
         let resumed = self.machines[host].resumed;
