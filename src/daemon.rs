@@ -3,7 +3,7 @@
 //! `Daemon::build` calls them in this order.
 //!
 //! The modules use each other in one direction: `clock`, `listeners`, `cluster`, `registry`, `node`,
-//! `api`, `process`. A module uses only those before it.
+//! `api`, `servers`, `process`. A module uses only those before it.
 
 mod api;
 mod clock;
@@ -13,6 +13,7 @@ mod listeners;
 mod node;
 mod process;
 mod registry;
+mod servers;
 mod shutdown;
 
 use std::sync::Arc;
@@ -21,10 +22,10 @@ use tokio::sync::oneshot;
 
 use crate::admin::server as admin;
 use crate::config::{Config, OnShutdown};
+use crate::connections::Server;
 use crate::node::status::NodeInfo;
 use crate::rng::Rng;
 use crate::runtime::Owner;
-use crate::source::{self, HttpSource};
 
 pub use cluster::identity::IdentityError;
 pub use cluster::join_token::{new_token, token};
@@ -40,6 +41,7 @@ use clock::Clock;
 use cluster::saved_state::SavedState;
 use listeners::Sockets;
 use node::task::{InfoChange, Message};
+use servers::{Ports, Servers};
 use shutdown::Shutdown;
 
 /// A running daemon.
@@ -49,9 +51,8 @@ pub struct Daemon {
     shutdown: Shutdown,
     registry: registry::Registry,
     node: node::Running,
-    http_source: HttpSource,
-    invoke_api: admin::Server,
-    admin_api: admin::Server,
+    servers: Servers,
+    admin_api: Server,
 }
 
 impl Daemon {
@@ -65,9 +66,8 @@ impl Daemon {
             false => config,
         };
         // Ports first: this finds the most common mistake before anything is changed.
-        let http_listener = sockets.tcp(listeners::http(&config)).await?;
-        let http = http_listener.local_addr().unwrap_or(config.http);
-        let invoke_listener = sockets.tcp_if_set(listeners::invoke_api(&config)).await?;
+        let ports = Ports::open(&config, sockets).await?;
+        let http = ports.http_address;
         let peer_socket = sockets.udp(listeners::peers(&config)).await?;
 
         let seed = clock::seed().map_err(DaemonError::io("read randomness from the system"))?;
@@ -109,7 +109,7 @@ impl Daemon {
         let api = admin_listener
             .as_ref()
             .and_then(|tcp| tcp.local_addr().ok());
-        let admin_api = admin::Server::serve(
+        let admin_api = admin::serve(
             admin_listener,
             Some(admin_socket),
             routers.admin,
@@ -126,27 +126,7 @@ impl Daemon {
         if is_newcomer {
             registry.first_copy(&services.cluster).await;
         }
-        let invoke_api = admin::Server::serve(
-            invoke_listener,
-            None,
-            routers.invoke,
-            admin::Options::public("Invoke API", config.drain_timeout),
-            shutdown.servers.clone(),
-        );
-        let maintain = Arc::clone(&services.forwarder).maintain(shutdown.servers.clone());
-        crate::telemetry::spawn("pool", maintain);
-        let http_source = HttpSource::serve(
-            http_listener,
-            Arc::clone(&services.catalog.table),
-            Arc::clone(&services.forwarder),
-            source::Options {
-                drain: config.drain_timeout,
-                trusted_proxies: config.trusted_proxies.clone(),
-                proxy_protocol: config.proxy_protocol,
-                ..Default::default()
-            },
-            shutdown.servers.clone(),
-        );
+        let servers = servers::start(&config, ports, &services, routers.invoke, &shutdown.servers);
         let api = api.map_or_else(|| "none".to_owned(), |address| address.to_string());
         let (me, runtime) = (services.me, services.runtime.name());
         tracing::info!(
@@ -158,8 +138,7 @@ impl Daemon {
             shutdown,
             registry,
             node,
-            http_source,
-            invoke_api,
+            servers,
             admin_api,
         })
     }
@@ -183,12 +162,11 @@ impl Daemon {
         self.update_info(|info| info.draining = true).await;
         self.shutdown.sources.cancel();
         // `make_room` may have begun to prepare a successor.
-        self.http_source.keep_connections();
+        self.servers.forget_successor();
         self.shutdown.servers.cancel();
         // The servers apply the drain timeout themselves.
         tokio::join!(
-            self.http_source.drained(),
-            self.invoke_api.drained(),
+            self.servers.drained(),
             self.node.source_workers.wait(self.config.drain_timeout)
         );
         self.finish_peer_requests().await;

@@ -94,6 +94,7 @@ const DAEMON: &[&str] = &[
     "registry",
     "node",
     "api",
+    "servers",
     "process",
 ];
 

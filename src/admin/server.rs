@@ -5,8 +5,6 @@
 //! and [`crate::admin::api::Expect`].
 
 use std::convert::Infallible;
-use std::future::Future;
-use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -23,13 +21,10 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, UnixListener};
-use tokio::sync::Semaphore;
-use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 use crate::admin::api::{ApiError, Code};
-use crate::connections::Connections;
-use crate::telemetry;
+use crate::connections::{Connections, Limits, Server};
 
 mod answer;
 mod guard;
@@ -59,32 +54,24 @@ const CONNECTIONS_MAX: usize = 64;
 /// can be followed. A quarter of the connections is left for people who look what is wrong.
 const LASTING_MAX: usize = CONNECTIONS_MAX / 4 * 3;
 
-/// After a failed accept, which means that descriptors ran out: long enough for some to come back.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
-
 /// How a server treats its clients.
 #[derive(Debug, Clone, Copy)]
 pub struct Options {
-    /// For the log.
-    name: &'static str,
+    limits: Limits,
     /// Whether programs of other machines, and web pages, may ask.
     is_public: bool,
-    /// Connections at once; more wait in the kernel.
-    connections: usize,
-    /// How long an idle connection stays open when the server ends: a request may be on its way.
-    linger: Duration,
-    /// How long running requests may go on after that.
-    drain: Duration,
 }
 
 impl Options {
     /// For the admin API. It answers in milliseconds, and only an `invoke` may lose its answer.
     pub const LOCAL: Self = Self {
-        name: "admin API",
+        limits: Limits {
+            name: "admin API",
+            connections: CONNECTIONS_MAX,
+            linger: Duration::from_millis(100),
+            drain: Duration::from_secs(5),
+        },
         is_public: false,
-        connections: CONNECTIONS_MAX,
-        linger: Duration::from_millis(100),
-        drain: Duration::from_secs(5),
     };
 
     /// For an API that is open to the network, where clients wait for long answers. Only for one that
@@ -92,137 +79,62 @@ impl Options {
     #[must_use]
     pub const fn public(name: &'static str, drain: Duration) -> Self {
         Self {
-            name,
+            limits: Limits {
+                name,
+                connections: 256,
+                // As for requests to components.
+                linger: Duration::from_secs(1),
+                drain,
+            },
             is_public: true,
-            connections: 256,
-            // As for requests to components.
-            linger: Duration::from_secs(1),
-            drain,
         }
     }
 }
 
-/// A running server.
-#[derive(Debug)]
-pub struct Server {
-    shared: Arc<Shared>,
-    task: JoinHandle<()>,
-}
-
-impl Server {
-    /// Serves until `stop`, then closes the sockets, ends log streams, and finishes running requests
-    /// within the drain timeout.
-    pub fn serve(
-        tcp: Option<TcpListener>,
-        unix: Option<UnixListener>,
-        router: Router,
-        options: Options,
-        stop: CancellationToken,
-    ) -> Self {
-        let shared = Arc::new(Shared {
-            options,
-            router: router.layer(Extension(LastingLimit::new(stop.clone()))),
-            connections: Connections::new(&stop),
-            stop,
-            permits: Arc::new(Semaphore::new(options.connections)),
-        });
-        let task = telemetry::spawn(options.name, run(Arc::clone(&shared), tcp, unix));
-        Self { shared, task }
-    }
-
-    /// Prepares the end while another process shares the sockets and will take over: from now on each
-    /// answer is the last on its connection, and idle connections are closed. New ones are accepted.
-    /// Returns when the open connections have had the time for that.
-    pub async fn close_connections(&self) {
-        self.shared.connections.close();
-        tokio::time::sleep(self.shared.options.linger).await;
-    }
-
-    /// Waits until the connections have ended that were open when [`Server::close_connections`] was
-    /// called.
-    pub async fn early_ended(&self) {
-        self.shared.connections.early_ended().await;
-    }
-
-    /// Waits until all requests have ended after the stop.
-    pub async fn drained(&mut self) {
-        if self.task.is_finished() {
-            return;
-        }
-        if let Err(error) = (&mut self.task).await {
-            tracing::error!(%error, "the {} failed", self.shared.options.name);
-        }
-    }
+/// Serves until `stop`, then closes the sockets, ends log streams, and finishes running requests within
+/// the drain timeout.
+pub fn serve(
+    tcp: Option<TcpListener>,
+    unix: Option<UnixListener>,
+    router: Router,
+    options: Options,
+    stop: CancellationToken,
+) -> Server {
+    let connections = Connections::new(options.limits, stop.clone());
+    let shared = Shared {
+        options,
+        router: router.layer(Extension(LastingLimit::new(stop))),
+        connections: Arc::clone(&connections),
+    };
+    Server::spawn(connections, run(Arc::new(shared), tcp, unix))
 }
 
 async fn run(shared: Arc<Shared>, tcp: Option<TcpListener>, unix: Option<UnixListener>) {
     // Each socket is closed when the server stops, and not only when its requests have ended.
     let tcp = async {
         if let Some(tcp) = tcp {
-            let next = || async { tcp.accept().await.map(|(stream, _)| stream) };
-            shared.accept(next).await;
+            let serve = |(stream, _)| connection(Arc::clone(&shared), stream);
+            shared.connections.accept(|| tcp.accept(), serve).await;
         }
     };
     let unix = async {
         if let Some(unix) = unix {
-            let next = || async { unix.accept().await.map(|(stream, _)| stream) };
-            shared.accept(next).await;
+            let serve = |(stream, _)| connection(Arc::clone(&shared), stream);
+            shared.connections.accept(|| unix.accept(), serve).await;
         }
     };
-    tokio::join!(tcp, unix, shared.stop.cancelled());
-    let Options { name, drain, .. } = shared.options;
-    let ended = shared.connections.ended();
-    if tokio::time::timeout(drain, ended).await.is_err() {
-        tracing::info!(
-            open = shared.connections.open(),
-            "requests to the {name} were cancelled because they did not end within {drain:?}"
-        );
-        shared.connections.kill();
-    }
+    tokio::join!(tcp, unix);
+    shared.connections.drain(async {}).await;
 }
 
 #[derive(Debug)]
 struct Shared {
     options: Options,
     router: Router,
-    /// Cancelled when no more connections are accepted.
-    stop: CancellationToken,
-    connections: Connections,
-    permits: Arc<Semaphore>,
+    connections: Arc<Connections>,
 }
 
-impl Shared {
-    async fn accept<S, F>(self: &Arc<Self>, mut next: impl FnMut() -> F)
-    where
-        S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-        F: Future<Output = io::Result<S>>,
-    {
-        loop {
-            let accepted = async {
-                let permit = Arc::clone(&self.permits).acquire_owned().await;
-                (permit, next().await)
-            };
-            let Some((permit, stream)) = self.stop.run_until_cancelled(accepted).await else {
-                return;
-            };
-            match stream {
-                Ok(stream) => {
-                    let shared = Arc::clone(self);
-                    self.connections.serve("API connection", async move {
-                        let _permit = permit;
-                        connection(&shared, stream).await;
-                    });
-                }
-                Err(error) => {
-                    tracing::warn!(%error, "cannot accept a connection to the {}", self.options.name);
-                    tokio::time::sleep(ACCEPT_PAUSE).await;
-                }
-            }
-        }
-    }
-}
-
-async fn connection<S>(shared: &Shared, stream: S)
+async fn connection<S>(shared: Arc<Shared>, stream: S)
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
@@ -242,19 +154,15 @@ where
     http.timer(TokioTimer::new())
         .header_read_timeout(HEAD_TIMEOUT);
     let mut serving = std::pin::pin!(http.serve_connection(TokioIo::new(stream), service));
-    let closing = async {
-        shared.connections.closing().cancelled().await;
-        tokio::time::sleep(shared.options.linger).await;
-    };
     let ended = tokio::select! {
         ended = serving.as_mut() => ended,
-        () = closing => {
+        () = shared.connections.lingered() => {
             serving.as_mut().graceful_shutdown();
             serving.await
         }
     };
     if let Err(error) = ended {
-        tracing::debug!(%error, "a connection to the {} ended early", shared.options.name);
+        tracing::debug!(%error, "a connection to the {} ended early", shared.options.limits.name);
     }
 }
 

@@ -39,6 +39,9 @@ use response::Delivered;
 /// The shortest time between two sweeps, so that no setting makes the timer spin.
 const SWEEP_MIN: Duration = Duration::from_millis(10);
 
+/// How often a stopping node checks whether upgraded connections have ended.
+const TUNNEL_CHECK: Duration = Duration::from_millis(50);
+
 /// Settings for connections to instances. Each default is explained.
 #[derive(Debug, Clone)]
 pub struct Options {
@@ -130,6 +133,13 @@ impl Forwarder {
     /// The number of open upgraded connections, such as WebSockets.
     pub fn tunnels(&self) -> usize {
         self.tunnels.open()
+    }
+
+    /// Waits until no upgraded connection is open.
+    pub async fn tunnels_ended(&self) {
+        while self.tunnels() > 0 {
+            tokio::time::sleep(TUNNEL_CHECK).await;
+        }
     }
 
     /// Closes all upgraded connections, and every new one.

@@ -12,27 +12,19 @@ mod stream;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use crate::connections::Connections;
+use crate::connections::{self, Connections, Limits};
 use crate::proxy::{Ends, Forwarder, Scheme, TrustedProxies};
 use crate::router::Table;
-use crate::telemetry;
 pub use stream::Stream;
 
 /// The path of the health check, which the node itself answers.
 pub const HEALTH: &str = "/.well-known/maelstrom/health";
-
-/// The wait after the system refused a connection (no file descriptors, no memory): long enough not
-/// to spin, short enough to go unnoticed once the cause is gone.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
 /// The most connections that are accepted at shutdown: the system's backlog holds as many
 /// (`net.core.somaxconn`).
@@ -88,8 +80,9 @@ impl Default for Options {
 /// A running listener.
 #[derive(Debug)]
 pub struct HttpSource {
-    server: Arc<Server>,
-    task: JoinHandle<()>,
+    shared: Arc<Server>,
+    /// Stops and drains it.
+    pub server: connections::Server,
 }
 
 impl HttpSource {
@@ -101,57 +94,29 @@ impl HttpSource {
         options: Options,
         shutdown: CancellationToken,
     ) -> Self {
-        let server = Arc::new(Server {
+        let limits = Limits {
+            name: "HTTP listener",
+            connections: options.connections,
+            linger: options.linger,
+            drain: options.drain,
+        };
+        let connections = Connections::new(limits, shutdown);
+        let shared = Arc::new(Server {
             table,
             forwarder,
             options,
-            connections: Connections::new(&shutdown),
-            shutdown,
-            has_successor: AtomicBool::new(false),
+            connections: Arc::clone(&connections),
         });
-        Self {
-            task: telemetry::spawn("http listener", run(Arc::clone(&server), listener)),
-            server,
-        }
+        let server = connections::Server::spawn(connections, run(Arc::clone(&shared), listener));
+        Self { shared, server }
     }
 
     /// Serves a connection that was accepted elsewhere. It ends and drains like those of the listener;
     /// the caller limits how many there are.
     pub fn serve_stream(&self, stream: impl Stream, ends: Ends) {
-        self.server.serve(stream, ends, None);
-    }
-
-    /// Prepares the shutdown when another process shares the listening socket and will take over.
-    /// From now on each response is the last on its connection, and idle connections are closed.
-    /// Returns when the open connections have had the time for that. New connections are accepted
-    /// until the shutdown; after it the successor accepts those that wait.
-    pub async fn close_connections(&self) {
-        self.server.has_successor.store(true, Ordering::Release);
-        self.server.connections.close();
-        tokio::time::sleep(self.server.options.linger).await;
-    }
-
-    /// Waits until the connections have ended that were open when [`HttpSource::close_connections`]
-    /// was called, including tunnels.
-    pub async fn early_ended(&self) {
-        self.server.connections.early_ended().await;
-        self.server.until_no_tunnel().await;
-    }
-
-    /// Withdraws [`HttpSource::close_connections`]'s announcement of a successor: connections that
-    /// wait at the shutdown are accepted here.
-    pub fn keep_connections(&self) {
-        self.server.has_successor.store(false, Ordering::Release);
-    }
-
-    /// Waits until the listener has drained after its shutdown.
-    pub async fn drained(&mut self) {
-        if self.task.is_finished() {
-            return;
-        }
-        if let Err(error) = (&mut self.task).await {
-            tracing::error!(%error, "the HTTP listener failed");
-        }
+        let server = Arc::clone(&self.shared);
+        let connection = async move { connection::serve(&server, stream, ends).await };
+        self.shared.connections.serve(connection);
     }
 }
 
@@ -160,94 +125,36 @@ struct Server {
     table: Arc<ArcSwap<Table>>,
     forwarder: Arc<Forwarder>,
     options: Options,
-    /// Cancelled when no more connections are accepted.
-    shutdown: CancellationToken,
-    connections: Connections,
-    /// Whether another process accepts the connections that wait at the shutdown.
-    has_successor: AtomicBool,
-}
-
-impl Server {
-    /// Serves a connection in a task of its own, which holds its place among the open ones.
-    fn serve(
-        self: &Arc<Self>,
-        stream: impl Stream,
-        ends: Ends,
-        place: Option<OwnedSemaphorePermit>,
-    ) {
-        let server = Arc::clone(self);
-        self.connections.serve("http connection", async move {
-            let _place = place;
-            connection::serve(&server, stream, ends).await;
-        });
-    }
-
-    async fn until_no_tunnel(&self) {
-        while self.forwarder.tunnels() > 0 {
-            tokio::time::sleep(ACCEPT_PAUSE).await;
-        }
-    }
+    connections: Arc<Connections>,
 }
 
 async fn run(server: Arc<Server>, listener: TcpListener) {
-    let room = Arc::new(Semaphore::new(server.options.connections));
-    let take = |stream: TcpStream, client, permit| {
-        if let (Ok(local), Ok(())) = (stream.local_addr(), stream.set_nodelay(true)) {
-            watch(&stream);
-            let scheme = Scheme::Http;
-            server.serve(
-                stream,
-                Ends {
-                    client,
-                    local,
-                    scheme,
-                },
-                permit,
-            );
-        }
-    };
-    loop {
-        let accept = async {
-            // The semaphore is never closed.
-            let permit = Arc::clone(&room).acquire_owned().await.ok();
-            (listener.accept().await, permit)
-        };
-        let Some((accepted, permit)) = server.shutdown.run_until_cancelled(accept).await else {
-            break;
-        };
-        match accepted {
-            Ok((stream, peer)) => take(stream, peer, permit),
-            Err(error) => {
-                tracing::warn!(%error, "cannot accept a connection");
-                tokio::time::sleep(ACCEPT_PAUSE).await;
-            }
-        }
-    }
-    if server.has_successor.load(Ordering::Acquire) {
+    let serve = |(stream, client)| serve_tcp(Arc::clone(&server), stream, client);
+    let connections = &server.connections;
+    connections.accept(|| listener.accept(), serve).await;
+    if connections.has_successor() {
         // Otherwise this process would hold the port while it drains.
         drop(listener);
     } else {
         // The system has already accepted these for us, and would reset them.
-        for (stream, peer) in backlog(listener) {
-            take(stream, peer, Arc::clone(&room).try_acquire_owned().ok());
+        for accepted in backlog(listener) {
+            connections.serve(serve(accepted));
         }
     }
-    let drained = async {
-        server.connections.ended().await;
-        server.until_no_tunnel().await;
-    };
-    if tokio::time::timeout(server.options.drain, drained)
-        .await
-        .is_err()
-    {
-        tracing::info!(
-            open = server.connections.open(),
-            tunnels = server.forwarder.tunnels(),
-            "closing connections that did not end in time"
-        );
-        server.connections.kill();
+    if !connections.drain(server.forwarder.tunnels_ended()).await {
         server.forwarder.close_tunnels();
-        server.connections.ended().await;
+    }
+}
+
+async fn serve_tcp(server: Arc<Server>, stream: TcpStream, client: SocketAddr) {
+    if let (Ok(local), Ok(())) = (stream.local_addr(), stream.set_nodelay(true)) {
+        watch(&stream);
+        let ends = Ends {
+            client,
+            local,
+            scheme: Scheme::Http,
+        };
+        connection::serve(&server, stream, ends).await;
     }
 }
 

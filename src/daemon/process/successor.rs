@@ -9,11 +9,10 @@
 
 use std::time::Duration;
 
-use crate::admin::server as admin;
 use crate::daemon::node::task::Message;
+use crate::daemon::servers::Servers;
 use crate::daemon::{Daemon, OnShutdown};
 use crate::gossip::State;
-use crate::source::HttpSource;
 
 /// How often to check whether requests still wait for an instance.
 const WAITING_CHECK: Duration = Duration::from_millis(10);
@@ -29,15 +28,12 @@ const ANNOUNCE_TIME: Duration = Duration::from_millis(200);
 
 /// The rest of a daemon that has released its resources: requests under way.
 #[derive(Debug)]
-pub struct Retired {
-    http_source: HttpSource,
-    invoke_api: admin::Server,
-}
+pub struct Retired(Servers);
 
 impl Retired {
     /// Waits until the requests under way have ended, at most for the drain timeout.
     pub async fn finished(mut self) {
-        tokio::join!(self.http_source.drained(), self.invoke_api.drained());
+        self.0.drained().await;
     }
 }
 
@@ -52,10 +48,7 @@ impl Daemon {
         );
         let limit = self.config.drain_timeout;
         self.send(Message::KeepInstances).await;
-        tokio::join!(
-            self.http_source.close_connections(),
-            self.invoke_api.close_connections()
-        );
+        self.servers.close_connections().await;
         let has_peers = self.has_peers();
         // Without peers this node must still start instances for requests, so it only gives up the
         // event sources.
@@ -75,10 +68,8 @@ impl Daemon {
             tokio::time::sleep(ANNOUNCE_TIME).await;
             self.finish_peer_requests().await;
             let ended = async {
-                tokio::join!(
-                    self.http_source.early_ended(),
-                    self.invoke_api.early_ended()
-                )
+                self.servers.early_ended().await;
+                self.node.services.forwarder.tunnels_ended().await;
             };
             let _ = tokio::time::timeout(limit, ended).await;
         }
@@ -92,19 +83,14 @@ impl Daemon {
     pub async fn retire(mut self) -> Retired {
         self.shutdown.servers.cancel();
         if self.has_peers() {
-            let drained =
-                async { tokio::join!(self.http_source.drained(), self.invoke_api.drained()) };
-            let _ = tokio::time::timeout(LAST_WAIT, drained).await;
+            let _ = tokio::time::timeout(LAST_WAIT, self.servers.drained()).await;
         }
         self.wait_for_queued_requests(LAST_WAIT).await;
         self.end(OnShutdown::Leave).await;
         if let Err(error) = self.node.services.cluster.transport.release_port() {
             tracing::warn!(%error, "packets of other nodes may get lost until this process has ended");
         }
-        Retired {
-            http_source: self.http_source,
-            invoke_api: self.invoke_api,
-        }
+        Retired(self.servers)
     }
 
     fn has_peers(&self) -> bool {

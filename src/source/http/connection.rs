@@ -43,7 +43,7 @@ pub(super) async fn serve(server: &Arc<Server>, mut stream: impl Stream, mut end
     let first = tokio::select! {
         biased;
         first = first => first,
-        () = until_lingered(server) => return,
+        () = server.connections.lingered() => return,
     };
     let Ok(Ok(1..)) = first else { return };
     let begin = async {
@@ -113,7 +113,7 @@ async fn serve_http2(
     let end = async {
         // A connection accepted after `closing` has not sent its first request yet.
         if server.connections.closing().is_cancelled() {
-            until_lingered(server).await;
+            server.connections.lingered().await;
         }
         until_closing_slow(server, activity).await;
     };
@@ -158,19 +158,13 @@ async fn serve_http1(
             tokio::select! {
                 biased;
                 result = connection.as_mut() => result,
-                () = until_lingered(server) => {
+                () = server.connections.lingered() => {
                     connection.as_mut().graceful_shutdown();
                     connection.await
                 }
             }
         }
     }
-}
-
-/// Until connections must end, and requests that were on their way have had time to arrive.
-async fn until_lingered(server: &Server) {
-    server.connections.closing().cancelled().await;
-    tokio::time::sleep(server.options.linger).await;
 }
 
 /// Waits until connections must end (false) or this one made no progress for too long (true),

@@ -134,7 +134,7 @@ async fn a_shutdown_lets_requests_finish_and_closes_idle_connections() {
         200
     );
     let mut source = rig.source.take().expect("a listener");
-    let drained = source.drained();
+    let drained = source.server.drained();
     tokio::time::timeout(PATIENCE, drained)
         .await
         .expect("it drains");
@@ -169,7 +169,7 @@ async fn a_request_that_is_in_transit_when_the_node_stops_is_answered_as_the_las
         has(&answer, "connection: close");
     }
     let mut source = rig.source.take().expect("a listener");
-    let drained = source.drained();
+    let drained = source.server.drained();
     tokio::time::timeout(PATIENCE, drained)
         .await
         .expect("it drains");
@@ -193,7 +193,7 @@ async fn connections_without_a_first_request_do_not_delay_a_drain() {
     );
     has(&rig.ask(&health).await, "HTTP/1.1 200");
     rig.shutdown.cancel();
-    tokio::time::timeout(PATIENCE, source.drained())
+    tokio::time::timeout(PATIENCE, source.server.drained())
         .await
         .expect("it drains");
     for silent in &mut silent {
@@ -220,7 +220,7 @@ async fn requests_that_do_not_end_within_the_drain_are_closed() {
     eventually("both are there", are_there).await;
     rig.shutdown.cancel();
     let mut source = rig.source.take().expect("a listener");
-    let drained = source.drained();
+    let drained = source.server.drained();
     tokio::time::timeout(PATIENCE, drained)
         .await
         .expect("it drains");
