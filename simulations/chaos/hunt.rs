@@ -1,5 +1,5 @@
-//! Plays many worlds on all processors, each of them twice, and reports failures, what happened,
-//! and the speed.
+//! Plays many worlds on all processors, each tenth one twice, and reports failures, what
+//! happened, and the speed.
 
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -23,6 +23,10 @@ const ENOUGH: u64 = 3_000;
 
 /// How many worlds there are between progress messages: about a minute's work.
 const PROGRESS_EVERY: u64 = 500;
+
+/// Which worlds are played again, to see that a seed decides everything. What does not follow the seed
+/// shows in many worlds, so a second run of all would mostly take the time of new ones.
+const TWICE_EVERY: u64 = 10;
 
 /// How many failures are described in full. All are counted.
 const SHOWN: usize = 10;
@@ -111,10 +115,11 @@ pub const PANICS: &str = "nothing panics";
 
 /// Plays a world twice. If something panics, returns its message.
 pub fn twice(script: &Script) -> Result<(Outcome, Outcome), String> {
-    catch_unwind(AssertUnwindSafe(|| {
-        (play(script, false), play(script, false))
-    }))
-    .map_err(|panic| {
+    Ok((once(script)?, once(script)?))
+}
+
+fn once(script: &Script) -> Result<Outcome, String> {
+    catch_unwind(AssertUnwindSafe(|| play(script, false))).map_err(|panic| {
         let text = panic.downcast_ref::<String>().cloned();
         text.or_else(|| panic.downcast_ref::<&str>().map(ToString::to_string))
             .unwrap_or_default()
@@ -158,7 +163,10 @@ impl Hunt {
                         }
                         let seed = self.from + nth;
                         let script = Script::draw(seed, self.nodes.bounds());
-                        let played = twice(&script);
+                        let played = match seed % TWICE_EVERY {
+                            0 => twice(&script).map(|(first, again)| (first, Some(again))),
+                            _ => once(&script).map(|first| (first, None)),
+                        };
                         found
                             .lock()
                             .expect("no world panics with it")
@@ -191,10 +199,7 @@ impl Hunt {
         for seed in &found.unequal {
             println!("FAIL seed={seed}: two runs differ");
         }
-        println!(
-            "\nwhat happened, in {} worlds, each played twice:",
-            found.worlds
-        );
+        println!("\nwhat happened, in {} worlds:", found.worlds);
         for what in SOMETIMES {
             println!(
                 "{:>12}  {what}",
@@ -202,7 +207,7 @@ impl Hunt {
             );
         }
         let (seconds, blind) = (took.as_secs_f64(), found.seen.blind());
-        let lived = found.lived.as_secs_f64() * 2.0;
+        let lived = found.lived.as_secs_f64();
         println!("\nsim.worlds={}", found.worlds);
         println!("sim.failed={}", found.failed.len());
         println!("sim.not_equal={}", found.unequal.len());
@@ -236,7 +241,7 @@ impl Found {
         }
     }
 
-    fn add(&mut self, seed: u64, played: Result<(Outcome, Outcome), String>) -> &Self {
+    fn add(&mut self, seed: u64, played: Result<(Outcome, Option<Outcome>), String>) -> &Self {
         self.worlds += 1;
         let (first, again) = match played {
             Ok(played) => played,
@@ -247,8 +252,11 @@ impl Found {
         };
         // A sum that does not depend on the order in which worlds finish.
         self.trace = self.trace.wrapping_add(first.trace.wrapping_mul(seed | 1));
-        if first.trace != again.trace {
-            self.unequal.push(seed);
+        if let Some(again) = again {
+            self.lived += again.lived;
+            if first.trace != again.trace {
+                self.unequal.push(seed);
+            }
         }
         self.seen.add(&first.seen);
         self.lived += first.lived;

@@ -337,7 +337,7 @@ impl World {
     pub fn note(&mut self, host: Host, text: impl FnOnce() -> String) {
         let at = self.net.now();
         if let Some(log) = &mut self.log {
-            if log[host].len() >= 200 {
+            if log[host].len() >= 20_000 {
                 log[host].pop_front();
             }
             log[host].push_back(format!("{:>9.3} {}", at.0 as f64 / 1e9, text()));
