@@ -42,6 +42,13 @@ pub(super) fn divide(total: usize, queues: &[QueueUsage]) -> Vec<usize> {
         .map(|(index, queue)| (queue.last, index))
         .collect();
     idle.sort_unstable();
+    // The busy queue has its turn as well: the idle ones could take all, again and again.
+    if let Some(busy) = busy.filter(|busy| limits[*busy] == 0 && free > 0)
+        && idle.iter().all(|(last, _)| queues[busy].last < *last)
+    {
+        free -= 1;
+        limits[busy] = 1;
+    }
     for (rank, (_, index)) in idle.iter().enumerate() {
         let sharers = idle.len() - rank + usize::from(busy.is_some());
         let more = if sharers == 1 && queues.len() == 1 {
@@ -129,6 +136,16 @@ mod tests {
             asked.push(next);
         }
         assert_eq!(asked, [0, 1, 2, 0, 1, 2]);
+    }
+
+    #[test]
+    fn an_idle_queue_does_not_keep_a_busy_one_from_its_turn() {
+        let polled = |last, is_busy| QueueUsage {
+            last: Mono(last),
+            ..queue(0, 0, is_busy)
+        };
+        assert_eq!(divide(1, &[polled(2, false), polled(1, true)]), [0, 1]);
+        assert_eq!(divide(1, &[polled(2, false), polled(3, true)]), [1, 0]);
     }
 
     #[test]

@@ -110,6 +110,8 @@ pub struct Poller {
     wanted: (u32, Mono),
     queues: BTreeMap<String, Queue>,
     throttle: Throttle,
+    /// Whether a queue is waiting for its part of the concurrency.
+    is_short: bool,
     is_stopping: bool,
     /// How often listing has failed; `None` once it has succeeded.
     find_failures: Option<u32>,
@@ -129,6 +131,7 @@ impl Poller {
             partitions,
             wanted: (1, now),
             queues: BTreeMap::new(),
+            is_short: false,
             is_stopping: false,
             find_failures: Some(0),
             list_at: None,
@@ -197,6 +200,11 @@ impl Poller {
         result: Result<Vec<Message>, ReceiveError>,
     ) {
         if let Some(queue) = self.queues.get_mut(queue) {
+            // An empty queue would poll again at once, and the one that waits would never get its turn.
+            let is_empty = result.as_ref().is_ok_and(Vec::is_empty) && queue.used().held == 0;
+            if is_empty && self.is_short {
+                queue.consumer.set_limit(now, 0);
+            }
             queue.consumer.handle_received(now, call, result);
         }
         self.count_partitions(now);
@@ -365,11 +373,11 @@ impl Poller {
         let allowed = self.allowed() as usize;
         let uses: Vec<QueueUsage> = self.queues().map(Queue::used).collect();
         let shares = Vec::from_iter(divide(allowed, &uses).into_iter().zip(uses));
-        let mut wait = self.settings.wait;
-        if shares
+        self.is_short = shares
             .iter()
-            .any(|(limit, used)| *limit == 0 && used.asked == 0 && !used.is_closed)
-        {
+            .any(|(limit, used)| *limit == 0 && used.asked == 0 && !used.is_closed);
+        let mut wait = self.settings.wait;
+        if self.is_short {
             wait = wait.min(SHARED_WAIT);
         }
         for ((name, queue), (limit, used)) in self.queues.iter_mut().zip(shares) {
@@ -480,6 +488,22 @@ mod tests {
         assert_eq!(outputs(&mut poller, at(30)), [Output::List]);
         poller.handle_listed(at(30), listing(&["q-a", "q-dead"], false));
         assert_eq!(names(&poller), ["q-a"]);
+    }
+
+    #[test]
+    fn empty_queues_take_turns_if_the_concurrency_is_enough_for_only_one() {
+        let mut poller = poller(0, 41);
+        poller.handle_listed(at(0), listing(&["q-a", "q-b"], false));
+        let mut polled = Vec::new();
+        for second in 1..=4 {
+            for output in outputs(&mut poller, at(second)) {
+                if let Output::Effect(name, Effect::Receive { call, .. }) = output {
+                    poller.handle_received(at(second), &name, call, Ok(Vec::new()));
+                    polled.push(name);
+                }
+            }
+        }
+        assert_eq!(polled, ["q-a", "q-b", "q-a", "q-b"]);
     }
 
     #[test]
