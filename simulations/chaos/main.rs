@@ -64,7 +64,7 @@ struct Cli {
 #[derive(Debug, Subcommand)]
 enum Command {
     /// Plays simulated clusters: every core of every node in virtual time, one world per seed, each
-    /// played twice.
+    /// played once, each tenth one twice.
     Sim {
         /// Number of worlds.
         #[arg(long, default_value_t = 1_000)]

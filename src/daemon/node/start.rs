@@ -135,10 +135,12 @@ pub(crate) fn start(
         Arc::clone(catalog),
     ));
     let files = KeptFiles::open(config.data_dir.join("files"), Clock::wall);
-    let forwarder = Forwarder::new(Arc::clone(&admission), proxy::Options::default())
-        .with_peers(Arc::new(Streams(cluster.clone())))
-        .with_files(Arc::clone(&files));
-    let forwarder = Arc::new(forwarder);
+    let (peers, options) = (
+        Arc::new(Streams(cluster.clone())),
+        proxy::Options::default(),
+    );
+    let forwarder = Forwarder::new(Arc::clone(&admission), peers, options);
+    let forwarder = Arc::new(forwarder.with_files(Arc::clone(&files)));
     let jobs = Arc::new(JobSearch {
         node: me.node,
         clock,
