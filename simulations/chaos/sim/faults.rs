@@ -554,6 +554,7 @@ impl World {
     pub fn put(&mut self, host: Host, index: usize, defect: Option<Defect>) {
         self.versions += 1;
         let version = format!("v{}", self.versions);
+        self.put_at.insert(version.clone(), self.net.now());
         self.defects
             .extend(defect.map(|defect| (version.clone(), defect)));
         let shape = self.script.mix.components[index].clone();

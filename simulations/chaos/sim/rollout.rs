@@ -226,7 +226,8 @@ impl World {
             }
             (Outcome::Failed { problem }, _) if works(current) => {
                 // The owner may not hear that an instance is ready, or the only one may have crashed.
-                let may_be_late = crashes > 0 || !self.machines.iter().all(is_well);
+                let may_be_late = now.since(self.put_at[version]) >= DEADLINE
+                    && (crashes > 0 || !self.machines.iter().all(is_well));
                 if crashes >= FAILED_STARTS || (problem.starts_with("not ready") && may_be_late) {
                     return;
                 }

@@ -187,6 +187,8 @@ pub struct World {
     /// Components that had no instance when all hosts were probed, and how many starts followed.
     pub cold: BTreeMap<ComponentName, u32>,
     pub browsers: Vec<Browser>,
+    /// When each version was put.
+    pub put_at: BTreeMap<String, Mono>,
     /// The versions that never start.
     pub defects: BTreeMap<String, Defect>,
     /// How many instances of each version have crashed or failed to start.
@@ -261,6 +263,7 @@ impl World {
             probed: BTreeMap::new(),
             cold: BTreeMap::new(),
             browsers: Vec::new(),
+            put_at: BTreeMap::new(),
             defects: BTreeMap::new(),
             crashes: BTreeMap::new(),
             script: script.clone(),
