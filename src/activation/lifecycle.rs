@@ -196,13 +196,13 @@ impl Activation {
         }
         out.push(Effect::Note(Some(id.clone()), None, how.clone()));
         let is_ended_job = instance.component.kind == Kind::Job && instance.endpoint.is_some();
+        self.reset_failures(&instance, now.mono);
         if is_ended_job && !instance.is_ordered() {
             self.job_ended(&instance, &how, is_success, &log, out);
             out.push(Effect::Stop(id.clone(), Arc::clone(&instance.component)));
             return out.push(Effect::Forget(id));
         }
         self.report_ended(&instance, &how, &log, out);
-        self.reset_failures(&instance, now.mono);
         match instance.state {
             State::Starting(phase) => {
                 out.push(Effect::Abandon(id.clone()));
@@ -257,7 +257,10 @@ impl Activation {
 
     /// A stopped instance that had been healthy resets the failure count.
     pub(super) fn reset_failures(&mut self, instance: &Instance, now: Mono) {
-        let worked = instance.endpoint.is_some() && now.since(instance.timings.ready) >= MIN_UPTIME;
+        // A job is meant to end soon.
+        let is_job = instance.component.kind == Kind::Job;
+        let has_lasted = is_job || now.since(instance.timings.ready) >= MIN_UPTIME;
+        let worked = instance.endpoint.is_some() && has_lasted;
         if worked && instance.fingerprint == self.fingerprint {
             (self.failures, self.runtime_failures) = (0, 0);
         }
