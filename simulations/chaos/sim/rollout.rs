@@ -33,7 +33,7 @@ const FAILED_STARTS: u32 = 3;
 /// The revisions of a component on one node, and the current one.
 fn revisions(process: &Process, name: &ComponentName) -> Option<(Revisions, Revision)> {
     let (registry, (_, version)) = (
-        process.replica.registry(),
+        process.writer.replica().registry(),
         process.components.component(name)?,
     );
     let updated = registry
@@ -79,7 +79,8 @@ impl World {
         let process = self.machines[host].process.as_ref()?;
         let (mut all, current) = revisions(process, name)?;
         let before = process
-            .replica
+            .writer
+            .replica()
             .registry()
             .get(Kind::COMPONENT, name.as_str())?
             .winner()?;
@@ -226,7 +227,8 @@ impl World {
             }
             (Outcome::Failed { problem }, _) if works(current) => {
                 // The owner may not hear that an instance is ready, or the only one may have crashed.
-                let may_be_late = crashes > 0 || !self.machines.iter().all(is_well);
+                let may_be_late = now.since(self.put_at[version]) >= DEADLINE
+                    && (crashes > 0 || !self.machines.iter().all(is_well));
                 if crashes >= FAILED_STARTS || (problem.starts_with("not ready") && may_be_late) {
                     return;
                 }

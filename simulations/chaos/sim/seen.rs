@@ -94,7 +94,8 @@ impl Seen {
     /// The entries of [`SOMETIMES`] that never happened.
     pub fn blind(&self) -> Vec<&'static str> {
         SOMETIMES
-            .into_iter()
+            .iter()
+            .copied()
             .filter(|what| !self.0.contains_key(what))
             .collect()
     }
