@@ -416,7 +416,9 @@ impl World {
             .is_some_and(|one| *one.node.membership().me() == peer && !one.stops);
         // Worse networks have no guarantee; `--scenario churn` measures them.
         let is_fair = !self.torn && self.air.loss <= 100 && self.air.slowest_us <= 20_000;
-        let is_calm = now.since(self.calm_from) > CALM;
+        // A pause may last into the calm.
+        let calm_from = self.calm_from.max(machine.resumed.unwrap_or_default());
+        let is_calm = now.since(calm_from) > CALM;
         if is_this && is_fair && machine.paused.is_none() && (is_well || is_calm) {
             self.fail(
                 "nobody healthy is taken for dead",
