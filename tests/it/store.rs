@@ -530,7 +530,7 @@ fn a_database_with_the_checksums_of_the_last_format_is_not_taken_for_a_damaged_o
     let dir = tempfile::tempdir().expect("a directory");
     drop(Store::open(dir.path(), 1, Wall(1)).expect("a first start"));
     raw(dir.path(), |change| {
-        let table = redb::TableDefinition::<&str, &[u8]>::new("meta");
+        let table = TableDefinition::<&str, &[u8]>::new("meta");
         let mut meta = change.open_table(table).expect("the table");
         let sealed = [[7; 8], 2_u64.to_le_bytes()].concat();
         meta.insert("format", &sealed[..]).expect("written");
@@ -547,7 +547,7 @@ fn a_successor_sees_whether_it_could_read_the_database_of_the_running_node() {
     let dir = tempfile::tempdir().expect("a directory");
     let store = Store::open(dir.path(), 1, Wall(1)).expect("a first start");
     Store::check_holder(dir.path()).expect("the same format");
-    std::fs::write(dir.path().join("lock"), "4711\n").expect("written");
+    fs::write(dir.path().join("lock"), "4711\n").expect("written");
     let refused = Store::check_holder(dir.path()).err();
     assert!(
         matches!(refused, Some(StoreError::Format { found: 2, .. })),
