@@ -9,13 +9,11 @@ use super::status::{NodeInfo, StatusView};
 use crate::id::NodeId;
 use crate::model::Component;
 use crate::model::component::Home;
-use crate::placement::PlacementSnapshot;
 
 /// What is known of the nodes.
 #[derive(Debug, Clone, Copy)]
 pub struct Places<'a> {
     pub status: &'a StatusView,
-    pub placement: &'a PlacementSnapshot,
     /// The names of the other nodes of the cluster, also of those that are down.
     pub names: &'a BTreeMap<NodeId, String>,
     /// The nodes that were removed for good.
@@ -43,15 +41,11 @@ impl Places<'_> {
             (Some(home), _) if self.removed.contains(&home.node) && !home.volumes.is_empty() => {
                 self.successor(home)?
             }
-            (Some(home), Some(name)) if self.removed.contains(&home.node) => {
-                self.named_by(component, name)?
-            }
-            // Nothing is lost if another machine has taken over the name.
+            // Data in a folder of the host cannot be recognised, so only an operator may choose another node.
             (Some(home), Some(name))
-                if home.volumes.is_empty() && self.placement.is_gone(home.node) =>
+                if self.removed.contains(&home.node) && !component.writes_to_host() =>
             {
-                let live = |node: &NodeId| self.status.nodes.contains_key(node);
-                only(self.named(name).into_iter().filter(live))?
+                self.named_by(component, name)?
             }
             (Some(_), _) => return None,
             (None, Some(name)) => self.named_by(component, name)?,
@@ -158,17 +152,12 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::gossip::{Member, Peer, State};
     use crate::model::node_mode::NodeMode;
     use crate::node::status::ComponentLoad;
-    use crate::placement::planner::Planner;
-    use crate::placement::view::View;
-    use crate::time::Mono;
 
     /// A cluster whose nodes 2 and above are down from a certain one on.
     struct World {
         status: StatusView,
-        placement: PlacementSnapshot,
         names: BTreeMap<NodeId, String>,
         removed: BTreeSet<NodeId>,
     }
@@ -176,8 +165,7 @@ mod tests {
     impl World {
         /// `nodes`: the name of each, its volume if it has one, and whether it is alive.
         fn new(nodes: &[(&str, &str, bool)]) -> Self {
-            let (mut status, mut names, mut members) =
-                (StatusView::default(), BTreeMap::new(), Vec::new());
+            let (mut status, mut names) = (StatusView::default(), BTreeMap::new());
             for (id, (name, volume, is_alive)) in (1..).map(NodeId).zip(nodes) {
                 names.insert(id, (*name).to_owned());
                 let info = NodeInfo {
@@ -195,30 +183,12 @@ mod tests {
                     volumes: volume.split_whitespace().map(str::to_owned).collect(),
                     formerly: BTreeSet::new(),
                 };
-                status.nodes.insert(id, info);
-                members.push(Member {
-                    peer: Peer {
-                        node: id,
-                        address: ([127, 0, 0, 1], 1).into(),
-                        start: 1,
-                        incarnation: 0,
-                    },
-                    state: if *is_alive { State::Alive } else { State::Down },
-                    since: Mono(0),
-                });
-            }
-            let nodes = status.placement_nodes(&BTreeMap::new(), &members, NodeId(99), false);
-            let view = View {
-                nodes,
-                ..View::default()
-            };
-            let is_down = |member: &&Member| member.state == State::Down;
-            for member in members.iter().filter(is_down) {
-                status.nodes.remove(&member.peer.node);
+                if *is_alive {
+                    status.nodes.insert(id, info);
+                }
             }
             Self {
                 status,
-                placement: PlacementSnapshot::of(&Planner::of(&view)),
                 names,
                 removed: BTreeSet::new(),
             }
@@ -227,7 +197,6 @@ mod tests {
         fn places(&self) -> Places<'_> {
             Places {
                 status: &self.status,
-                placement: &self.placement,
                 names: &self.names,
                 removed: &self.removed,
             }
@@ -312,11 +281,18 @@ mod tests {
         let bound = at_home(named("n2"), &world);
         let renamed = World::new(&[("n2", "", true), ("other", "", true)]);
         assert_eq!(renamed.home(&bound), None);
-        // Without data, another machine with the name may replace one that is gone.
-        let replaced = |is_alive| World::new(&[("n2", "", true), ("n2", "", is_alive)]);
-        assert_eq!(replaced(true).home(&bound), None);
-        assert_eq!(replaced(false).home(&bound), Some(1));
-        assert_eq!(replaced(false).without(2).home(&bound), Some(1));
+    }
+
+    #[test]
+    fn another_machine_with_the_name_replaces_only_a_removed_node_that_had_no_data() {
+        let world = World::new(&[("n1", "", true), ("n2", "", true)]);
+        let bound = at_home(named("n2"), &world);
+        let rebooting = || World::new(&[("n2", "", true), ("n2", "", false)]);
+        assert_eq!(rebooting().home(&bound), None);
+        assert_eq!(rebooting().without(2).home(&bound), Some(1));
+        let folder = json!({"volumes": ["/srv/db:/data"], "constraints": ["node=n2"]});
+        let database = at_home(component(&folder), &world);
+        assert_eq!(rebooting().without(2).home(&database), None);
     }
 
     #[test]

@@ -632,7 +632,6 @@ impl World {
         let (view, none) = (process.node.view(), (BTreeMap::new(), BTreeSet::new()));
         let places = Places {
             status: &view.status(),
-            placement: &view.placement(),
             names: &none.0,
             removed: &none.1,
         };

@@ -56,6 +56,12 @@ impl Component {
         written.map(|volume| volume.source.as_str()).collect()
     }
 
+    /// Whether it may write to a folder of its host.
+    pub fn writes_to_host(&self) -> bool {
+        let mut volumes = self.volumes.iter();
+        volumes.any(|volume| volume.kind == VolumeKind::Bind && !volume.read_only)
+    }
+
     /// The value of the constraint `node=NAME`.
     pub fn named_node(&self) -> Option<&str> {
         let mut constraints = self.constraints.iter();

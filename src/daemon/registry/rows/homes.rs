@@ -233,10 +233,9 @@ pub(crate) struct HomeFinder {
 impl HomeFinder {
     /// Calls `find` with what is known of the nodes.
     pub(crate) fn with<T>(&self, find: impl FnOnce(Places<'_>) -> T) -> T {
-        let (placement, members) = (self.view.placement(), self.cluster.members.load());
+        let members = self.cluster.members.load();
         find(Places {
             status: &self.view.status(),
-            placement: &placement,
             names: &members.names,
             removed: &self.removed.borrow(),
         })
