@@ -55,7 +55,19 @@ impl Places<'_> {
     }
 
     fn home(&self, component: &Component, node: NodeId) -> Home {
-        let volumes = component.kept_volumes().into_iter();
+        let had = |volume: &&str| {
+            component
+                .home
+                .iter()
+                .any(|home| home.volumes.contains(*volume))
+        };
+        let mounted = component
+            .named_volumes()
+            .map(|volume| volume.source.as_str());
+        let volumes = component
+            .kept_volumes()
+            .into_iter()
+            .chain(mounted.filter(had));
         Home {
             node,
             name: self.name(node).unwrap_or_else(|| node.to_string()),

@@ -9,7 +9,7 @@ use super::{Answer, ApiContext, Context};
 use crate::admin::api::{ApiError, Code, List, VolumeQuery, VolumeView};
 use crate::admin::server::{Json, Name, Query};
 use crate::daemon::cluster::peer_request::{GRANTED, PeerRequest};
-use crate::daemon::registry::rows::image_volumes;
+use crate::daemon::registry::rows::{homes, image_volumes};
 use crate::id::NodeId;
 use crate::model::component::VolumeKind;
 use crate::telemetry;
@@ -119,7 +119,7 @@ impl ApiContext {
         }
         for (name, home) in definitions.homes.iter() {
             for volume in &home.volumes {
-                add(volume, name.as_str());
+                add(volume, homes::component_of(name));
             }
         }
         for entry in definitions.components() {

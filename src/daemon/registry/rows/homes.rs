@@ -14,6 +14,7 @@ use crate::daemon::cluster::Cluster;
 use crate::daemon::registry::audit::AuditEntry;
 use crate::daemon::registry::catalog::Catalog;
 use crate::daemon::registry::edit::{Edit, EditError, Edited};
+use crate::hash::hash64;
 use crate::id::{ComponentName, NodeId};
 use crate::model::Component;
 use crate::model::component::Home;
@@ -64,7 +65,7 @@ pub(crate) fn bind(name: ComponentName, from: Option<NodeId>, home: Home) -> Edi
             // Another node was faster, or the definition was changed.
             return Ok(Edited::default());
         }
-        let edited = Edited::of([write(&name, Some(&home))?]);
+        let edited = Edited::of(definitions.homes.replaced(&name, &home)?);
         let text = match from {
             // A constraint names the node, so this is no news for the author of the definition.
             _ if home.volumes.is_empty() => return Ok(edited),
@@ -78,7 +79,42 @@ pub(crate) fn bind(name: ComponentName, from: Option<NodeId>, home: Home) -> Edi
     })
 }
 
+/// Marks the row that remembers where a component had volumes that it no longer mounts.
+const FORMER: &str = "-former-";
+
+/// The component that a row of this name is about.
+pub(crate) fn component_of(row: &ComponentName) -> &str {
+    let name = row.as_str();
+    name.rsplit_once(FORMER).map_or(name, |(name, _)| name)
+}
+
 impl HomeRows {
+    /// The writes that give a component another home. Volumes that only the earlier home had get a row of
+    /// their own, so that a definition which mounts them again does not start empty on another node.
+    pub(super) fn replaced(
+        &self,
+        name: &ComponentName,
+        home: &Home,
+    ) -> Result<Vec<Write>, EditError> {
+        let mut writes = vec![write(name, Some(home))?];
+        if let Some(before) = self
+            .own(name)
+            .filter(|one| !one.volumes.is_subset(&home.volumes))
+        {
+            let former = Home {
+                named: None,
+                volumes: &before.volumes - &home.volumes,
+                ..before.clone()
+            };
+            let hash = hash64(&json_row(&former).bytes) as u32;
+            // A name has 60 bytes at most.
+            if let Ok(row) = format!("{:.44}{FORMER}{hash:08x}", name.as_str()).parse() {
+                writes.push(write(&row, Some(&former))?);
+            }
+        }
+        Ok(writes)
+    }
+
     pub(super) fn take_changed(&mut self) -> BTreeSet<ComponentName> {
         std::mem::take(&mut self.changed)
     }
@@ -180,7 +216,14 @@ impl HomeRows {
     /// only one node is known to have that.
     pub(crate) fn of(&self, component: &Component) -> Option<Arc<Home>> {
         let is_home = |home: &&Arc<Home>| component.has_home(home);
-        if let Some(own) = self.all.get(&component.name).filter(is_home) {
+        // A higher maximum does not take a component away from the data that it has.
+        let has_data = |home: &&Arc<Home>| {
+            let mut volumes = component.named_volumes();
+            component.named_node().is_none()
+                && volumes.any(|one| home.volumes.contains(&one.source))
+        };
+        let own = self.all.get(&component.name);
+        if let Some(own) = own.filter(|own| is_home(own) || has_data(own)) {
             return Some(Arc::clone(own));
         }
         if component.volumes.is_empty() || component.named_node().is_some() {
@@ -265,6 +308,25 @@ mod tests {
     }
 
     #[test]
+    fn a_volume_of_an_earlier_definition_keeps_its_home() {
+        let (mut homes, name) = (HomeRows::default(), "db".parse().expect("a name"));
+        homes.insert(ComponentName::clone(&name), home(1, "old"));
+        let writes = homes.replaced(&name, &home(2, "new").expect("a home"));
+        for write in writes.expect("possible") {
+            let row: ComponentName = write.key.name().parse().expect("a name");
+            assert_eq!(component_of(&row), "db");
+            homes.insert(
+                row,
+                serde_json::from_slice(&write.row.expect("a row").bytes).ok(),
+            );
+        }
+        for (volume, node) in [("old:/data", 1), ("new:/data", 2)] {
+            let found = homes.of(&component("db", &json!({"volumes": [volume]})));
+            assert_eq!(found.map(|home| home.node), Some(NodeId(node)), "{volume}");
+        }
+    }
+
+    #[test]
     fn who_uses_the_volume_of_another_component_has_the_same_home() {
         let mut homes = HomeRows::default();
         homes.insert("db".parse().expect("a name"), home(1, "data"));
@@ -278,6 +340,7 @@ mod tests {
         assert_eq!(of(&homes, "db", &written), Some(1));
         assert_eq!(of(&homes, "backup", &read), Some(1));
         assert_eq!(of(&homes, "cache", &many), None);
+        assert_eq!(of(&homes, "db", &many), Some(1), "it has data there");
         assert_eq!(of(&homes, "db", &elsewhere), None);
 
         // Two databases of different nodes may have called their volumes alike.

@@ -42,7 +42,7 @@ impl From<Put> for Edit {
                 writes.push(orders::write(name, definitions.orders.of(name).end(now))?);
             }
             if let Some(home) = &new.home {
-                writes.push(homes::write(name, Some(home))?);
+                writes.extend(definitions.homes.replaced(name, home)?);
             }
             let why = ChangeReason::Put;
             writes.extend(put(
