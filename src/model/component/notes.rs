@@ -23,7 +23,7 @@ impl Component {
                     .to_owned(),
             );
         }
-        if writes && self.max_instances.get() > 1 {
+        if writes_to(&self.volumes, &[]) && self.max_instances.get() > 1 {
             notes.push(format!(
                 "up to {} instances may write to the volumes at the same time; a database needs \
                  max: 1",
@@ -49,6 +49,24 @@ impl Component {
             ));
         }
         notes
+    }
+
+    /// A warning if this definition no longer mounts volumes in which the one before has its data.
+    pub fn left_data(&self, before: &Self) -> Option<String> {
+        let mut left = before.kept_volumes();
+        left.retain(|name| self.named_volumes().all(|volume| volume.source != *name));
+        let why = match self.max_instances.get() > 1 && before.kept_image_volumes().next().is_some()
+        {
+            true => ", because with max above 1 each gets empty volumes that end with it",
+            false => "",
+        };
+        let names = Vec::from_iter(left).join(", ");
+        (!names.is_empty()).then(|| {
+            format!(
+                "new instances start without the data in volume {names}{why}. The data stay on their \
+                 node until `maelctl volume rm`"
+            )
+        })
     }
 
     /// Notes for the user who puts the definition that is in force already.

@@ -37,26 +37,22 @@ impl From<Put> for Edit {
         Self::new(move |definitions, now| {
             let component = workers::checked(definitions, new.component, new.says_kind)?;
             let name = &component.name;
-            let mut writes = Vec::new();
-            if new.ends {
-                writes.push(orders::write(name, definitions.orders.of(name).end(now))?);
-            }
-            if let Some(home) = &new.home {
-                writes.extend(definitions.homes.replaced(name, home)?);
-            }
             let why = ChangeReason::Put;
-            writes.extend(put(
-                definitions,
-                &component,
-                new.expect,
-                why,
-                new.serves,
-                now,
-            )?);
-            let created = definitions.component(name).is_none();
+            let mut writes = put(definitions, &component, new.expect, why, new.serves, now)?;
+            if let Some(home) = &new.home {
+                writes.splice(..0, definitions.homes.replaced(name, home)?);
+            }
+            let orders = orders::write(name, definitions.orders.of(name).end(now))?;
+            if new.ends && writes.iter().all(|write| write.key != orders.key) {
+                writes.insert(0, orders);
+            }
+            let before = definitions.component(name).map(|entry| &*entry.value);
+            let warnings = before.and_then(|before| component.left_data(before));
+            let created = before.is_none();
             let entry = AuditEntry::put(definitions, name, verb(created));
             Ok(Edited {
                 created,
+                warnings: warnings.into_iter().collect(),
                 ..Edited::of(writes).logged(entry)
             })
         })
@@ -206,5 +202,70 @@ fn put(
     let replaced = revisions::replaced(definitions, &component, why, serves, now)?;
     let row = Some(json_row(&component.to_doc()));
     let put = ComponentRows::write_if(&component.name, row, expect)?;
-    Ok(replaced.into_iter().chain([put]).collect())
+    // Instances with volumes of their own would go on, and their data would end with them.
+    let keeps_volumes = |one: &Component| one.kept_image_volumes().next().is_some();
+    let had_own = before.is_some_and(|one| one.max_instances.get() > 1);
+    let name = &component.name;
+    let ends = (had_own && keeps_volumes(&component))
+        .then(|| orders::write(name, definitions.orders.of(name).end(now)));
+    Ok(ends
+        .transpose()?
+        .into_iter()
+        .chain(replaced)
+        .chain([put])
+        .collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::crdt::{Hlc, Registry};
+    use crate::daemon::registry::rows::image_volumes;
+    use crate::id::NodeId;
+
+    fn make(registry: &mut Registry, edit: Edit) -> Vec<String> {
+        let edited = edit
+            .check(&Definitions::of(registry), Wall(5))
+            .expect("possible");
+        registry.write(edited.writes, Wall(5)).expect("written");
+        edited.warnings
+    }
+
+    #[test]
+    fn a_higher_max_warns_of_the_volume_of_an_image_and_max_1_brings_the_instances_back_to_it() {
+        let name: ComponentName = "db".parse().expect("a name");
+        let mut registry = Registry::restore(NodeId(1), Hlc::default(), []);
+        let put = |registry: &mut Registry, max: u32| {
+            let (before, doc) = (
+                Definitions::of(registry),
+                json!({"image": "db", "max": max}),
+            );
+            let component = Component::parse_with(&name, &doc, before.image_volumes.of(&name));
+            let put = Put {
+                component: component.expect("valid"),
+                says_kind: false,
+                expect: Expect::Any,
+                ends: false,
+                home: None,
+                serves: false,
+            };
+            let warnings = make(registry, put.into()).concat();
+            let orders = Definitions::of(registry).orders.of(&name);
+            (warnings, orders != before.orders.of(&name))
+        };
+        put(&mut registry, 1);
+        let declared = [("/data".to_owned(), "db-data".to_owned())];
+        make(
+            &mut registry,
+            image_volumes::declare(name.clone(), declared.into()),
+        );
+        let (warning, ends) = put(&mut registry, 3);
+        assert!(
+            warning.contains("without the data in volume db-data") && !ends,
+            "{warning}"
+        );
+        assert_eq!(put(&mut registry, 1), (String::new(), true));
+    }
 }
