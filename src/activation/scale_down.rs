@@ -93,7 +93,7 @@ impl Activation {
         }
         // Instances that the plan no longer wants stay until their idle timeout: they may be needed
         // again.
-        if placed == 0 && !leave {
+        if placed == 0 && !leave && !self.is_unwanted_worker() {
             return 0;
         }
         if self.is_strict() && count == 0 && placed > 0 {

@@ -15,6 +15,9 @@ const JOB_WAIT: Duration = Duration::from_secs(1);
 impl Activation {
     /// How many instances of the current definition this node should have.
     pub(super) fn target_count(&self) -> u32 {
+        if self.is_unwanted_worker() {
+            return 0;
+        }
         if self.is_strict() {
             // Waiting events raise the demand; the plan decides where the only instance runs.
             return self.target.count.min(1);
@@ -43,6 +46,11 @@ impl Activation {
         } else {
             count
         }
+    }
+
+    /// Whether this is a worker that was scaled to 0. The plan may not know that yet.
+    pub(super) fn is_unwanted_worker(&self) -> bool {
+        self.component.kind == Kind::Worker && self.component.min_instances == 0
     }
 
     /// A job needs an instance of its own for each event, and no other. One more than are in use is

@@ -42,6 +42,25 @@ fn a_stopped_component_ends_even_if_it_computes_and_nothing_starts_it_until_it_i
 }
 
 #[test]
+fn an_outdated_plan_starts_no_worker_that_was_scaled_to_0() {
+    let (mut world, id) = World::warm(|c| (c.kind, c.min_instances) = (Kind::Worker, 1));
+    let mut component = Component::clone(world.activation.component());
+    (component.min_instances, component.orders) = (0, Orders::default().end(world.now.wall));
+    let fingerprint = world.activation.fingerprint().to_owned();
+    world.fact(Fact::Define(Arc::new(component), fingerprint));
+    world.fact(Fact::Stopped(id, Ok(())));
+    // As if its instance were moving here from another node.
+    world.fact(Fact::Target(NodeTarget {
+        count: 1,
+        placed_total: 1,
+        serving_elsewhere: 1,
+        ..NodeTarget::default()
+    }));
+    world.pass(Duration::from_secs(10));
+    assert_eq!(world.starts(), []);
+}
+
+#[test]
 fn requests_under_way_have_a_minute_and_a_hanging_one_keeps_nothing_alive() {
     let (mut world, id) = World::warm(|c| c.request_timeout = Duration::from_secs(900));
     let endpoint = world.activation.endpoints().try_acquire(0).expect("free");
