@@ -150,12 +150,6 @@ impl PlacementSnapshot {
         acts(Some(NodeMode::Active)).or_else(|| acts(None))
     }
 
-    /// Whether a node is known to be down or to have left.
-    pub fn is_gone(&self, node: NodeId) -> bool {
-        let planned = self.0.get(&node);
-        planned.is_some_and(|planned| !planned.node.presence.keeps_instances())
-    }
-
     /// Whether a node is known and accepts new work.
     pub fn takes_work(&self, node: NodeId) -> bool {
         self.0.get(&node).is_some_and(|planned| {
