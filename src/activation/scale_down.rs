@@ -293,7 +293,6 @@ impl Activation {
             }
             if let Some(endpoint) = &instance.endpoint
                 && why.is_order()
-                && instance.component.kind != Kind::Service
             {
                 endpoint.end();
             }

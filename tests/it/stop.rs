@@ -7,6 +7,7 @@ use serde_json::json;
 
 use crate::support::daemon::Daemon;
 use crate::support::maelctl::code_and_text as maelctl;
+use crate::support::sample::testapp;
 
 fn lines(file: &Path) -> usize {
     let text = std::fs::read_to_string(file).unwrap_or_default();
@@ -127,4 +128,30 @@ fn a_job_that_is_stopped_after_a_restart_of_its_daemon_is_not_tried_again_either
     // A retry would come after a second.
     std::thread::sleep(Duration::from_secs(2));
     assert_eq!(lines(&begun), 1);
+}
+
+#[test]
+fn the_scheduled_run_of_a_service_ends_with_its_instance_and_is_not_repeated() {
+    let daemon = Daemon::start("process");
+    let app = testapp().display().to_string();
+    let slow = json!({"command": [app], "request_timeout": "2s"});
+    daemon.put("components", "web", &slow.to_string());
+    let cron = json!({"schedule": "0 0 1 1 *", "path": "/sleep?ms=600000", "timeout": "10m"});
+    let source = json!({"component": "web", "cron": cron});
+    daemon.put("sources", "report", &source.to_string());
+    let (code, text) = maelctl(&daemon, &["cron", "run", "report"]);
+    assert_eq!(code, 0, "{text}");
+    let busy = || {
+        daemon
+            .instances()
+            .into_iter()
+            .find(|one| one["in_flight"] == 1)
+    };
+    daemon.until("the run is under way", || busy().is_some());
+    let instance = busy().expect("an instance");
+    let (code, text) = maelctl(&daemon, &["stop", instance["id"].as_str().expect("an ID")]);
+    assert_eq!(code, 0, "{text}");
+    let history = || maelctl(&daemon, &["cron", "history", "report"]).1;
+    daemon.until("the run has ended", || !history().contains("running"));
+    assert!(history().contains("stopped"), "{}", history());
 }

@@ -1,15 +1,17 @@
 //! `maelctl stop` and `maelctl start`: stops components until they are started again, and ends single
 //! instances.
 
+use std::collections::VecDeque;
+
 use maelstrom::admin::Code;
-use maelstrom::admin::api::Change;
+use maelstrom::admin::api::{Change, InstanceView, PutAnswer};
 use maelstrom::admin::client::ClientError;
 use maelstrom::id::InstanceId;
 
 use crate::cli;
 use crate::commands::comp;
 use crate::context::Context;
-use crate::exit::Failure;
+use crate::exit::{Exit, Failure};
 use crate::names;
 use crate::wait::WaitOptions;
 
@@ -54,11 +56,29 @@ fn name_or_instance(text: &str) -> Result<String, String> {
     }
 }
 
+/// What a node has answered to an order.
+enum Ordered {
+    Component(PutAnswer),
+    Instance(InstanceView),
+}
+
 pub(crate) async fn stop(args: &Stop, context: &Context) -> Result<(), Failure> {
+    // All orders come first: none must wait until the instances of an earlier name have ended.
+    let mut answers = VecDeque::new();
+    for name in &args.names {
+        let answer = order(name, context).await;
+        let is_over = answer
+            .as_ref()
+            .is_err_and(|failure| failure.exit == Exit::Unreachable);
+        answers.push_back(answer);
+        if is_over {
+            break;
+        }
+    }
     context
         .each(&args.names, async |name| {
-            match context.client.set_stopped(name, true).await {
-                Ok(answer) => {
+            match answers.pop_front().transpose()? {
+                Some(Ordered::Component(answer)) => {
                     if !args.no_wait {
                         until_empty(name, args.time, context).await?;
                     }
@@ -70,15 +90,28 @@ pub(crate) async fn stop(args: &Stop, context: &Context) -> Result<(), Failure> 
                     };
                     context.show(&answer, name, text)
                 }
-                Err(ClientError::Refused(error))
-                    if error.code == Code::NotFound && name.parse::<InstanceId>().is_ok() =>
-                {
-                    stop_instance(name, args, context).await
+                Some(Ordered::Instance(instance)) if args.no_wait => {
+                    context.show(&instance, name, format!("instance {name} is stopping"))
                 }
-                Err(error) => Err(error.into()),
+                Some(Ordered::Instance(instance)) => {
+                    until_gone(name, args.time, context).await?;
+                    context.show(&instance, name, format!("instance {name} is stopped"))
+                }
+                None => Ok(()),
             }
         })
         .await
+}
+
+async fn order(name: &str, context: &Context) -> Result<Ordered, Failure> {
+    match context.client.set_stopped(name, true).await {
+        Err(ClientError::Refused(error))
+            if error.code == Code::NotFound && name.parse::<InstanceId>().is_ok() =>
+        {
+            Ok(Ordered::Instance(context.client.stop_instance(name).await?))
+        }
+        answer => Ok(Ordered::Component(answer?)),
+    }
 }
 
 async fn until_empty(name: &str, time: WaitOptions, context: &Context) -> Result<(), Failure> {
@@ -91,18 +124,14 @@ async fn until_empty(name: &str, time: WaitOptions, context: &Context) -> Result
     time.until(&problem, hint, is_empty).await
 }
 
-async fn stop_instance(id: &str, args: &Stop, context: &Context) -> Result<(), Failure> {
-    let instance = context.client.stop_instance(id).await?;
-    if !args.no_wait {
-        let problem = format!("instance {id} has not ended yet");
-        let hint = "it ends when its requests have ended";
-        let is_gone = async || {
-            let list = context.client.instances(None).await?;
-            Ok((!list.items.iter().any(|one| one.id == id)).then_some(()))
-        };
-        args.time.until(&problem, hint, is_gone).await?;
-    }
-    context.show(&instance, id, format!("instance {id} is stopped"))
+async fn until_gone(id: &str, time: WaitOptions, context: &Context) -> Result<(), Failure> {
+    let problem = format!("instance {id} has not ended yet");
+    let hint = "it ends when its requests have ended";
+    let is_gone = async || {
+        let list = context.client.instances(None).await?;
+        Ok((!list.items.iter().any(|one| one.id == id)).then_some(()))
+    };
+    time.until(&problem, hint, is_gone).await
 }
 
 pub(crate) async fn start(args: &Start, context: &Context) -> Result<(), Failure> {

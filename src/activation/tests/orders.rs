@@ -50,7 +50,7 @@ fn an_outdated_plan_starts_no_worker_that_was_scaled_to_0() {
     world.fact(Fact::Define(Arc::new(component), fingerprint));
     world.fact(Fact::Stopped(id, Ok(())));
     // As if its instance were moving here from another node.
-    world.fact(Fact::Target(NodeTarget {
+    world.fact(Fact::SetTarget(NodeTarget {
         count: 1,
         placed_total: 1,
         serving_elsewhere: 1,
@@ -70,10 +70,7 @@ fn requests_under_way_have_a_minute_and_a_hanging_one_keeps_nothing_alive() {
     assert_eq!(world.stops(), []);
     world.pass(Duration::from_secs(2));
     assert_eq!(world.stops(), [id]);
-    assert!(
-        !endpoint.is_ended(),
-        "another instance may take the request"
-    );
+    assert!(endpoint.is_ended(), "a run that it had is not repeated");
 }
 
 #[test]

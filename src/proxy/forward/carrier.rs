@@ -103,10 +103,17 @@ impl Carrier for HttpCarrier<'_> {
         }
         let limit = remaining.saturating_add(component.kind.end_grace());
         let may_repeat = self.retries.may_repeat();
+        let is_visit =
+            component.kind == Kind::Service && !request.headers().contains_key(headers::EVENT);
         let exchange = self.exchange(component, &permit, request);
         let answered = answer(permit.endpoint(), exchange, limit, may_repeat).await;
         let is_good = matches!(&answered, Ok(Ok((answer, _))) if answer.status().is_success());
-        if permit.endpoint().is_ended() && !is_good {
+        // A service goes on for a while after the order, and its visitors may get another instance.
+        let is_cut_off = match component.kind {
+            Kind::Service => !is_visit && matches!(answered, Ok(Err(AttemptError::Lost(_)))),
+            Kind::Job | Kind::Function | Kind::Worker => !is_good,
+        };
+        if is_cut_off && permit.endpoint().is_ended() {
             return Err(Failure::Ended(component.name.clone()));
         }
         let (response, link) = match answered {
