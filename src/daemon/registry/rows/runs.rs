@@ -11,6 +11,7 @@ use crate::daemon::registry::edit::{Edit, EditError, Edited};
 use crate::id::{ComponentName, SourceName};
 use crate::model::Source;
 use crate::model::source::{Cron, Delivery, Trigger};
+use crate::schedule::ledger::{Outcome, Status};
 use crate::schedule::{Ledger, claim};
 use crate::store::{Store, StoreError};
 use crate::time::Wall;
@@ -120,18 +121,28 @@ pub(crate) fn removed(
 }
 
 /// The writes that continue schedules from a backup. Nobody knows which runs were fired after it, so
-/// those that must not run twice only run at times after `now`.
+/// those that must not run twice only run at times after `now`. A run that was under way is not
+/// repeated: it may be the one that made the backup.
 pub(crate) fn restored(definitions: &Definitions, now: Wall) -> Result<Vec<Write>, EditError> {
-    let sources = definitions.sources.values().map(|entry| &entry.value);
-    let once = sources.filter(|source| {
-        matches!(&source.trigger, Trigger::Cron(cron) if cron.delivery == Delivery::AtMostOnce)
-    });
-    once.map(|source| {
-        let mut ledger = definitions.ledger(&source.name).unwrap_or_default();
-        ledger.since = ledger.since.max(now);
-        write(&source.name, Some(&ledger))
-    })
-    .collect()
+    let mut writes = Vec::new();
+    for (name, source) in definitions.sources.iter() {
+        let Trigger::Cron(cron) = &source.value.trigger else {
+            continue;
+        };
+        let mut ledger = definitions.ledger(name).unwrap_or_default();
+        let before = ledger.clone();
+        if cron.delivery == Delivery::AtMostOnce {
+            ledger.since = ledger.since.max(now);
+        }
+        for run in before.open().iter().filter(|run| run.held.is_some()) {
+            let problem = "it was under way when the backup was made";
+            ledger.end(run, now, Outcome::with_problem(Status::Lost, problem));
+        }
+        if ledger != before {
+            writes.push(write(name, Some(&ledger))?);
+        }
+    }
+    Ok(writes)
 }
 
 /// The name of the note with the latest planned time that was granted.
@@ -211,5 +222,50 @@ mod tests {
         }
         forget(&mut store, &claim(0, false).source).expect("durable");
         assert!(grant(&mut store, &claim(1, false)));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::crdt::{Expect, Hlc, Registry};
+    use crate::daemon::registry::rows::json_row;
+    use crate::id::NodeId;
+    use crate::schedule::ledger::{Cause, Holder, Run, RunId};
+
+    #[test]
+    fn a_run_that_was_under_way_at_a_backup_is_not_repeated_after_the_restore() {
+        let name: SourceName = "nightly".parse().expect("a name");
+        let mut registry = Registry::restore(NodeId(1), Hlc::default(), []);
+        let doc = serde_json::json!({"component": "backup", "cron": {"schedule": "@daily"}});
+        let source = registry.put(
+            Kind::SOURCE,
+            "nightly",
+            json_row(&doc),
+            Expect::Any,
+            Wall(1),
+        );
+        source.expect("written");
+        let (planned, mut ledger) = (Wall(86_400_000), Ledger::starting_at(Wall(1)));
+        let id = RunId {
+            planned,
+            is_manual: false,
+        };
+        let mut run = Run::new(id, Cause::Schedule, planned);
+        run.held = Some((
+            Holder {
+                node: NodeId(2),
+                incarnation: 1,
+            },
+            planned,
+        ));
+        ledger.set(run);
+        let begun = vec![write(&name, Some(&ledger)).expect("a write")];
+        registry.write(begun, planned).expect("written");
+        let now = Wall(planned.0 + 1000);
+        let writes = restored(&Definitions::of(&registry), now).expect("possible");
+        registry.write(writes, now).expect("written");
+        let ledger = Definitions::of(&registry).ledger(&name).expect("a ledger");
+        assert!(ledger.open().is_empty() && ledger.is_done(id), "{ledger:?}");
     }
 }
