@@ -9,6 +9,7 @@ use crate::support::cluster::Cluster;
 use crate::support::daemon::Daemon;
 use crate::support::maelctl::{address, command};
 use crate::support::sample::testapp;
+use crate::support::successor::Successor;
 
 fn said(file: &Path) -> String {
     std::fs::read_to_string(file).unwrap_or_default()
@@ -86,6 +87,33 @@ fn deploys_of_a_component_at_two_nodes_run_their_jobs_one_after_the_other() {
     assert_eq!(said(&dir.join("said")), "begin\nend\nbegin\nend\n");
     let shop = two.get_json("/v1/components/shop");
     assert_eq!(shop["definition"]["env"]["MARK"], "2", "{shop}");
+}
+
+#[test]
+fn a_deploy_takes_effect_although_its_component_and_its_node_restart_while_its_job_runs() {
+    let daemon = Daemon::start("process");
+    let (dir, app) = (daemon.dir.clone(), testapp().display().to_string());
+    put_job(&daemon, &dir);
+    daemon.put("components", "shop", &json!({"command": [app]}).to_string());
+    let words = [
+        "comp", "set", "shop", "--before", "migrate", "--env", "MARK=2",
+    ];
+    let deploy = begin(&daemon, &words);
+    daemon.until("the job runs", || said(&dir.join("said")) == "begin\n");
+    let restart = json!({"labels": {"restarted": "now"}}).to_string();
+    assert_eq!(daemon.api("PATCH", "/v1/components/shop", &restart).0, 200);
+    daemon.signal("USR2");
+    daemon.until("the upgrade waits", || {
+        daemon.log().contains("waits for a deploy")
+    });
+    std::fs::write(dir.join("go"), "").expect("written");
+    let ended = end(deploy);
+    let _successor = Successor::of(&daemon);
+    assert_eq!(ended.0, 0, "{ended:?}\n{}", daemon.log());
+    daemon.until("it answers", || daemon.answers());
+    let shop = daemon.get_json("/v1/components/shop");
+    assert_eq!(shop["definition"]["env"]["MARK"], "2", "{shop}");
+    assert_eq!(said(&dir.join("said")), "begin\nend\n");
 }
 
 #[test]

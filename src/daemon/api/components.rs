@@ -373,7 +373,12 @@ impl ApiContext {
     ) -> Result<(), ApiError> {
         let definitions = self.catalog.read();
         let now = definitions.component(name);
-        let fingerprint = |entry: &Entry<Component>| definitions.fingerprint(&entry.value);
+        // A restart only changes a label.
+        let fingerprint = |entry: &Entry<Component>| {
+            let mut unlabelled = Component::clone(&entry.value);
+            unlabelled.labels.clear();
+            definitions.fingerprint(&unlabelled)
+        };
         let is_same = now.map(|now| fingerprint(now)) == begun.map(|begun| fingerprint(begun));
         let in_force = || revisions::in_force(&definitions, name);
         let is_rollback = || {

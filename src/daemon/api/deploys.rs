@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use http::HeaderMap;
+use tokio::sync::OwnedRwLockReadGuard;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::{ApiContext, PEER_TIMEOUT, calls};
@@ -25,6 +26,7 @@ const KEEP: Duration = Duration::from_secs(3);
 #[derive(Debug)]
 pub(super) struct Turn {
     _kept: DropGuard,
+    _upgrade_waits: OwnedRwLockReadGuard<()>,
 }
 
 /// Identifies the job that runs before a change of a component.
@@ -43,6 +45,11 @@ impl ApiContext {
         job: &ComponentName,
         headers: &HeaderMap,
     ) -> Result<Turn, ApiError> {
+        let Ok(upgrade_waits) = Arc::clone(&self.deploys).try_read_owned() else {
+            let message =
+                format!("component {component} cannot be changed while this node is upgraded");
+            return Err(ApiError::new(Code::Busy, message).hint(HINT));
+        };
         let id = calls::chosen_id(headers)?;
         let may_return = id.is_some();
         let mut deploy = Deploy {
@@ -72,7 +79,10 @@ impl ApiContext {
             }
             context.end_turn(&component, &deploy).await;
         });
-        Ok(Turn { _kept: kept })
+        Ok(Turn {
+            _kept: kept,
+            _upgrade_waits: upgrade_waits,
+        })
     }
 
     /// Marks a deploy as running if no other one is before it.

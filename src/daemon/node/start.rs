@@ -5,7 +5,7 @@ use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{RwLock, mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio_util::task::TaskTracker;
 
@@ -79,6 +79,8 @@ pub(crate) struct Services {
     pub(crate) event_sender: EventSender,
     pub(crate) cron_store: Arc<CronStore>,
     pub(crate) queue_statuses: Arc<QueueStatuses>,
+    /// Deploys that run a job share this lock, and an upgrade takes it alone.
+    pub(crate) deploys: Arc<RwLock<()>>,
 }
 
 /// The running node.
@@ -173,6 +175,7 @@ pub(crate) fn start(
         runtime: runtime.runtime,
         logs: runtime.logs,
         queue_statuses: Arc::default(),
+        deploys: Arc::default(),
         me,
         clock,
         cluster,

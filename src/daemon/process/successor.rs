@@ -7,6 +7,7 @@
 //! from the UDP socket. This process then finishes its remaining requests. Instances keep running and
 //! are adopted.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use crate::daemon::node::task::Message;
@@ -42,6 +43,12 @@ impl Daemon {
     /// requests have ended, gives up the event sources, and ends the admin API. This takes a
     /// second, or at most the drain timeout for each step. The daemon can still be stopped instead.
     pub async fn make_room(&mut self) {
+        // Only this process knows the definition that follows the job. The job has a time limit.
+        let deploys = Arc::clone(&self.node.services.deploys);
+        if deploys.try_write().is_err() {
+            tracing::info!("the upgrade waits for a deploy whose job is running");
+        }
+        let _no_deploys = deploys.write().await;
         tracing::info!(
             "preparing the handover to the new program: closing idle connections; instances keep \
              running"
