@@ -1,8 +1,11 @@
 //! What all servers have in common: how they accept connections, and how those end when the server
 //! stops or is replaced.
 //!
-//! Knows nothing of what is sent on them. A server makes its [`Connections`], and gives [`Server::spawn`]
-//! a future that calls [`Connections::accept`] and then [`Connections::drain`].
+//! A server makes its [`Connections`], and gives [`Server::spawn`] a future that calls
+//! [`Connections::accept`], drops the listener, and calls [`Connections::drain`]. A connection that is idle
+//! ends itself at [`Connections::lingered`]. `admin::server::serve` is a short example.
+//!
+//! Knows nothing of what is sent on the connections.
 
 use std::io;
 use std::sync::Arc;

@@ -19,6 +19,7 @@ pub use ring::{BLOCKS, Block, KEPT, Ring};
 /// terminal: a reason, and the last line that an instance wrote.
 pub const TEXT_MAX: usize = 400;
 
+/// A node that does not know a variant drops the whole block of entries, so prefer an existing one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Subject {

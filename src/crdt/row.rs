@@ -35,6 +35,7 @@ pub const KEY_MAX: usize = 256;
 pub const SIBLINGS_MAX: usize = 8;
 
 /// What a row describes. Kinds that this release does not know are stored and forwarded as well.
+/// The numbers below 16 are named here, for the registry and for node status.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Kind(pub u16);
 
@@ -59,10 +60,10 @@ impl Kind {
     pub const RUNS: Self = Self(10);
     /// A block of a node's event log, reported by the node itself.
     pub const EVENTS: Self = Self(11);
-    /// What operators ordered for a component beside its definition: that it is stopped.
-    pub const ORDERS: Self = Self(13);
     /// The home of a component: the node that has its volumes.
     pub const HOME: Self = Self(12);
+    /// What operators ordered for a component beside its definition: that it is stopped.
+    pub const ORDERS: Self = Self(13);
     /// The volumes that the image of a component declares.
     pub const VOLUMES: Self = Self(14);
 }

@@ -1,7 +1,9 @@
 //! The kinds of rows in the registry. Each kind is one file below, which has everything about it: its
 //! number and key, how concurrent values are merged, its typed view, and its edits with their entries
-//! for the event log. A new kind is such a file and one line in `kinds!`; `orders` is the shortest
-//! example.
+//! for the event log. A new kind is such a file, its `mod` here, and one line in `kinds!`.
+//!
+//! `orders` is the shortest example, with a merge of its own. `put` and `remove` in `settings` show the
+//! usual edits, with versions and secrets.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -26,23 +28,14 @@ pub(crate) mod runs;
 pub(crate) mod settings;
 pub(crate) mod sources;
 
-use components::ComponentRows;
-use homes::HomeRows;
-use image_volumes::ImageVolumeRows;
-use nodes::NodeRows;
-use orders::OrderRows;
-use revisions::RevisionRows;
-use runs::RunRows;
-use settings::SettingRows;
-use sources::SourceRows;
-
 /// The format of the rows that this version writes.
 const ROW_FORMAT: u16 = 1;
 
 /// One kind of row. The type that implements this is the view of all rows of the kind, and a field of
 /// [`Definitions`].
 pub(crate) trait Rows: Default {
-    /// Stored in each key, so it never changes. Two kinds with one number do not compile.
+    /// Stored in each key, so it never changes. A new kind writes `Kind(N)` with an N from 16 on; two
+    /// kinds with one number do not compile. Messages show it as `kind-N`, unless [`Kind`] has a name for it.
     const KIND: Kind;
 
     /// What tells the rows of this kind apart. A row whose name cannot be parsed is ignored.
@@ -60,13 +53,13 @@ pub(crate) trait Rows: Default {
     /// again to `changed`.
     fn announce(_catalog: &Catalog, _name: Self::Name, _changed: &mut Vec<ComponentName>) {}
 
-    /// For a row that is removed along with a component: that component, and the edit that puts the row
-    /// back as it is now. `removed_along` says when that is needed.
+    /// Only for a row that [`components::remove`] deletes with its component: that component, and the
+    /// edit that puts the row back as it is now. The module `removed_along` says when that is needed.
     fn restore(_definitions: &Definitions, _name: Self::Name) -> Option<(ComponentName, Edit)> {
         None
     }
 
-    /// The key of a row. A secret is encrypted for it: `ClusterKey::encrypt`.
+    /// The key of a row. A secret is encrypted for it before the edit, with `Catalog::cluster_key`.
     fn key(name: &Self::Name) -> Result<Key, EditError> {
         Ok(Key::new(Self::KIND, &name.to_string()).map_err(PutError::from)?)
     }
@@ -83,9 +76,11 @@ pub(crate) trait Rows: Default {
     }
 }
 
-/// Makes [`Definitions`] and [`Definition`] from the list of kinds.
+/// Makes [`Definitions`] and [`Definition`] from the list of kinds: for each its module and its type.
 macro_rules! kinds {
     ($($field:ident: $rows:ident,)+) => {
+        $(use $field::$rows;)+
+
         /// The views of all rows. Only the registry writer changes them.
         #[derive(Debug, Default)]
         pub(crate) struct Definitions {

@@ -7,7 +7,7 @@
 //! for a hundred years) the probability of such a pair is 2^-33. The key of the row is
 //! authenticated as well: a value that is moved to another row cannot be decrypted.
 //!
-//! Knows nothing of who uses a setting. No value gets into an error or into `Debug` output.
+//! Rows of any kind may hold such values. Knows nothing of who uses one. No value gets into an error or into `Debug` output.
 
 use std::fmt;
 
