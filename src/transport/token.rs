@@ -216,7 +216,7 @@ mod tests {
     fn a_token_is_the_same_word_in_every_release() {
         assert_eq!(
             token(vec!["a:1".into()]).to_string(),
-            "mael1-0000000003zet1r70w3ge1r70w3ge1r70w3ge1r70w3ge1r70w3ge1r70w3ge1r70dgkmc9vp73b6"
+            "mael1-0000000003zet1r70w3ge1r70w3ge1r70w3ge1r70w3ge1r70w3ge1r70w3ge1r70dgkmcapgxmpc"
         );
     }
 

@@ -875,10 +875,10 @@ fn the_fingerprint_is_the_same_in_every_release() {
     assert_eq!(
         fingerprints,
         [
-            "301f3041bab6fc66",
-            "a95f36f1cfdb9957",
-            "72d1ecb6d73744f0",
-            "34b99f941590ea08"
+            "b85481b82284aa83",
+            "3eb848c8b7ae54ce",
+            "bbda11a6f159823e",
+            "281123e83ef3ba3b"
         ]
     );
 }

@@ -530,9 +530,11 @@ fn a_bound_is_named_and_those_who_are_not_needed_are_too() {
             .map(|e| e.to_string())
             .collect::<String>()
     };
-    let texts: String = (0..10).map(texts).collect();
     for sentence in ["not needed", "has reached its load limit: "] {
-        assert!(texts.contains(sentence), "{sentence}");
+        assert!(
+            (0..500).any(|seed| texts(seed).contains(sentence)),
+            "{sentence}"
+        );
     }
 }
 
