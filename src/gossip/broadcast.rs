@@ -119,7 +119,7 @@ impl Membership {
     }
 
     /// Tells a member that has nobody to tell: its part of the ring is empty.
-    pub(super) fn tell_only(&mut self, node: NodeId, update: Update, now: Mono) {
+    fn tell_only(&mut self, node: NodeId, update: Update, now: Mono) {
         self.tell(node, update, NodeId(node.0.wrapping_add(1)), now);
     }
 

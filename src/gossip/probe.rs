@@ -238,7 +238,9 @@ impl Membership {
             .filter(|member| member.state == State::Left);
         if let Some(peer) = gone.map(|member| member.peer) {
             // The broadcast has missed the asker, which would take the silence for a crash.
-            return self.tell_only(from, (peer, State::Left), now);
+            // It has nobody to tell: its part of the ring is empty.
+            let (state, until) = (State::Left, NodeId(from.0.wrapping_add(1)));
+            return self.answer(from, &Packet::Update { peer, state, until });
         }
         if self.members.live(target).is_none() {
             self.answer(from, &Packet::Silent(target));
