@@ -237,8 +237,8 @@ impl Membership {
             .get(target)
             .filter(|member| member.state == State::Left);
         if let Some(peer) = gone.map(|member| member.peer) {
-            // The broadcast has missed the asker, which would take the silence for a crash.
-            // It has nobody to tell: its part of the ring is empty.
+            // The broadcast has missed the asker, which would take the silence for a crash. The asker
+            // has nobody to tell, so its part of the ring is empty.
             let (state, until) = (State::Left, NodeId(from.0.wrapping_add(1)));
             return self.answer(from, &Packet::Update { peer, state, until });
         }

@@ -80,8 +80,7 @@ impl Watch {
         // A component that runs nowhere may do so for lack of a home.
         let others: Vec<ComponentName> = {
             let (definitions, removed) = (self.catalog.read(), self.homes.removed.borrow());
-            let placement = self.view.placement();
-            let is_lost = |node: NodeId| removed.contains(&node) || placement.is_gone(node);
+            let is_lost = |node: NodeId| removed.contains(&node);
             let without = definitions.without_home(is_lost).cloned();
             without.chain(definitions.homes.on(&removed)).collect()
         };

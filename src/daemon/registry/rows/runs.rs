@@ -193,6 +193,10 @@ pub(crate) fn forget(store: &mut Store, source: &SourceName) -> Result<(), Store
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::crdt::{Expect, Hlc, Registry};
+    use crate::daemon::registry::rows::json_row;
+    use crate::id::NodeId;
+    use crate::schedule::ledger::{Cause, Holder, Run, RunId};
 
     #[test]
     fn a_planned_time_is_granted_once_also_after_a_restart() {
@@ -223,15 +227,6 @@ mod tests {
         forget(&mut store, &claim(0, false).source).expect("durable");
         assert!(grant(&mut store, &claim(1, false)));
     }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::crdt::{Expect, Hlc, Registry};
-    use crate::daemon::registry::rows::json_row;
-    use crate::id::NodeId;
-    use crate::schedule::ledger::{Cause, Holder, Run, RunId};
 
     #[test]
     fn a_run_that_was_under_way_at_a_backup_is_not_repeated_after_the_restore() {
