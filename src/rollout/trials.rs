@@ -84,15 +84,14 @@ impl Trials {
             return None;
         }
         let known = known.filter(|trial| trial.fingerprint == fingerprint);
-        let trial = self
-            .open
-            .entry(name.clone())
-            .or_insert(known.unwrap_or_else(|| Trial {
+        let trial = self.open.entry(name.clone()).or_insert_with(|| {
+            known.unwrap_or_else(|| Trial {
                 fingerprint: fingerprint.to_owned(),
                 tried: Duration::ZERO,
                 at: now,
                 ready: None,
-            }));
+            })
+        });
         // The instance that was ready at the last check, if it still is.
         let known = trial
             .ready
