@@ -96,7 +96,8 @@ impl Activation {
         let want = self.target_count();
         let mut present = self.present();
         let reserve = self.component.memory_reserve;
-        let is_unasked = now.mono < self.starts_unasked && self.queue.is_empty();
+        let is_asked = !self.queue.is_empty() || self.target.is_awaited;
+        let is_unasked = now.mono < self.starts_unasked && !is_asked;
         while present < want && now.mono >= self.starts.next_try() {
             if is_unasked && present >= self.min_awake() {
                 return;

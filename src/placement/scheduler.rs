@@ -606,6 +606,7 @@ impl Scheduler {
         let (min, max) = definition.map_or((0, 0), |definition| {
             (definition.rule.min, definition.rule.max)
         });
+        let is_strict = definition.is_some_and(|one| one.singleton == Singleton::Strict);
         NodeTarget {
             count: count.max(kept).max(last),
             warm: self
@@ -634,9 +635,11 @@ impl Scheduler {
                 .map_or(0, |definition| {
                     hash64(definition.fingerprint.as_bytes()).max(1)
                 }),
-            lacks_majority: definition
-                .is_some_and(|definition| definition.singleton == Singleton::Strict)
-                && !self.planner.sees_majority(),
+            lacks_majority: is_strict && !self.planner.sees_majority(),
+            is_awaited: is_strict
+                && count > 0
+                && here.ready == 0
+                && others().any(|(_, one)| one.events > 0),
             draining: mode == NodeMode::Draining && last == 0,
         }
     }
