@@ -118,7 +118,8 @@ pub fn twice(script: &Script) -> Result<(Outcome, Outcome), String> {
     Ok((once(script)?, once(script)?))
 }
 
-fn once(script: &Script) -> Result<Outcome, String> {
+/// Plays a world. If something panics, returns its message.
+pub fn once(script: &Script) -> Result<Outcome, String> {
     catch_unwind(AssertUnwindSafe(|| play(script, false))).map_err(|panic| {
         let text = panic.downcast_ref::<String>().cloned();
         text.or_else(|| panic.downcast_ref::<&str>().map(ToString::to_string))

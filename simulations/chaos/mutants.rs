@@ -7,7 +7,7 @@ use std::thread;
 use maelstrom::planted::{self, Bug};
 
 use crate::code;
-use crate::hunt::{PANICS, twice};
+use crate::hunt::{PANICS, once};
 use crate::sim::script::Script;
 
 /// For each bug, the seed of a world that caught it. That seed is tried first, which saves hundreds
@@ -92,20 +92,24 @@ fn known(bug: Bug) -> Option<u64> {
 /// The property that the planted bug breaks in the world of a seed, if any. A world that also fails
 /// without the bug does not count.
 fn fails_for(bug: Bug, seed: u64) -> Option<&'static str> {
-    let found = fails(seed)?;
+    let found = fails(bug, seed)?;
     planted::plant(None);
-    let fails_anyway = fails(seed).is_some();
+    let fails_anyway = fails(bug, seed).is_some();
     planted::plant(Some(bug));
     (!fails_anyway).then_some(found)
 }
 
 /// The property that fails in the world of a seed, if any.
-fn fails(seed: u64) -> Option<&'static str> {
-    match twice(&Script::draw(seed, (5, 8))) {
-        Ok((first, again)) if first.trace != again.trace => Some("two runs of one world are equal"),
-        Ok((first, _)) => first.failure.map(|(property, _)| property),
-        Err(_) => Some(PANICS),
+fn fails(bug: Bug, seed: u64) -> Option<&'static str> {
+    let script = Script::draw(seed, (5, 8));
+    let Ok(first) = once(&script) else {
+        return Some(PANICS);
+    };
+    // Only this bug needs a second run to show.
+    if bug == Bug::HashedOrder && once(&script).is_ok_and(|again| again.trace != first.trace) {
+        return Some("two runs of one world are equal");
     }
+    first.failure.map(|(property, _)| property)
 }
 
 impl Caught {
