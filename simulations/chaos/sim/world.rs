@@ -46,6 +46,7 @@ pub const MORNING: u64 = 1_790_000_000_000;
 const WAITING_MAX: usize = 300_000;
 
 #[derive(Debug, Clone)]
+#[expect(clippy::large_enum_variant, reason = "a message holds it in a box")]
 pub enum Todo {
     /// Retries a stream message that did not get through.
     Resend(Host, Box<Message>),
