@@ -261,6 +261,9 @@ mod tests {
         let writes = restored(&Definitions::of(&registry), now).expect("possible");
         registry.write(writes, now).expect("written");
         let ledger = Definitions::of(&registry).ledger(&name).expect("a ledger");
-        assert!(ledger.open().is_empty() && ledger.is_done(id), "{ledger:?}");
+        assert!(
+            ledger.open().is_empty() && ledger.ended().len() == 1,
+            "{ledger:?}"
+        );
     }
 }
