@@ -106,8 +106,17 @@ impl CronStore {
                 ready.map_err(|failure| failure.to_string())
             }
             Destination::Node(node) | Destination::First(node) => {
-                let request = PeerRequest::Warm(component.clone());
-                match self.ask(node, request, limit).await? {
+                let deadline = self.clock.mono().after(limit);
+                let ask = || {
+                    let left = deadline.since(self.clock.mono());
+                    self.ask(node, PeerRequest::Warm(component.clone()), left)
+                };
+                // Two nodes that dial each other close one of the connections, and the request with it.
+                let answer = match ask().await {
+                    Err(_) if self.clock.mono() < deadline => ask().await,
+                    answer => answer,
+                };
+                match answer? {
                     answer if answer == GRANTED => Ok(()),
                     problem => Err(String::from_utf8_lossy(&problem).into_owned()),
                 }
