@@ -76,7 +76,7 @@ pub struct Instance {
 /// An event that thawed an instance may be handled elsewhere meanwhile, but not again and again.
 const WOKEN_MOST: u32 = 8;
 
-/// The registry row of a node, in the format of `src/daemon/registry/node_mode.rs`.
+/// The registry row of a node, in the format of `src/daemon/registry/rows/nodes.rs`.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct NodeRow {
     #[serde(default)]
