@@ -506,7 +506,9 @@ impl World {
             registry.map(|registry| (registry.root(), registry.context().digest()))
         });
         let first = copies.next();
-        copies.all(|copy| Some(copy) == first)
+        // A commit that the disk has refused is repeated a second later.
+        let mut writers = self.machines.iter().flat_map(|machine| &machine.writer);
+        copies.all(|copy| Some(copy) == first) && !writers.any(Writer::is_blocked)
     }
 
     fn become_equal(&mut self) -> Result<(), String> {
