@@ -556,7 +556,10 @@ impl World {
                     && (!is_newest || self.has_no_room(&source.component));
                 // Where memory is short, runs wait for their turn.
                 let may_wait = planned.after(PATIENCE) > last && ledger.run(id).is_some();
-                if !self.book.fired.contains_key(&run) && !may_be_skipped && !may_wait {
+                // A slow component needs longer than `RIGHT` for the runs that were caught up.
+                let has_overflowed = !is_newest && self.overflowed.contains(&run);
+                let is_excused = may_be_skipped || may_wait || has_overflowed;
+                if !self.book.fired.contains_key(&run) && !is_excused {
                     return Err(format!("{id} of {name} was not fired: {ledger:?}"));
                 }
             }

@@ -419,6 +419,8 @@ impl World {
         // A pause may last into the calm.
         let calm_from = self.calm_from.max(machine.resumed.unwrap_or_default());
         let is_calm = now.since(calm_from) > CALM;
+        // A node that leaves right after a pause may have been declared down during the pause.
+        let was_paused = machine.resumed.is_some_and(|at| now.since(at) < SETTLED);
         if is_this && is_fair && machine.paused.is_none() && (is_well || is_calm) {
             self.fail(
                 "nobody healthy is taken for dead",
@@ -432,7 +434,7 @@ impl World {
         let hears = self.machines[by]
             .well
             .is_some_and(|since| now.since(since) > SETTLED);
-        if said_goodbye && is_fair && self.air.loss == 0 && hears {
+        if said_goodbye && is_fair && self.air.loss == 0 && hears && !was_paused {
             self.fail(
                 "a goodbye is no death",
                 format!("that of host {about}, for host {by}"),

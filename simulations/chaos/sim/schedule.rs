@@ -9,7 +9,9 @@ use maelstrom::model::component::Kind as ComponentKind;
 use maelstrom::model::source::Trigger;
 use maelstrom::node::ComponentDefinitions as _;
 use maelstrom::schedule::claim::may_grant;
-use maelstrom::schedule::ledger::{Ended, Holder, KEPT, Ledger, Outcome, Run, RunId, Status};
+use maelstrom::schedule::ledger::{
+    Ended, Holder, KEPT, Ledger, OPEN_MAX, Outcome, Run, RunId, Status,
+};
 use maelstrom::schedule::worker::{Call, Facts, Input, Output};
 use maelstrom::schedule::{Runs, Worker};
 use maelstrom::time::Mono;
@@ -353,8 +355,13 @@ impl World {
         let oldest = new.iter().min().filter(|_| new.len() >= KEPT);
         let range = before.zip(oldest);
         let range = range.map(|(before, oldest)| (name.clone(), before.decided, *oldest));
+        let overflowed: Vec<_> = (ledger.ended().iter().filter(is_new))
+            .filter(|end| end.outcome.status == Status::Skipped && open.len() >= OPEN_MAX)
+            .map(|end| (name.clone(), end.id()))
+            .collect();
         let is_written = self.write(host, vec![(key, Some(row))]);
         if is_written {
+            self.overflowed.extend(overflowed);
             self.skipped.extend(range);
             self.noted.extend(ends);
         }

@@ -182,6 +182,8 @@ pub struct World {
     pub jobs: BTreeMap<(SourceName, RunKey), RunningJob>,
     /// Runs whose end is in the ledger.
     pub noted: BTreeSet<(SourceName, RunId)>,
+    /// Runs that were recorded as skipped because as many runs were open as a ledger allows.
+    pub overflowed: BTreeSet<(SourceName, RunId)>,
     /// Between which planned times more runs were skipped at once than the ledger keeps.
     pub skipped: Vec<(SourceName, Wall, Wall)>,
     pub probed: BTreeMap<u64, ComponentName>,
@@ -260,6 +262,7 @@ impl World {
             began: Wall(0),
             jobs: BTreeMap::new(),
             noted: BTreeSet::new(),
+            overflowed: BTreeSet::new(),
             skipped: Vec::new(),
             probed: BTreeMap::new(),
             cold: BTreeMap::new(),
