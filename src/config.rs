@@ -72,6 +72,11 @@ pub struct Config {
     #[arg(long, env = "MAEL_LAMBDA_API", value_name = "ADDR")]
     #[arg(value_parser = address)]
     pub lambda_api: Option<SocketAddr>,
+    /// Address at which Prometheus reads /metrics. Whoever reaches it sees the names and numbers of components
+    /// [default: none]
+    #[arg(long, env = "MAEL_METRICS", value_name = "ADDR")]
+    #[arg(value_parser = address)]
+    pub metrics: Option<SocketAddr>,
     /// Proxies whose X-Forwarded-* headers are kept: networks, addresses, `loopback`, `private` or
     /// `none`
     #[arg(long, env = "MAEL_TRUSTED_PROXIES", value_name = "CIDR")]
@@ -144,6 +149,14 @@ pub struct Config {
     #[arg(long, env = "MAEL_DRAIN_TIMEOUT", value_name = "DURATION")]
     #[arg(default_value = "30s", value_parser = units::parse_duration)]
     pub drain_timeout: Duration,
+    /// How long this node keeps the logs of components, and events
+    #[arg(long, env = "MAEL_LOG_RETENTION", value_name = "DURATION")]
+    #[arg(default_value = "7d", value_parser = log_retention)]
+    pub log_retention: Duration,
+    /// Room on this node for the compressed log of each component; its oldest lines go first
+    #[arg(long, env = "MAEL_LOG_MAX_SIZE", value_name = "SIZE")]
+    #[arg(default_value = "64MiB", value_parser = log_max_size)]
+    pub log_max_size: u64,
     /// Log format: `text` or `json`
     #[arg(long, env = "MAEL_LOG_FORMAT", value_name = "FORMAT")]
     #[arg(default_value = "text")]
@@ -359,6 +372,22 @@ fn memory(text: &str) -> Result<u64, Refusal> {
             "is less than any instance needs",
             "the memory for all instances together, such as 4GiB",
         )),
+    }
+}
+
+fn log_retention(text: &str) -> Result<Duration, Refusal> {
+    // The unit was forgotten if it is less than a minute.
+    match units::parse_duration(text)? {
+        age if age >= Duration::from_secs(60) => Ok(age),
+        _ => Err(Refusal::new("is too short", "1m or more, such as 30d")),
+    }
+}
+
+fn log_max_size(text: &str) -> Result<u64, Refusal> {
+    // The newest lines, which are not compressed yet, take up to a mebibyte.
+    match units::parse_bytes(text)? {
+        bytes if bytes >= 2 << 20 => Ok(bytes),
+        _ => Err(Refusal::new("is too small", "2MiB or more, such as 1GiB")),
     }
 }
 

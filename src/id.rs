@@ -111,6 +111,14 @@ name! {
     SourceName
 }
 name! {
+    /// The name of a project, unique in the cluster.
+    ProjectName
+}
+name! {
+    /// The name of an alert, unique in the cluster.
+    AlertName
+}
+name! {
     /// The id that a client chooses for a call, to find or end its job later.
     CallId
 }

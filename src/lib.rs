@@ -7,6 +7,7 @@
 //! without IO; the outer layer (feature `daemon`) carries out what they decide.
 
 pub mod activation;
+pub mod alerts;
 pub mod consumer;
 pub mod crdt;
 pub mod detour;
@@ -15,6 +16,7 @@ pub mod failure;
 pub mod gossip;
 pub mod hash;
 pub mod id;
+pub mod metrics;
 pub mod model;
 pub mod node;
 pub mod placement;
@@ -23,6 +25,7 @@ pub mod rng;
 pub mod rollout;
 pub mod router;
 pub mod schedule;
+pub mod session;
 pub mod time;
 pub mod timeline;
 pub mod wire;
@@ -31,6 +34,10 @@ pub mod wire;
 pub mod admin;
 #[cfg(feature = "daemon")]
 pub mod admission;
+#[cfg(feature = "daemon")]
+pub mod blobs;
+#[cfg(feature = "client")]
+pub mod compose;
 #[cfg(feature = "daemon")]
 pub mod config;
 #[cfg(feature = "daemon")]

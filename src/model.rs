@@ -4,6 +4,8 @@
 //! Knows nothing of files, sockets or the registry.
 
 pub mod address;
+pub mod alert;
+pub mod blob;
 pub mod cfg;
 pub mod component;
 pub mod constraint;
@@ -22,7 +24,9 @@ pub mod source;
 pub mod spelling;
 pub mod suggest;
 pub mod terminal;
+pub mod trial;
 pub mod units;
+pub mod volume_move;
 
 pub use component::Component;
 pub use invalid::{FieldError, Invalid, Refusal};

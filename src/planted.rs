@@ -122,12 +122,18 @@ bugs! {
     /// Data stays where it is, whatever the nodes are called. Shows when a node is renamed that a
     /// component means by name.
     NamesDecide = "names-decide", "a component moves to the node that has the name of its home now";
+    /// An instance has the latest data of its volume. Shows when a volume is moved.
+    CopiedInUse = "copied-in-use", "a volume is copied before its instances have stopped";
+    /// The same.
+    OldCopyUsed = "old-copy-used", "a node may mount the copy that a move has left there";
     /// What was stopped does not run. Shows when a component is stopped of which a minimum runs.
     StopForgotten = "stop-forgotten", "a stopped component keeps the minimum of its instances";
     /// Cold events that arrive on all nodes at once start one instance. Shows in that case.
     ColdEverywhere = "cold-everywhere", "each node starts the first instance by itself";
     /// A request for which there is no memory now waits for its turn. Shows when memory is short.
     RefusedForMemory = "refused-for-memory", "a request fails at once if no node has memory for an instance";
+    /// A call waits for a callee that lives on one node. Shows when that node is away.
+    CallRefused = "call-refused", "a call of another component fails at once while the node of its callee is away";
     /// A node that refused a request is not asked again at once. Shows when a node has no memory for
     /// an instance, or is stopping.
     RefusalForgotten = "refusal-forgotten", "a request is forwarded again to a node that refused it";
@@ -239,6 +245,25 @@ bugs! {
     BackToUntried = "back-to-untried", "a rollback goes to the previous revision, whether it worked or not";
     /// A revision that works is not rolled back. Shows when its first start takes a moment.
     DeadlineAtOnce = "deadline-at-once", "a revision fails as soon as it is tried and no instance of it is ready";
+    /// A revision that fails its visitors is given up. Shows when one starts and answers with errors.
+    HealthyNotJudged = "healthy-not-judged", "the answers of a revision are not judged once it has been ready for a while";
+    /// Old instances are gone in the end. Shows when a revision that has served is replaced.
+    StandbyStays = "standby-stays", "the standby of a trial is never stopped";
+
+    // ---- projects: `rollout::release`, `placement::copies` ----
+
+    /// A component changes only after the jobs before it have run. Shows in a project with a migration.
+    ReleaseInAnyOrder = "release-in-any-order", "a release changes all components at once, whatever they depend on";
+    /// All components of a project have the definitions of one release. Shows when both sides of a network
+    /// partition work on a release.
+    ReleaseStaysClosed = "release-stays-closed", "a release that one node has ended stays so, although another node has written meanwhile";
+    /// The loss of any one node loses no blob. Shows when a node is drained and removed, and another one is lost.
+    DrainedCopyCounts = "drained-copy-counts", "the copy of a blob on a node that is being drained counts as one of the two";
+
+    // ---- alerts: `alerts` ----
+
+    /// The receiver hears of every problem. Shows when a delivery fails, or its node dies.
+    ToldBeforeSent = "told-before-sent", "a problem is marked as told when its message is sent, before the receiver has it";
 
     // ---- queues: `consumer` ----
 

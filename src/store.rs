@@ -15,6 +15,7 @@ use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _, PermissionsExt 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use redb::Database;
 
@@ -35,6 +36,11 @@ pub const FORMAT: u64 = 3;
 
 /// The format before it, which is not converted: no release had it.
 const LAST_FORMAT: u64 = 2;
+
+/// How long to wait for the lock of a process that was killed. The process keeps the lock until its last
+/// thread has returned from the disk, which on a busy machine is after the next daemon has started.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
+const EXIT_CHECK: Duration = Duration::from_millis(10);
 
 /// The name of the database in the data directory.
 const DATABASE: &str = "registry.redb";
@@ -429,22 +435,21 @@ fn lock(dir: &Path) -> Result<Lock, StoreError> {
     let mut file = options
         .open(&path)
         .map_err(|source| StoreError::from_io(&path, "open", source))?;
-    match file.try_lock() {
-        Ok(()) => {}
-        Err(TryLockError::WouldBlock) => {
-            let mut holder = String::new();
-            // Only for the error message. The holder may be writing at this moment.
-            let _ = file.take(20).read_to_string(&mut holder);
-            let holder = (holder.lines().next().unwrap_or_default())
-                .parse::<u32>()
-                .map(|id| format!(" (process {id})"))
-                .unwrap_or_default();
+    let mut patience = EXIT_TIMEOUT;
+    while let Err(error) = file.try_lock() {
+        if let TryLockError::Error(source) = error {
+            return Err(StoreError::from_io(&path, "lock", source));
+        }
+        let holder = holder(&path);
+        if holder.is_some_and(is_running) || patience.is_zero() {
+            let holder = holder.map(|id| format!(" (process {id})"));
             return Err(StoreError::InUse {
                 dir: dir.to_owned(),
-                holder,
+                holder: holder.unwrap_or_default(),
             });
         }
-        Err(TryLockError::Error(source)) => return Err(StoreError::from_io(&path, "lock", source)),
+        patience = patience.saturating_sub(EXIT_CHECK);
+        std::thread::sleep(EXIT_CHECK);
     }
     // The process id and the format only inform other processes: the node must start even if the disk is
     // full.
@@ -452,6 +457,19 @@ fn lock(dir: &Path) -> Result<Lock, StoreError> {
         .set_len(0)
         .and_then(|()| writeln!(file, "{}\n{FORMAT}", std::process::id()));
     Ok(Lock(file))
+}
+
+/// The process id in a lock file. `None` while the holder has not written it.
+fn holder(lock: &Path) -> Option<u32> {
+    let mut text = String::new();
+    let file = File::open(lock).ok()?;
+    file.take(20).read_to_string(&mut text).ok()?;
+    text.lines().next()?.parse().ok()
+}
+
+/// A process has no command line any more once it has begun to exit.
+fn is_running(id: u32) -> bool {
+    fs::read(format!("/proc/{id}/cmdline")).is_ok_and(|line| !line.is_empty())
 }
 
 /// Creates the database under a temporary name and renames it when it is complete. So an empty or
@@ -575,6 +593,19 @@ mod tests {
         let left = fs::read_dir(path("none")).expect("a folder");
         let left: Vec<_> = left.flatten().map(|file| file.file_name()).collect();
         assert_eq!(left, ["lock"]);
+    }
+
+    #[test]
+    fn the_lock_of_a_process_that_is_exiting_is_waited_for() {
+        let dir = tempfile::tempdir().expect("a folder");
+        let first = lock(dir.path()).expect("free");
+        fs::write(dir.path().join("lock"), format!("{}\n", u32::MAX)).expect("written");
+        std::thread::scope(|scope| {
+            let next = scope.spawn(|| lock(dir.path()));
+            std::thread::sleep(EXIT_CHECK * 10);
+            drop(first);
+            assert!(next.join().expect("a thread").is_ok());
+        });
     }
 
     #[test]

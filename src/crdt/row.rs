@@ -66,6 +66,12 @@ impl Kind {
     pub const ORDERS: Self = Self(13);
     /// The volumes that the image of a component declares.
     pub const VOLUMES: Self = Self(14);
+    /// The last move of a volume to another node.
+    pub const MOVE: Self = Self(15);
+    /// The definition of an alert.
+    pub const ALERT: Self = Self(18);
+    /// What the receiver of an alert was told.
+    pub const ALERT_LEDGER: Self = Self(19);
 }
 
 impl fmt::Display for Kind {
@@ -85,6 +91,9 @@ impl fmt::Display for Kind {
             Self::ORDERS => f.pad("orders"),
             Self::HOME => f.pad("home"),
             Self::VOLUMES => f.pad("volumes"),
+            Self::MOVE => f.pad("move"),
+            Self::ALERT => f.pad("alert"),
+            Self::ALERT_LEDGER => f.pad("alert ledger"),
             Self(other) => write!(f, "kind-{other}"),
         }
     }

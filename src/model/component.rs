@@ -14,7 +14,10 @@ use crate::id::ComponentName;
 use crate::model::cfg::CfgUse;
 use crate::model::constraint::Constraint;
 use crate::model::orders::Orders;
+use crate::model::volume_move::VolumeMove;
 
+mod calls;
+mod container;
 mod document;
 mod fields;
 mod home;
@@ -27,6 +30,9 @@ mod values;
 mod volumes;
 mod workload;
 
+pub use calls::{Protocol, Use};
+pub use container::{Container, ulimit};
+pub use document::merge;
 pub(in crate::model) use fields::REQUEST_TIMEOUTS;
 pub use fields::{PORT, PORT_VARIABLE, START_TIMEOUT, STOP_SIGNAL};
 pub use home::Home;
@@ -43,6 +49,8 @@ pub struct Component {
     pub orders: Orders,
     /// The node to which it is bound. Not part of the definition: the cluster finds it.
     pub home: Option<Arc<Home>>,
+    /// The last moves of its volumes. Not part of the definition either.
+    pub moves: Vec<Arc<VolumeMove>>,
     /// The volumes that its image declares. Not part of the definition: the cluster learns of them when
     /// an instance starts. [`Self::kept_image_volumes`] are the ones that it uses.
     pub image_volumes: Vec<Volume>,
@@ -61,6 +69,15 @@ pub struct Component {
     pub dead_letter: Option<ComponentName>,
     /// The port on which an instance listens, as the field says it; see [`Component::named_port`].
     pub port: Option<NonZeroU16>,
+    /// Whether an instance gets its port in the variable `PORT`. If not, and if no port is named, its main
+    /// port is the first one that it opens.
+    pub port_variable: bool,
+    /// Further ports that callers may reach.
+    pub expose: Vec<NonZeroU16>,
+    /// What callers send to the main port, as the field says it; see [`Component::speaks_http`].
+    pub protocol: Option<Protocol>,
+    /// The components that its instances may call, ordered by name.
+    pub uses: Vec<Use>,
     /// The environment of each instance. Names that start with `MAELSTROM_` are reserved and
     /// refused.
     pub env: BTreeMap<String, String>,
@@ -80,6 +97,10 @@ pub struct Component {
     /// How many WebSockets and event streams each instance may have beside its requests.
     pub connections: NonZeroU32,
     pub affinity: Affinity,
+    /// The format of the access log; `None` if there is none.
+    pub access_log: Option<AccessLog>,
+    /// Whether each node that may run it has one instance, or runs it once if it is a job.
+    pub is_global: bool,
     /// Instances that are kept even when idle.
     pub min_instances: u32,
     /// The maximum number of instances in the cluster; never below `min_instances`.
@@ -213,6 +234,10 @@ pub enum EventFormat {
 
 /// What an instance runs.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[expect(
+    clippy::large_enum_variant,
+    reason = "a component has one, and is shared"
+)]
 pub enum Workload {
     Image(Image),
     /// A program that runs on the node itself.
@@ -229,13 +254,14 @@ pub struct Image {
     pub pinned: Option<String>,
     /// Replaces the image's command if not empty.
     pub command: Vec<String>,
-    /// Replaces the image's entrypoint if not empty.
+    /// Replaces the image's entrypoint if not empty. One empty word removes it.
     pub entrypoint: Vec<String>,
     /// Whether Docker's own init process runs in front of the image's.
     pub init: bool,
     pub pull: PullPolicy,
     /// The login for a registry that requires one.
     pub credentials: Option<Credentials>,
+    pub container: Container,
 }
 
 /// A registry login. `Debug` does not show the password.
@@ -261,6 +287,8 @@ pub enum PullPolicy {
     Missing,
     /// Never; a missing image fails the start.
     Never,
+    /// If the node does not have it, from the blob store of the cluster. `pinned` is its manifest there.
+    Cluster,
 }
 
 /// A program on the node.
@@ -281,8 +309,8 @@ pub struct Health {
     pub host: Option<String>,
     /// Other headers of that request, with their names in lower case.
     pub headers: BTreeMap<String, String>,
-    /// The command that checks a worker: exit code 0 means that it is healthy. Without one it is as long as
-    /// it runs.
+    /// The command that checks a worker or a service: exit code 0 means that it is healthy. Without one,
+    /// a worker is healthy as long as it runs. One empty word also turns off the check of the image.
     pub command: Vec<String>,
     /// The time between two checks of a ready instance.
     pub interval: Duration,
@@ -296,6 +324,12 @@ pub struct Health {
 pub const LOCALHOST: &str = "localhost";
 
 impl Health {
+    pub fn has_command(&self) -> bool {
+        self.command
+            .first()
+            .is_some_and(|program| !program.is_empty())
+    }
+
     /// The host for requests that this node makes itself: Django, Rails and others answer 400 or 403 to
     /// one that they do not know. `route` is a host under which clients reach the component.
     pub fn host_or<'a>(&'a self, route: Option<&'a str>) -> &'a str {
@@ -325,6 +359,15 @@ pub enum Affinity {
     None,
 }
 
+/// The format of the lines of an access log.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum AccessLog {
+    /// With the names that Caddy uses.
+    Json,
+    /// That of Apache and nginx.
+    Combined,
+}
+
 /// Whether two instances of a component may run at once.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Singleton {
@@ -348,6 +391,9 @@ pub struct Rollout {
     /// Time from the first start of a new definition until one of its instances must be ready.
     /// After that, the definition has failed.
     pub deadline: Duration,
+    /// For how long at least the answers of a new definition are judged, and an old instance stays as a standby.
+    /// Zero turns both off.
+    pub trial: Duration,
 }
 
 /// The order in which the nodes replace their instances.
@@ -366,12 +412,17 @@ pub enum RolloutOrder {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Volume {
     pub kind: VolumeKind,
-    /// Path on the host, or name of the volume; empty for tmpfs.
+    /// Path on the host, name of the volume, or digest of the files; empty for tmpfs.
     pub source: String,
     /// Absolute path in the instance.
     pub target: String,
     pub read_only: bool,
+    /// For tmpfs its mount options, such as `size=64m,exec`. For a path of the host [`CREATE`]. Usually empty.
+    pub options: String,
 }
+
+/// The option of a path of the host that is created as a folder if it is missing.
+pub const CREATE: &str = "create";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum VolumeKind {
@@ -381,6 +432,8 @@ pub enum VolumeKind {
     Volume,
     /// A file system in memory.
     Tmpfs,
+    /// A file or folder from the blob store, which cannot be changed.
+    Files,
 }
 
 /// Options of the container runtime's own log driver.

@@ -22,7 +22,7 @@ pub enum EventKind {
     /// An instance stops because it now belongs on another node, or starts because another node is
     /// gone.
     Moved,
-    /// An instance without requests is not stopped, because it uses the processor.
+    /// An instance without requests is not stopped: it uses the processor, or is the standby of a trial.
     Kept,
     /// An instance was stopped.
     Stopped,
@@ -49,6 +49,10 @@ pub enum EventKind {
     RolloutFailed,
     /// A new definition failed, and the previous one is in force again.
     RolledBack,
+    /// A component fails far more requests than usual.
+    Errors,
+    /// A component answers far more slowly than usual.
+    Slow,
     /// A node has started, or is back.
     Up,
     /// A node is dead.
@@ -61,6 +65,12 @@ pub enum EventKind {
     Cordon,
     /// A node is to work normally again.
     Uncordon,
+    /// A node has removed logs before their time, because its disk has no room.
+    Pruned,
+    /// A program listens on every address of its node, where other machines reach it.
+    Exposed,
+    /// A user runs a command in an instance.
+    Exec,
     /// A kind that only a later release knows.
     #[serde(other)]
     Unknown,
@@ -87,12 +97,17 @@ impl fmt::Display for EventKind {
             Self::RolledOut => "rolled-out",
             Self::RolloutFailed => "rollout-failed",
             Self::RolledBack => "rolled-back",
+            Self::Errors => "errors",
+            Self::Slow => "slow",
             Self::Up => "up",
             Self::Down => "down",
             Self::Left => "left",
             Self::Drain => "drain",
             Self::Cordon => "cordon",
             Self::Uncordon => "uncordon",
+            Self::Pruned => "pruned",
+            Self::Exposed => "exposed",
+            Self::Exec => "exec",
             Self::Unknown => "unknown",
         })
     }

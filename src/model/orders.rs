@@ -5,6 +5,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::model::volume_move::Access;
 use crate::time::Wall;
 
 /// The orders for one component. They stay in force after a restart.
@@ -16,6 +17,9 @@ pub struct Orders {
     /// When its instances were last ordered to end. A later order has a later time.
     #[serde(default)]
     pub ended: Wall,
+    /// What the moves of its volumes allow on this node. Each node works that out for itself.
+    #[serde(skip)]
+    pub access: Access,
 }
 
 impl Orders {
@@ -31,6 +35,7 @@ impl Orders {
         Some(others.fold(latest, |all, one| Self {
             is_stopped: all.is_stopped || one.is_stopped,
             ended: all.ended.max(one.ended),
+            ..all
         }))
     }
 

@@ -36,6 +36,7 @@ pub fn split(line: &str) -> Result<Vec<String>, Refusal> {
                     "has {found} outside of quotes, but no shell interprets it"
                 ));
             }
+            '$' if names_setting(rest.clone()) => word.get_or_insert_default().push(found),
             '$' if rest
                 .peek()
                 .is_some_and(|c| c.is_ascii_alphabetic() || "_{(".contains(*c)) =>
@@ -48,6 +49,13 @@ pub fn split(line: &str) -> Result<Vec<String>, Refusal> {
     }
     words.extend(word);
     Ok(words)
+}
+
+/// Whether `(NAME)` follows a `$`. The node fills that in from a setting, and no program has such a name.
+fn names_setting(mut rest: impl Iterator<Item = char>) -> bool {
+    rest.next() == Some('(')
+        && rest.next().is_some_and(|first| first.is_ascii_uppercase())
+        && rest.find(|next| !next.is_ascii_alphanumeric() && *next != '_') == Some(')')
 }
 
 /// Reads up to the closing quote. Returns false if there is none.
@@ -92,6 +100,7 @@ mod tests {
             ),
             ("a'b'\"c\" ''", vec!["abc", ""]),
             ("grep foo$", vec!["grep", "foo$"]),
+            ("db -p$(DB_PASSWORD)", vec!["db", "-p$(DB_PASSWORD)"]),
             ("", vec![]),
         ] {
             assert_eq!(split(line).expect(line), words, "{line}");

@@ -19,6 +19,7 @@ mod once;
 mod queue;
 mod request;
 mod sqs;
+mod tcp;
 #[cfg(test)]
 mod tests;
 
@@ -28,6 +29,7 @@ pub use once::Once;
 pub use request::Request;
 pub(in crate::model) use request::{header_name, header_value};
 pub use sqs::{Refused, Sqs, WAIT};
+pub use tcp::Tcp;
 
 /// A validated event source definition.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -79,6 +81,14 @@ impl Source {
             enabled,
             trigger: trigger?,
         })
+    }
+
+    /// The port that it opens on every node.
+    pub fn tcp_port(&self) -> Option<u16> {
+        let Trigger::Tcp(tcp) = &self.trigger else {
+            return None;
+        };
+        tcp.listen.filter(|_| self.enabled).map(u16::from)
     }
 
     /// The canonical document: what differs from the defaults. Equal sources give equal documents,
@@ -159,6 +169,8 @@ macro_rules! triggers {
 triggers! {
     /// Requests to a host and path.
     Http,
+    /// Connections to a port.
+    Tcp,
     /// A schedule.
     Cron,
     /// A queue.

@@ -14,6 +14,7 @@ pub const SHORT: &[(&str, &str)] = &[
 pub const ALIASES: &[(&str, &str)] = &[
     ("instances.min", "min"),
     ("instances.max", "max"),
+    ("cwd", "working_dir"),
     ("pull", "image.pull"),
     ("credentials.username", "image.username"),
     ("credentials.password", "image.password"),
@@ -28,7 +29,7 @@ pub(in crate::model) fn foreign_name<'k>(name: &str, known: &[&'k str]) -> Optio
         "httpport" | "ports" | "expose" => "port",
         "mem_limit" | "mem_reservation" | "reservememory" | "limitmemory" => "memory",
         "cpus" | "cpushares" => "cpu",
-        "working_dir" | "workdir" => "cwd",
+        "workdir" => "cwd",
         "networks" | "network_mode" | "networkname" => "network",
         "logging" | "logdriver" => "log",
         "stop_signal" | "stop_grace_period" => "stop",

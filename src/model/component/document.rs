@@ -98,7 +98,7 @@ impl Component {
     pub fn redacted(&self) -> Value {
         let mut doc = self.part(Part::All);
         if matches!(self.workload, Workload::Command(_)) {
-            for field in ["volumes", "network", "log"] {
+            for field in ["volumes", "network", "log", "port_variable"] {
                 doc.remove(field);
             }
         }
@@ -109,7 +109,7 @@ impl Component {
         }
         let mut doc = Value::Object(doc);
         doc["stop"]["grace"] = self.stop_grace().written();
-        if self.kind != Kind::Worker
+        if matches!(self.kind, Kind::Job | Kind::Function)
             && let Some(health) = doc["health"].as_object_mut()
         {
             health.remove("command");
@@ -190,7 +190,8 @@ impl Component {
 
     /// This service as a worker, with the same fingerprint. `None` if its definition is that of a server.
     pub fn as_worker(&self) -> Option<Self> {
-        let is_server = self.port.is_some() || self.health.path.is_some();
+        let is_callee = self.protocol.is_some() || !self.expose.is_empty();
+        let is_server = self.port.is_some() || self.health.path.is_some() || is_callee;
         if self.kind != Kind::Service || is_server {
             return None;
         }
@@ -208,6 +209,7 @@ impl Component {
         {
             // The digest belongs to the image that is replaced.
             fields.remove("pinned");
+            fields.retain(|name, value| name != "pull" || value != "cluster");
         }
         merge(&mut doc, changes);
         doc
@@ -243,7 +245,8 @@ fn replace_password(doc: &mut Value, before: &str, after: &str) -> bool {
     password.map(|password| *password = json!(after)).is_some()
 }
 
-fn merge(target: &mut Value, changes: &Value) {
+/// Applies a merge patch (RFC 7396) to a document.
+pub fn merge(target: &mut Value, changes: &Value) {
     let Some(changes) = changes.as_object() else {
         *target = changes.clone();
         return;

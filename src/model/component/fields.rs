@@ -12,9 +12,9 @@ use serde_json::json;
 
 use crate::id::ComponentName;
 use crate::model::component::{
-    Affinity, Command, Component, Credentials, EventFormat, Health, Image, Kind, LogOptions,
-    PullPolicy, RestartOrder, Rollout, RolloutOrder, Singleton, Stop, Volume, VolumeKind, Workload,
-    settings, values, volumes,
+    AccessLog, Affinity, Command, Component, Container, Credentials, EventFormat, Health, Image,
+    Kind, LogOptions, PullPolicy, RestartOrder, Rollout, RolloutOrder, Singleton, Stop, Volume,
+    VolumeKind, Workload, calls, settings, values, volumes,
 };
 use crate::model::fields::{Choice, Written as _, fields};
 use crate::model::{address, source};
@@ -45,7 +45,7 @@ const MEMORY_MAX: u64 = 64 << 40;
 const MEMORY: u64 = 128 << 20;
 
 /// The most instances: 100 on each of 1,000 nodes, the largest cluster that is simulated.
-const INSTANCES: u32 = 100_000;
+pub(super) const INSTANCES: u32 = 100_000;
 
 /// Instances of a job that nobody gave an event to are of no further use: another event would start a
 /// new one just as fast.
@@ -66,13 +66,17 @@ pub(in crate::model) const REQUEST_TIMEOUTS: RangeInclusive<Duration> =
     *TIMEOUTS.start()..=Duration::from_secs(365 * 24 * 3600);
 
 fields! { Component(name: ComponentName, workload: Workload, image_volumes: Vec<Volume>)
-    [orders, home, is_max_set, is_restart_set] {
+    [orders, home, moves, is_max_set, is_restart_set] {
     kind: "kind" choice() = Kind::Service,
     handler: "handler" parsed(values::handler),
     event_timeout: "event_timeout" duration(TIMEOUTS) = EVENT_TIMEOUT,
     events: "events" choice() = EventFormat::V2,
     dead_letter: live "dead_letter" parsed(values::component_name),
     port: "port" whole(1..=65_535),
+    port_variable: "port_variable" flag() = true,
+    expose: live "expose" with(calls::read_ports) = Vec::new(),
+    protocol: live "protocol" choice(),
+    uses: "uses" with(calls::read_uses) = Vec::new(),
     env: "env" pairs(values::variable, |_| Ok(())) = BTreeMap::new(),
     // Instances depend on the values of their settings; the fingerprint has a mark of these.
     cfg: live "cfg" with(settings::read) = Vec::new(),
@@ -99,15 +103,21 @@ fields! { Component(name: ComponentName, workload: Workload, image_volumes: Vec<
     connections: live "concurrency.connections" whole(1..=100_000) = at_least_one(10_000),
     affinity: live "affinity" choice() = Affinity::Auto,
     singleton: live "singleton" choice() = Singleton::No,
+    is_global: live "instances.global" flag() = false,
     // None, so that an unused component costs nothing. No event starts a worker.
-    min_instances: live "instances.min" whole(0..=INSTANCES) = u32::from(kind == Kind::Worker),
+    min_instances: live "instances.min" whole(0..=INSTANCES)
+        = u32::from(kind == Kind::Worker || (is_global && kind != Kind::Job)),
     max_instances: live "instances.max" whole(1..=INSTANCES)
-        = at_least_one(
-            usual_maximum(kind, singleton, writes_to(&volumes, &image_volumes)).max(min_instances)
-        ),
+        = at_least_one(match is_global {
+            true => INSTANCES,
+            false => usual_maximum(kind, singleton, writes_to(&volumes, &image_volumes))
+                .max(min_instances),
+        }),
     max_per_node: live "instances.per_node" whole(1..=INSTANCES)
-        = fixed_port(&workload, named_port(kind, port, &env), &network)
-            .map_or(max_instances, |_| NonZeroU32::MIN),
+        = match fixed_port(&workload, named_port(kind, port, &env), &network) {
+            None if !is_global => max_instances,
+            None | Some(_) => NonZeroU32::MIN,
+        },
     // Only if the component asks for it: servers that watch their own workers (gunicorn, Puma) kill
     // them after a freeze, because they did not respond for so long.
     freeze_after: live "idle.freeze" unless("never", |field, e| field.duration(e, freeze_times(kind)))
@@ -137,6 +147,7 @@ fields! { Component(name: ComponentName, workload: Workload, image_volumes: Vec<
     max_body: live "max_body" unless("unlimited", |field, e| field.bytes(e, 0..=u64::MAX >> 1))
         = Some(if kind == Kind::Function { 6 << 20 } else { 64 << 20 })
         => max_body.map_or_else(|| "unlimited".into(), |most| most.written()),
+    access_log: live "access_log" choice(),
     before: live "before" parsed(values::component_name),
     restart_order: live "restart" choice()
         = usual_order(
@@ -160,6 +171,7 @@ fields! { Image(credentials: Option<Credentials>) {
     // As in Docker and Compose: the init of an image (s6-overlay) must be process 1 itself.
     init: "init" flag() = false,
     pull: "pull" choice() = PullPolicy::Missing,
+    ..container: Container,
 }}
 
 fields! { Command {
@@ -203,6 +215,8 @@ fields! { Rollout {
     // Kubernetes' `progressDeadlineSeconds`: enough to pull a large image and to start a slow
     // program several times.
     deadline: live "rollout.deadline" duration(TIMEOUTS) = Duration::from_secs(600),
+    // Long enough to judge at one request in ten seconds, and short enough that old code is soon gone.
+    trial: live "rollout.trial" duration(Duration::ZERO..=Duration::from_secs(3600)) = Duration::from_secs(120),
 }}
 
 impl Choice for Kind {
@@ -224,6 +238,7 @@ impl Choice for PullPolicy {
         ("always", Self::Always),
         ("missing", Self::Missing),
         ("never", Self::Never),
+        ("cluster", Self::Cluster),
     ];
 }
 
@@ -244,6 +259,11 @@ impl Choice for RolloutOrder {
 
 impl Choice for Affinity {
     const ALL: &'static [(&'static str, Self)] = &[("cookie", Self::Cookie), ("none", Self::None)];
+}
+
+impl Choice for AccessLog {
+    const ALL: &'static [(&'static str, Self)] =
+        &[("json", Self::Json), ("combined", Self::Combined)];
 }
 
 impl Choice for Singleton {

@@ -12,6 +12,7 @@ use crate::id::NodeId;
 use crate::model::component::fields::uncovered;
 use crate::model::component::{Component, Kind, Volume, VolumeKind};
 use crate::model::constraint::{Constraint, NODE};
+use crate::model::volume_move::Access;
 
 /// The node to which a component is bound.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -25,6 +26,26 @@ pub struct Home {
     /// The volumes that the component has there.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub volumes: BTreeSet<String>,
+}
+
+impl Home {
+    /// Reads the copies of one row that were written at the same time, the latest first. If they
+    /// disagree about the node, the earliest one is right: the later ones were written without knowing
+    /// of it, and their nodes do not have its data. A copy with another constraint or other volumes
+    /// belongs to another definition, and there the latest counts, as of the definitions.
+    pub fn read<'a>(copies: impl IntoIterator<Item = &'a [u8]>) -> Option<Self> {
+        let copies = copies.into_iter();
+        let homes = copies.filter_map(|bytes| serde_json::from_slice::<Self>(bytes).ok());
+        let mut homes: Vec<Self> = homes.collect();
+        let latest = homes.first()?.clone();
+        homes.retain(|home| {
+            let shares = !home.volumes.is_disjoint(&latest.volumes);
+            home.named == latest.named && (home.named.is_some() || shares)
+        });
+        let node = homes.last().map(|earliest| earliest.node);
+        let there = homes.into_iter().find(|home| Some(home.node) == node);
+        Some(there.unwrap_or(latest))
+    }
 }
 
 impl Component {
@@ -48,7 +69,7 @@ impl Component {
     }
 
     /// The volumes whose data bind the component to one node. Several instances have a volume each, on
-    /// their own nodes.
+    /// their own nodes, unless another component shares it.
     pub fn kept_volumes(&self) -> BTreeSet<&str> {
         let is_one = self.max_instances.get() == 1 || self.named_node().is_some();
         let written = self.named_volumes().filter(|volume| !volume.read_only);
@@ -76,8 +97,13 @@ impl Component {
             return home.named.as_deref() == Some(name);
         }
         let mut shared = self.named_volumes();
-        let is_one = self.max_instances.get() == 1;
-        shared.any(|volume| (is_one || volume.read_only) && home.volumes.contains(&volume.source))
+        shared.any(|volume| home.volumes.contains(&volume.source))
+    }
+
+    /// Whether a node may mount its volumes.
+    pub fn access(&self, node: NodeId) -> Access {
+        let all = self.moves.iter().map(|last| last.access(node));
+        all.max().unwrap_or_default()
     }
 
     /// The same component, with the constraint `node=NAME` of an earlier definition if both have a
@@ -130,8 +156,7 @@ mod tests {
             (json!({"constraints": ["node=n2"]}), false),
             (json!({"volumes": ["other:/data"]}), false),
             (json!({"volumes": ["/srv:/data"]}), false),
-            // Each instance has a volume of its own, but a backup reads that of the database.
-            (json!({"max": 3}), false),
+            (json!({"max": 3}), true),
             (json!({"max": 3, "volumes": ["data:/data:ro"]}), true),
         ] {
             let component = database(&definition);
@@ -139,6 +164,29 @@ mod tests {
         }
         let named = database(&json!({"constraints": ["node=n2"]}));
         assert!(named.has_home(&home(Some("n2"))) && !named.has_home(&home(Some("n1"))));
+    }
+
+    #[test]
+    fn a_home_that_was_found_without_knowing_of_an_earlier_one_does_not_replace_it() {
+        let on = |node, named, volumes: &str| Home {
+            node: NodeId(node),
+            volumes: volumes.split_whitespace().map(str::to_owned).collect(),
+            ..home(named)
+        };
+        let (n1, n2) = (Some("n1"), Some("n2"));
+        for (earlier, later, is_kept) in [
+            (on(1, None, "data"), on(2, None, "data"), true),
+            (on(1, n1, ""), on(2, n1, ""), true),
+            (on(1, None, "data"), on(1, None, "data more"), false),
+            (on(1, None, "data"), on(2, None, "other"), false),
+            (on(1, None, "data"), on(2, n2, "data"), false),
+            (on(1, n1, "data"), on(2, n2, "data"), false),
+        ] {
+            let copies = [&later, &earlier].map(|one| json!(one).to_string());
+            let read = Home::read(copies.iter().map(String::as_bytes));
+            let wanted = if is_kept { earlier } else { later };
+            assert_eq!(read, Some(wanted), "{copies:?}");
+        }
     }
 
     #[test]

@@ -15,7 +15,7 @@ impl Component {
         let mut notes = Vec::new();
         let is_decided = doc.get("restart").is_some_and(|restart| !restart.is_null());
         let writes = writes_to(&self.volumes, &self.image_volumes);
-        if writes && !is_decided && self.singleton == Singleton::No {
+        if writes && !is_decided && !self.is_global && self.singleton == Singleton::No {
             notes.push(
                 "this component writes to a volume. So only one instance runs, unless you set max, \
                  and a change stops it before the new one starts. If several instances may write \
@@ -23,7 +23,7 @@ impl Component {
                     .to_owned(),
             );
         }
-        if writes_to(&self.volumes, &[]) && self.max_instances.get() > 1 {
+        if writes_to(&self.volumes, &[]) && self.max_instances.get() > 1 && !self.is_global {
             notes.push(format!(
                 "up to {} instances may write to the volumes at the same time; a database needs \
                  max: 1",

@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use std::num::NonZeroU16;
 
 use crate::model::cfg::Delivery;
-use crate::model::component::fields::{EVENT_TIMEOUT, PORT_VARIABLE, fixed_port};
+use crate::model::component::fields::{EVENT_TIMEOUT, INSTANCES, PORT_VARIABLE, fixed_port};
 use crate::model::component::{
-    Affinity, Component, EventFormat, Kind, LogOptions, RestartOrder, Singleton, Workload,
+    Affinity, Component, EventFormat, Kind, LogOptions, Protocol, RestartOrder, Singleton, Workload,
 };
 use crate::model::invalid::Refusal;
 use crate::model::reader::{Errors, Object};
@@ -27,6 +27,7 @@ impl Component {
         self.check_environment(top, e);
         self.check_scale(top, e);
         self.check_kind(top, e);
+        self.check_global(top, e);
         if self.before.as_ref() == Some(&self.name) {
             let problem = "names this component itself";
             top.get("before").refuse(e, problem, "the name of a job");
@@ -67,6 +68,7 @@ impl Component {
             ("volumes", !self.volumes.is_empty()),
             ("network", self.network.is_some()),
             ("log", self.log != LogOptions::default()),
+            ("port_variable", !self.port_variable),
         ] {
             if is_given && is_program {
                 let problem = "only works with an image; a program uses the files and the network \
@@ -115,10 +117,14 @@ impl Component {
                 (top.get(field)).refuse(e, problem, format!("leave it out, or kind: {kind}"));
             }
         };
-        if self.kind != Kind::Worker {
-            let of_workers = [("health.command", !self.health.command.is_empty())];
-            let problem = "only works for a worker; others are checked with a request";
-            refuse(&of_workers, problem, "worker");
+        if matches!(self.kind, Kind::Job | Kind::Function) {
+            let of_others = [
+                ("health.command", !self.health.command.is_empty()),
+                ("expose", !self.expose.is_empty()),
+                ("protocol", self.protocol == Some(Protocol::Tcp)),
+            ];
+            let problem = "does not work for a job or a function, which only get requests";
+            refuse(&of_others, problem, "service");
         }
         match self.kind {
             Kind::Service => {}
@@ -134,6 +140,11 @@ impl Component {
             Kind::Worker => {
                 let problem = "only works for a service; a worker gets no requests";
                 refuse(&of_servers[..3], problem, "service");
+                let of_callees = [
+                    ("expose", !self.expose.is_empty()),
+                    ("protocol", self.protocol.is_some()),
+                ];
+                refuse(&of_callees, problem, "service");
                 refuse(&of_lasting_instances[1..], problem, "service");
             }
         }
@@ -143,6 +154,27 @@ impl Component {
         if is_function && self.freeze_after.is_some_and(|after| !after.is_zero()) {
             let problem = "is not possible: a function is frozen as soon as it asks for an event";
             top.get("idle.freeze").refuse(e, problem, "0s or never");
+        }
+    }
+
+    /// The number of nodes decides how many instances a global component has.
+    fn check_global(&self, top: &Object<'_>, e: &mut Errors) {
+        let others = [
+            (
+                "instances.min",
+                self.min_instances != u32::from(self.kind != Kind::Job),
+            ),
+            ("instances.max", self.max_instances.get() != INSTANCES),
+            ("instances.per_node", self.max_per_node.get() != 1),
+            ("singleton", self.singleton != Singleton::No),
+        ];
+        for (field, _) in others
+            .iter()
+            .filter(|(_, is_set)| self.is_global && *is_set)
+        {
+            let problem = "contradicts instances.global, which is one instance on each node";
+            top.get(field)
+                .refuse(e, problem, "leave out one of the two");
         }
     }
 

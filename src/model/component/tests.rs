@@ -85,18 +85,27 @@ fn a_function_is_started_anew_if_it_may_take_more_events_at_once() {
 fn an_image_alone_gets_every_default() {
     let component = good(json!({"image": "nginx"}));
     assert_eq!(component.to_doc(), json!({"image": "nginx:latest"}));
+    let container = json!({
+        "user": null, "cwd": null, "hostname": null, "read_only": false, "privileged": false, "cap_add": [], "cap_drop": [], "security_opt": [],
+        "ulimits": {}, "sysctls": {}, "shm_size": null, "pids_limit": null, "extra_hosts": [], "devices": [],
+    });
+    let mut shown = component.redacted();
+    for (name, default) in container.as_object().expect("an object") {
+        let value = shown.as_object_mut().and_then(|all| all.remove(name));
+        assert_eq!(value.as_ref(), Some(default), "{name}");
+    }
     assert_eq!(
-        component.redacted(),
+        shown,
         json!({
             "kind": "service", "image": "nginx:latest", "pinned": null, "pull": "missing", "credentials": null, "entrypoint": [], "command": [], "init": false,
             "volumes": [], "network": null, "log": {"driver": null, "options": {}},
-            "port": null, "env": {}, "cfg": [], "memory": {"reserve": "128MiB", "limit": null}, "cpu": null,
-            "concurrency": {"connections": 10000, "limit": 80, "target": 56}, "instances": {"min": 0, "max": 10, "per_node": 10},
+            "port": null, "port_variable": true, "expose": [], "protocol": null, "uses": [], "env": {}, "cfg": [], "memory": {"reserve": "128MiB", "limit": null}, "cpu": null,
+            "concurrency": {"connections": 10000, "limit": 80, "target": 56}, "instances": {"global": false, "min": 0, "max": 10, "per_node": 10},
             "idle": {"freeze": "never", "stop": "5m"}, "start_timeout": "5m", "request_timeout": "5m",
-            "queue": 4096, "max_body": "64MiB",
-            "health": {"path": null, "host": null, "headers": {}, "interval": "10s", "timeout": "5s", "failures": 3},
+            "queue": 4096, "max_body": "64MiB", "access_log": null,
+            "health": {"command": [], "path": null, "host": null, "headers": {}, "interval": "10s", "timeout": "5s", "failures": 3},
             "affinity": null, "singleton": null, "before": null, "restart": "start-first",
-            "rollout": {"order": "series-first", "rollback": true, "deadline": "10m"}, "constraints": [], "labels": {}, "stop": {"signal": "SIGTERM", "grace": "10s"},
+            "rollout": {"order": "series-first", "rollback": true, "deadline": "10m", "trial": "2m"}, "constraints": [], "labels": {}, "stop": {"signal": "SIGTERM", "grace": "10s"},
         })
     );
 }
@@ -376,11 +385,11 @@ fn each_refusal_names_its_field_its_value_and_what_is_allowed() {
             "choice",
         ),
         (
-            "cwd",
-            json!("/srv"),
-            "cwd",
-            "\"/srv\"",
-            "only works for a program",
+            "cap_add",
+            json!(["net admin"]),
+            "cap_add[0]",
+            "\"net admin\"",
+            "is not a capability",
         ),
         (
             "command",
@@ -853,8 +862,9 @@ fn the_manual_names_every_field_and_default() {
         });
         assert!(is_told || words.contains(&&*path), "{path}: {default}");
     }
-    let items = ["cfg[].name", "cfg[].env", "cfg[].file", "cwd"];
-    let volume = ["type", "source", "target", "read_only"].map(|part| format!("volumes[].{part}"));
+    let items = ["cfg[].name", "cfg[].env", "cfg[].file"];
+    let volume = ["type", "source", "target", "read_only", "options"]
+        .map(|part| format!("volumes[].{part}"));
     for path in other_names().chain(items.map(str::to_owned)).chain(volume) {
         row(&path);
     }
@@ -909,6 +919,7 @@ fn only_what_an_instance_depends_on_changes_the_fingerprint() {
         ("singleton", json!("strict"), true),
         ("singleton", json!("best-effort"), false),
         ("affinity", json!("cookie"), false),
+        ("access_log", json!("json"), false),
         ("concurrency", json!(5), false),
         ("health", json!("/up"), false),
         ("idle", json!("1h"), false),
@@ -928,7 +939,7 @@ fn any_json() -> impl Strategy<Value = Value> {
     let all = good(json!({"image": "nginx"})).redacted();
     let names = paths(&all);
     let names: Vec<String> = (names.iter().filter_map(|path| path.rsplit('.').next()))
-        .chain(["cwd", "min", "max", "source", "target"])
+        .chain(["min", "max", "source", "target"])
         .map(str::to_owned)
         .collect();
     let leaf = prop_oneof![
@@ -990,6 +1001,7 @@ fn any_doc() -> impl Strategy<Value = Value> {
         given("instances.per_node", 1u32..200),
         given("singleton", word(&["strict", "best-effort"])),
         given("affinity", word(&["cookie", "none"])),
+        given("access_log", word(&["json", "combined"])),
         given("idle.freeze", seconds(1..300)),
         given("idle.stop", seconds(200..80_000)),
         given("start_timeout", seconds(1..80_000)),
@@ -1054,6 +1066,8 @@ fn a_pinned_digest_only_applies_to_its_own_image() {
             (other.reference, None)
         );
     }
+    let untagged = image(json!({"image": "app", "pinned": format!("app@{digest}")}));
+    assert_eq!(untagged.pinned.as_ref(), Some(&digest));
     let doc = json!({"image": "app:1", "pinned": format!("app:1@{digest}")});
     assert_eq!(good(good(doc.clone()).to_doc()), good(doc));
     assert_eq!(
@@ -1075,19 +1089,21 @@ fn by_default_a_rollout_starts_with_one_node_and_rolls_back() {
         Rollout {
             order: RolloutOrder::SeriesFirst,
             rollback: true,
-            deadline
+            deadline,
+            trial: Duration::from_secs(120),
         }
     );
     assert_eq!(
         good(image_with("rollout", json!("Parallel"))).rollout.order,
         RolloutOrder::Parallel
     );
-    let document = json!({"order": "series", "rollback": "false", "deadline": "2m"});
+    let document = json!({"order": "series", "rollback": "false", "deadline": "2m", "trial": "0s"});
     let deadline = Duration::from_secs(120);
     let expected = Rollout {
         order: RolloutOrder::Series,
         rollback: false,
         deadline,
+        trial: Duration::ZERO,
     };
     assert_eq!(good(image_with("rollout", document)).rollout, expected);
     for (value, field, allowed) in [
@@ -1110,7 +1126,7 @@ fn by_default_a_rollout_starts_with_one_node_and_rolls_back() {
         (
             json!({"orders": "series"}),
             "rollout.orders",
-            "order, rollback, deadline",
+            "order, rollback, deadline, trial",
         ),
     ] {
         let refusal = refused(image_with("rollout", value));

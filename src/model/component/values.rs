@@ -46,11 +46,12 @@ pub(super) fn image(text: &str) -> Result<String, Refusal> {
 /// The digest in `IMAGE@DIGEST`. Ignored if it belongs to another image, as after an edit of the
 /// tag.
 pub(super) fn digest(text: &str, reference: &str) -> Result<Option<String>, Refusal> {
-    let mut image = ImageRef::parse(text)?;
+    let mut pinned = ImageRef::parse(text)?;
     let form = "the image, @ and a digest such as sha256:<64 hexadecimal digits>";
-    let digest = image.digest.take();
+    let digest = pinned.digest.take();
     let digest = digest.ok_or_else(|| Refusal::new("has no digest", form))?;
-    Ok((image.to_string() == reference).then_some(digest))
+    // Without a tag it is `latest`, as in the field `image`.
+    Ok((image(&pinned.to_string())? == reference).then_some(digest))
 }
 
 /// The part of a function that handles events. What it means is up to the function's runtime.

@@ -6,7 +6,8 @@ use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
 
-use crate::model::component::{Volume, VolumeKind};
+use crate::model::blob::Digest;
+use crate::model::component::{CREATE, Volume, VolumeKind};
 use crate::model::fields::{Choice, Written};
 use crate::model::invalid::Refusal;
 use crate::model::reader::{Errors, Field, Object};
@@ -64,6 +65,7 @@ fn short(text: &str) -> Result<Volume, Refusal> {
         source,
         target,
         read_only,
+        options: String::new(),
     })
 }
 
@@ -88,11 +90,14 @@ fn long(object: &Object<'_>, e: &mut Errors) -> Option<Volume> {
     };
     let target = target.required(e, PATH_FORM, check_target);
     let read_only = object.get("read_only").flag(e).unwrap_or(false);
+    let options = object.get("options");
+    let options = options.parsed(e, |text| check_options(kind, text));
     Some(Volume {
         kind,
         source: from.unwrap_or_default(),
         target: target?,
-        read_only,
+        read_only: read_only || kind == VolumeKind::Files,
+        options: options.unwrap_or_default(),
     })
 }
 
@@ -101,13 +106,18 @@ impl Choice for VolumeKind {
         ("bind", Self::Bind),
         ("volume", Self::Volume),
         ("tmpfs", Self::Tmpfs),
+        ("files", Self::Files),
     ];
 }
 
 impl Written for Volume {
     fn written(&self) -> Value {
         let source = (self.kind != VolumeKind::Tmpfs).then_some(&self.source);
-        json!({"type": self.kind.written(), "source": source, "target": self.target, "read_only": self.read_only})
+        let mut doc = json!({"type": self.kind.written(), "source": source, "target": self.target, "read_only": self.read_only});
+        if !self.options.is_empty() {
+            doc["options"] = self.options.written();
+        }
+        doc
     }
 }
 
@@ -116,7 +126,20 @@ fn check_source(kind: VolumeKind, text: &str) -> Result<String, Refusal> {
         VolumeKind::Bind => absolute_path(text),
         VolumeKind::Volume => check_name(text),
         VolumeKind::Tmpfs => Ok(String::new()),
+        VolumeKind::Files => text.parse::<Digest>().map(String::from),
     }
+}
+
+fn check_options(kind: VolumeKind, text: &str) -> Result<String, Refusal> {
+    let is_plain = |b: u8| b.is_ascii_alphanumeric() || b"=,%_".contains(&b);
+    let fits = match kind {
+        VolumeKind::Tmpfs => text.bytes().all(is_plain),
+        VolumeKind::Bind => text == CREATE,
+        VolumeKind::Volume | VolumeKind::Files => false,
+    };
+    let allowed = "for tmpfs its mount options, such as size=64m,exec; for bind create";
+    let refusal = || Refusal::new("is not an option of this type of mount", allowed);
+    fits.then(|| text.to_owned()).ok_or_else(refusal)
 }
 
 fn check_target(text: &str) -> Result<String, Refusal> {

@@ -4,7 +4,9 @@
 
 use serde_json::{Map, Value, json};
 
-use crate::model::component::{Command, Component, Credentials, Image, Workload};
+use crate::model::component::{
+    Command, Component, Container, Credentials, Image, PullPolicy, Workload,
+};
 use crate::model::fields::Part;
 use crate::model::image::ImageRef;
 use crate::model::invalid::Refusal;
@@ -21,14 +23,17 @@ impl Workload {
             } else if !reference.is_given() {
                 reference.refuse(e, "is missing", "an image such as nginx:1");
             }
-            let cwd = top.get("cwd");
-            if cwd.is_given() && image.is_given() {
-                let problem = "only works for a program; an image has its own working directory";
-                cwd.refuse(e, problem, "nothing");
+            let image = Image::read(Credentials::read(top, e), top, e);
+            if image.pull == PullPolicy::Cluster && image.pinned.is_none() {
+                let problem = "is only for an image that `maelctl apply` has sent, and this is \
+                               another one";
+                top.get("pull")
+                    .refuse(e, problem, "missing, always or never");
             }
-            return Self::Image(Image::read(Credentials::read(top, e), top, e));
+            return Self::Image(image);
         }
-        for field in ["pinned", "pull", "credentials", "entrypoint", "init"] {
+        let of_images = ["pinned", "pull", "credentials", "entrypoint", "init"];
+        for field in of_images.into_iter().chain(Container::FIELDS) {
             let field = top.get(field).secret();
             if field.is_given() {
                 let allowed = "leave it out, or add an image";

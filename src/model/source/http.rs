@@ -2,6 +2,8 @@
 //!
 //! Knows nothing of the routes that are built from it.
 
+use std::num::NonZeroU16;
+
 use crate::model::address;
 use crate::model::fields::fields;
 use crate::model::reader::{Errors, Object};
@@ -17,6 +19,8 @@ pub struct Http {
     pub path: String,
     /// Whether the prefix is removed before the component sees the path.
     pub strip_prefix: bool,
+    /// The port of the component that gets the requests; `None` for its main port.
+    pub port: Option<NonZeroU16>,
 }
 
 fields! { Http {
@@ -25,6 +29,7 @@ fields! { Http {
     path: "path" parsed(address::parse_prefix)
         = (if host.is_some() { "/" } else { "" }).to_owned(),
     strip_prefix: "strip_prefix" flag() = false,
+    port: "port" whole(1..=65_535),
 }}
 
 impl Section for Http {

@@ -31,7 +31,7 @@ fn each_kind_gets_its_defaults() {
     assert_eq!(
         good(json!({"component": "api", "http": {"host": "API.example.com"}})).with_defaults(),
         json!({"component": "api", "enabled": true,
-            "http": {"host": "api.example.com", "path": "/", "strip_prefix": false}})
+            "http": {"host": "api.example.com", "path": "/", "strip_prefix": false, "port": null}})
     );
     assert_eq!(
         good(json!({"component": "api", "enabled": false, "cron": {"schedule": "0  8 * * mon", "path": "/run?x=1"}}))
@@ -412,7 +412,7 @@ fn exactly_one_trigger_and_a_component_are_needed() {
     assert!(
         refused(json!({"component": "api"}))
             .problem
-            .contains("no http, cron, sqs or once")
+            .contains("no http, tcp, cron, sqs or once")
     );
     let both =
         json!({"component": "api", "http": {"path": "/"}, "sqs": {"queue": "q", "path": "/"}});

@@ -1,0 +1,143 @@
+//! Blobs: what a project brings to the cluster, such as configuration files and the layers of images.
+//! Each is named by the SHA-256 digest of its bytes, so it never changes and any copy is as good as another.
+//!
+//! Knows nothing of where a blob is stored.
+
+use std::fmt;
+use std::str::FromStr;
+
+use serde::{Deserialize, Serialize};
+
+use crate::model::component::{Component, PullPolicy, VolumeKind, Workload};
+use crate::model::invalid::Refusal;
+
+/// The name of the only top-level entry, a file or a folder, in the archive of a mount of type `files`.
+pub const CONTENT: &str = "content";
+
+/// The folder that has a folder for each volume, in an archive of volumes.
+pub const VOLUMES: &str = "volumes";
+
+/// The largest [`Manifest`] in bytes. An image has at most 127 layers of 74 bytes each.
+pub const MANIFEST_MAX: u64 = 64 * 1024;
+
+/// The SHA-256 digest of a blob, written as `sha256:` and 64 hexadecimal digits.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct Digest(pub [u8; 32]);
+
+impl Digest {
+    /// The 64 digits.
+    pub fn hex(&self) -> String {
+        self.0.iter().map(|byte| format!("{byte:02x}")).collect()
+    }
+
+    /// Parses the result of [`Self::hex`].
+    pub fn from_hex(digits: &str) -> Option<Self> {
+        let is_digit = |b: u8| b.is_ascii_digit() || (b'a'..=b'f').contains(&b);
+        if digits.len() != 64 || !digits.bytes().all(is_digit) {
+            return None;
+        }
+        let mut bytes = [0; 32];
+        for (index, byte) in bytes.iter_mut().enumerate() {
+            *byte = u8::from_str_radix(&digits[2 * index..][..2], 16).ok()?;
+        }
+        Some(Self(bytes))
+    }
+}
+
+impl FromStr for Digest {
+    type Err = Refusal;
+
+    fn from_str(text: &str) -> Result<Self, Refusal> {
+        let digest = text.strip_prefix("sha256:").and_then(Self::from_hex);
+        digest.ok_or_else(|| Refusal::new("is not a digest", "sha256: and 64 hexadecimal digits"))
+    }
+}
+
+impl TryFrom<String> for Digest {
+    type Error = Refusal;
+
+    fn try_from(text: String) -> Result<Self, Refusal> {
+        text.parse()
+    }
+}
+
+impl From<Digest> for String {
+    fn from(digest: Digest) -> Self {
+        digest.to_string()
+    }
+}
+
+impl fmt::Display for Digest {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "sha256:{}", self.hex())
+    }
+}
+
+impl fmt::Debug for Digest {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
+}
+
+/// The blobs of an image. As JSON it is a blob itself, whose digest stands for the image.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Manifest {
+    /// The configuration of the image, as Docker writes it.
+    pub config: Digest,
+    /// Tar archives, the lowest first.
+    pub layers: Vec<Digest>,
+}
+
+impl Manifest {
+    pub fn blobs(&self) -> impl Iterator<Item = Digest> {
+        [self.config].into_iter().chain(self.layers.iter().copied())
+    }
+}
+
+/// What a definition names. It is of use only with all its blobs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Artifact {
+    /// The digest of its [`Manifest`].
+    Image(Digest),
+    /// The digest of a tar archive.
+    Archive(Digest),
+}
+
+impl Artifact {
+    pub fn digest(self) -> Digest {
+        let (Self::Image(digest) | Self::Archive(digest)) = self;
+        digest
+    }
+}
+
+impl Component {
+    /// What its instances need from the blob store.
+    pub fn artifacts(&self) -> Vec<Artifact> {
+        let image = match &self.workload {
+            Workload::Image(image) if image.pull == PullPolicy::Cluster => image.pinned.as_deref(),
+            Workload::Image(_) | Workload::Command(_) => None,
+        };
+        let image = image.and_then(|digest| digest.parse().ok());
+        let files = self.volumes.iter();
+        let files = files.filter(|volume| volume.kind == VolumeKind::Files);
+        let files = files.filter_map(|volume| volume.source.parse().ok());
+        let all = image.map(Artifact::Image).into_iter();
+        all.chain(files.map(Artifact::Archive)).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_digest_in_its_canonical_form_is_read() {
+        let digest = Digest(std::array::from_fn(|index| index as u8 * 8));
+        assert_eq!(digest.to_string().parse(), Ok(digest));
+        let (upper, path) = (digest.hex().to_uppercase(), "../".repeat(21) + "a");
+        for wrong in [&upper, &path, &"+1".repeat(32), &"é".repeat(32), ""] {
+            assert!(format!("sha256:{wrong}").parse::<Digest>().is_err());
+        }
+    }
+}

@@ -1,0 +1,164 @@
+//! The options of a container that Maelstrom only passes on to Docker, such as its user and its
+//! capabilities. They have the names and the forms of a compose file.
+//!
+//! Knows nothing of what exists on a node.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::num::NonZeroU32;
+
+use crate::model::component::{values, volumes};
+use crate::model::fields::fields;
+use crate::model::invalid::Refusal;
+use crate::model::reader::{Errors, Field};
+
+/// What is not set is left to the image and to Docker.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Container {
+    /// `USER` or `USER:GROUP`, by name or number.
+    pub user: Option<String>,
+    /// The working directory.
+    pub cwd: Option<String>,
+    pub hostname: Option<String>,
+    /// Whether the files of the image cannot be changed.
+    pub read_only: bool,
+    /// Whether it has all capabilities and all devices of its node.
+    pub privileged: bool,
+    /// Names of Linux capabilities, such as `NET_ADMIN`.
+    pub cap_add: Vec<String>,
+    pub cap_drop: Vec<String>,
+    /// Such as `no-new-privileges`.
+    pub security_opt: Vec<String>,
+    /// For each resource, such as `nofile`, a text that [`ulimit`] reads.
+    pub ulimits: BTreeMap<String, String>,
+    pub sysctls: BTreeMap<String, String>,
+    /// The size of `/dev/shm` in bytes.
+    pub shm_size: Option<u64>,
+    /// The most processes and threads.
+    pub pids_limit: Option<NonZeroU32>,
+    /// Lines for its hosts file, each as `NAME:ADDRESS`.
+    pub extra_hosts: Vec<String>,
+    /// Devices of the node, each as `PATH:PATH_INSIDE:PERMISSIONS`.
+    pub devices: Vec<String>,
+}
+
+impl Container {
+    /// The fields that a program cannot have: all but `cwd`.
+    pub(super) const FIELDS: [&str; 13] = [
+        "user",
+        "hostname",
+        "read_only",
+        "privileged",
+        "cap_add",
+        "cap_drop",
+        "security_opt",
+        "ulimits",
+        "sysctls",
+        "shm_size",
+        "pids_limit",
+        "extra_hosts",
+        "devices",
+    ];
+}
+
+fields! { Container {
+    user: "user" parsed(|text| values::key(text, "USER or USER:GROUP")),
+    cwd: "cwd" parsed(volumes::absolute_path),
+    hostname: "hostname" parsed(hostname),
+    read_only: "read_only" flag() = false,
+    privileged: "privileged" flag() = false,
+    cap_add: "cap_add" with(|field, e| list(field, e, capability)) = Vec::new(),
+    cap_drop: "cap_drop" with(|field, e| list(field, e, capability)) = Vec::new(),
+    security_opt: "security_opt" with(|field, e| list(field, e, |text| Ok(text.to_owned())))
+        = Vec::new(),
+    ulimits: "ulimits" pairs(resource, |text| ulimit(text).map(drop)) = BTreeMap::new(),
+    sysctls: "sysctls" pairs(|key| values::key(key, "a name"), |_| Ok(())) = BTreeMap::new(),
+    // A page at least; a smaller amount is a number whose unit was forgotten.
+    shm_size: "shm_size" bytes(4096..=1 << 40),
+    // The largest process ID of Linux.
+    pids_limit: "pids_limit" whole(1..=4_194_304),
+    extra_hosts: "extra_hosts" with(|field, e| list(field, e, host_line)) = Vec::new(),
+    devices: "devices" with(|field, e| list(field, e, device)) = Vec::new(),
+}}
+
+/// Reads a list in which the order means nothing.
+fn list(
+    field: &Field<'_>,
+    e: &mut Errors,
+    parse: impl Fn(&str) -> Result<String, Refusal>,
+) -> Vec<String> {
+    let items = field.items(e, "a list of texts");
+    let mut all = Vec::from_iter(items.iter().filter_map(|item| item.parsed(e, &parse)));
+    all.sort();
+    all.dedup();
+    all
+}
+
+fn hostname(text: &str) -> Result<String, Refusal> {
+    let name = volumes::check_name(text).ok().filter(|_| text.len() <= 63);
+    name.ok_or_else(|| {
+        Refusal::new(
+            "is not a host name",
+            "up to 63 of A-Z, a-z, 0-9, _, . and -",
+        )
+    })
+}
+
+fn capability(text: &str) -> Result<String, Refusal> {
+    let upper = text.to_ascii_uppercase();
+    let name = upper.strip_prefix("CAP_").unwrap_or(&upper);
+    let is_name = !name.is_empty() && name.bytes().all(|b| b.is_ascii_uppercase() || b == b'_');
+    let refusal = || Refusal::new("is not a capability", "a name such as NET_ADMIN, or ALL");
+    is_name.then(|| name.to_owned()).ok_or_else(refusal)
+}
+
+fn resource(text: &str) -> Result<String, Refusal> {
+    const ALL: &str = "core, cpu, data, fsize, locks, memlock, msgqueue, nice, nofile, nproc, rss, \
+                       rtprio, rttime, sigpending, stack";
+    let known = ALL.split(", ").find(|name| *name == text);
+    (known.map(str::to_owned)).ok_or_else(|| Refusal::new("is not a resource", ALL))
+}
+
+/// The soft and the hard limit in `LIMIT` or `SOFT:HARD`. -1 stands for no limit.
+///
+/// # Errors
+/// The text is anything else, or the soft limit is above the hard one.
+pub fn ulimit(text: &str) -> Result<(i64, i64), Refusal> {
+    let (soft, hard) = text.split_once(':').unwrap_or((text, text));
+    match (soft.parse(), hard.parse()) {
+        (Ok(soft @ -1..), Ok(hard)) if hard == -1 || (0..=hard).contains(&soft) => Ok((soft, hard)),
+        _ => Err(Refusal::new(
+            "is not a limit",
+            "LIMIT, or SOFT:HARD with SOFT not above HARD; -1 for no limit",
+        )),
+    }
+}
+
+fn host_line(text: &str) -> Result<String, Refusal> {
+    let line = text.split_once(['=', ':']).and_then(|(name, address)| {
+        let address = address.trim_matches(['[', ']']);
+        let is_address = address == "host-gateway" || address.parse::<IpAddr>().is_ok();
+        let name = volumes::check_name(name).ok().filter(|_| is_address)?;
+        Some(format!("{name}:{address}"))
+    });
+    let allowed = "NAME:ADDRESS, or NAME:host-gateway for the node";
+    line.ok_or_else(|| Refusal::new("is not a name with an address", allowed))
+}
+
+fn device(text: &str) -> Result<String, Refusal> {
+    let is_mode = |mode: &str| !mode.is_empty() && mode.bytes().all(|b| b"rwm".contains(&b));
+    let (path, inside, mode) = match text.split(':').collect::<Vec<_>>()[..] {
+        [path] => (path, path, "rwm"),
+        [path, mode] if is_mode(mode) => (path, path, mode),
+        [path, inside] => (path, inside, "rwm"),
+        [path, inside, mode] if is_mode(mode) => (path, inside, mode),
+        _ => ("", "", ""),
+    };
+    match [path, inside].map(volumes::absolute_path) {
+        [Ok(path), Ok(inside)] => Ok(format!("{path}:{inside}:{mode}")),
+        _ => Err(Refusal::new(
+            "is not a device",
+            "PATH[:PATH_INSIDE][:rwm], such as /dev/net/tun",
+        )),
+    }
+}

@@ -1,0 +1,201 @@
+//! The last move of a volume to another node, and what it allows each node to do with its copy.
+//!
+//! The node that has the volume, the *source*, writes each stage to its own disk before it acts on it. So
+//! it always knows whether it still has the volume. The *target* takes no data before it knows that its
+//! copy is stale, and uses the copy only when it learns that the move is done. No node relies on news that
+//! may come late, and therefore a move needs no quorum and no clock.
+//!
+//! Knows nothing of how data are copied.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+
+use crate::id::NodeId;
+use crate::planted::{self, Bug};
+
+/// The last move of one volume.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VolumeMove {
+    /// Higher than that of each earlier move of the volume.
+    pub number: u64,
+    pub from: NodeId,
+    pub to: NodeId,
+    pub stage: Stage,
+    /// Why it failed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub problem: Option<String>,
+    /// The nodes that have an old or an incomplete copy, or had one.
+    pub stale: BTreeSet<NodeId>,
+}
+
+/// How far a move is, in the order of time.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Stage {
+    /// The target checks that it can take the volume, and fetches images. Instances still run.
+    Preparing,
+    /// The instances stop, and then the data are copied.
+    Copying,
+    /// The source still has the volume.
+    Failed,
+    /// The target has the volume.
+    Done,
+}
+
+/// Whether a node may mount a volume. Of several volumes, the greatest value counts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
+pub enum Access {
+    #[default]
+    Open,
+    /// Not now, because it is copied from this node. Events wait for the end of that.
+    Paused,
+    /// No, because the data are on another node.
+    Stale,
+}
+
+/// Why a move cannot begin.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum Obstacle {
+    #[error("is being moved already")]
+    UnderWay,
+    #[error("has just moved; try again in a moment")]
+    Elsewhere,
+}
+
+impl VolumeMove {
+    /// Reads the copies of one row that were written at the same time. The one that is furthest counts.
+    pub fn read<'a>(copies: impl IntoIterator<Item = &'a [u8]>) -> Option<Self> {
+        let copies = copies.into_iter();
+        let moves = copies.filter_map(|bytes| serde_json::from_slice::<Self>(bytes).ok());
+        moves.max_by_key(|one| (one.number, one.stage))
+    }
+
+    /// The move that follows `last`. Only node `from` may write it.
+    ///
+    /// # Errors
+    /// That node does not have the volume at its disposal.
+    pub fn begin(last: Option<&Self>, from: NodeId, to: NodeId) -> Result<Self, Obstacle> {
+        match last {
+            Some(last) if last.is_under_way() => Err(Obstacle::UnderWay),
+            Some(last) if last.access(from) != Access::Open => Err(Obstacle::Elsewhere),
+            Some(_) | None => Ok(Self {
+                number: last.map_or(0, |last| last.number).saturating_add(1),
+                from,
+                to,
+                stage: Stage::Preparing,
+                problem: None,
+                stale: last.map(|last| last.stale.clone()).unwrap_or_default(),
+            }),
+        }
+    }
+
+    /// The next stage: after the target is prepared, and after its copy is durable.
+    #[must_use]
+    pub fn advanced(&self) -> Self {
+        let mut next = self.clone();
+        match self.stage {
+            Stage::Preparing => {
+                next.stage = Stage::Copying;
+                next.stale.insert(self.to);
+            }
+            Stage::Copying => {
+                next.stage = Stage::Done;
+                next.stale.remove(&self.to);
+                if !planted::is(Bug::OldCopyUsed) {
+                    next.stale.insert(self.from);
+                }
+            }
+            Stage::Failed | Stage::Done => {}
+        }
+        next
+    }
+
+    /// Gives the volume back to the source, unless the move has ended.
+    #[must_use]
+    pub fn failed(&self, problem: &str) -> Self {
+        let mut next = self.clone();
+        if self.is_under_way() {
+            (next.stage, next.problem) = (Stage::Failed, Some(problem.to_owned()));
+        }
+        next
+    }
+
+    pub fn is_under_way(&self) -> bool {
+        self.stage < Stage::Failed
+    }
+
+    /// The node that has the data.
+    pub fn holder(&self) -> NodeId {
+        match self.stage {
+            Stage::Done => self.to,
+            Stage::Preparing | Stage::Copying | Stage::Failed => self.from,
+        }
+    }
+
+    /// Whether a node has to end the move, or to carry it out.
+    pub fn is_moved_by(&self, node: NodeId) -> bool {
+        self.is_under_way() && self.from == node
+    }
+
+    /// Whether a node has to claim a home that is on node `home`: a put has written it somewhere that did
+    /// not know of the move.
+    pub fn corrects(&self, node: NodeId, home: NodeId) -> bool {
+        !self.is_under_way() && self.holder() == node && self.stale.contains(&home)
+    }
+
+    pub fn access(&self, node: NodeId) -> Access {
+        if self.stale.contains(&node) {
+            Access::Stale
+        } else if self.stage == Stage::Copying && self.from == node {
+            Access::Paused
+        } else {
+            Access::Open
+        }
+    }
+
+    /// Whether the source may read the data. `instances` is the number of those that mount the volume
+    /// there, including those that start or stop.
+    pub fn may_read(&self, instances: usize) -> bool {
+        self.stage == Stage::Copying && (instances == 0 || planted::is(Bug::CopiedInUse))
+    }
+
+    /// Whether `node` may write the data of the move with this number to its copy.
+    pub fn may_write(&self, node: NodeId, number: u64) -> bool {
+        (self.stage, self.to, self.number) == (Stage::Copying, node, number)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const A: NodeId = NodeId(1);
+    const B: NodeId = NodeId(2);
+
+    fn copying() -> VolumeMove {
+        VolumeMove::begin(None, A, B).expect("possible").advanced()
+    }
+
+    #[test]
+    fn only_the_node_with_the_data_may_mount_the_volume_or_move_it() {
+        use Access::{Open, Paused, Stale};
+        let (done, failed) = (copying().advanced(), copying().failed("no room"));
+        for (last, access) in [
+            (copying(), [Paused, Stale]),
+            (done.failed("too late"), [Stale, Open]),
+            (failed.advanced(), [Open, Stale]),
+        ] {
+            assert_eq!([A, B].map(|node| last.access(node)), access, "{last:?}");
+            let begins = [A, B].map(|node| VolumeMove::begin(Some(&last), node, NodeId(3)).is_ok());
+            assert_eq!(begins, access.map(|one| one == Open), "{last:?}");
+        }
+    }
+
+    #[test]
+    fn a_move_that_is_done_stays_so_if_another_node_gave_it_up_at_the_same_time() {
+        let (done, failed) = (copying().advanced(), copying().failed("node removed"));
+        let rows = [&failed, &done, &copying()].map(|one| serde_json::to_vec(one).expect("JSON"));
+        assert_eq!(VolumeMove::read(rows.iter().map(Vec::as_slice)), Some(done));
+    }
+}
