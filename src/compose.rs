@@ -1,0 +1,232 @@
+//! Reads a project from the files of docker compose, and writes one as such a file.
+//!
+//! [`Files::open`] finds and merges the files as docker compose does. [`Files::translate`] turns their services
+//! into components and event sources; `keys.rs` says what becomes of each key. [`Docker`] builds and saves the
+//! images that the project brings. Knows nothing of any node.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+
+use crate::admin::api::ProjectSpec;
+use crate::id::check_name;
+
+mod blob;
+mod calls;
+mod docker;
+mod export;
+mod keys;
+mod mounts;
+mod notes;
+mod ports;
+mod service;
+#[cfg(test)]
+mod tests;
+mod translate;
+mod variables;
+mod yaml;
+
+pub use blob::Blob;
+pub use docker::{Build, Docker, LocalImage};
+pub use export::export;
+pub use notes::{Level, Note, Notes};
+pub use variables::read_env_file;
+
+use variables::Variables;
+use yaml::Node;
+
+/// The files that docker compose looks for, in its order.
+const FILE_NAMES: [&str; 4] = [
+    "compose.yaml",
+    "compose.yml",
+    "docker-compose.yml",
+    "docker-compose.yaml",
+];
+
+/// How many services may extend each other in a row.
+const EXTENDS_MAX: usize = 16;
+
+/// What the command line says.
+#[derive(Debug, Clone, Default)]
+pub struct Options {
+    /// Later files are merged into earlier ones. Without any, they are looked for.
+    pub files: Vec<PathBuf>,
+    /// In place of `.env` beside the first file.
+    pub env_files: Vec<PathBuf>,
+    pub name: Option<String>,
+    pub profiles: Vec<String>,
+    /// The variables of the shell, which win over those of the files.
+    pub environment: BTreeMap<String, String>,
+    /// Where relative paths of the command line begin.
+    pub working_dir: PathBuf,
+}
+
+/// The merged files of a project.
+#[derive(Debug)]
+pub struct Files {
+    /// The name of the project.
+    pub name: String,
+    /// The folder of the first file.
+    dir: PathBuf,
+    root: Node,
+    variables: Variables,
+    profiles: BTreeSet<String>,
+}
+
+/// A project as it is to run.
+#[derive(Debug, Default)]
+pub struct Project {
+    /// Images that are built here are not pinned yet, and it has no seeds.
+    pub spec: ProjectSpec,
+    /// The images that are built, by their names.
+    pub builds: BTreeMap<String, Build>,
+    /// The archives of the files that are mounted.
+    pub blobs: Vec<Blob>,
+    /// For each volume that stands for a folder with content, that folder.
+    pub folders: BTreeMap<String, PathBuf>,
+}
+
+impl Files {
+    /// `None` after an error in `notes`.
+    pub fn open(options: &Options, notes: &Notes) -> Option<Self> {
+        let given = options
+            .files
+            .iter()
+            .map(|file| options.working_dir.join(file));
+        let mut paths = Vec::from_iter(given);
+        let mut dir = match paths.first().and_then(|first| first.parent()) {
+            Some(dir) => dir.to_owned(),
+            None => options.working_dir.clone(),
+        };
+        if paths.is_empty() {
+            // The variable may be set in `.env`, whose problems are reported below.
+            let variables = Variables::read(options, &dir, &Notes::default());
+            paths = find(&dir, variables.get("COMPOSE_FILE"), notes)?;
+            dir = paths.first()?.parent()?.to_owned();
+        }
+        let dir = mounts::normal(&dir);
+        let variables = Variables::read(options, &dir, notes);
+        let mut root: Option<Node> = None;
+        for path in &paths {
+            let shown = path.strip_prefix(&options.working_dir).unwrap_or(path);
+            let mut file = Node::read(path, &shown.to_string_lossy(), notes)?;
+            extend_services(&mut file, &dir, notes)?;
+            match &mut root {
+                Some(root) => root.merge(file),
+                None => root = Some(file),
+            }
+        }
+        let root = root?;
+        let in_file = root.get("name").map(|name| variables.filled(name, notes));
+        let name = (options.name.as_deref())
+            .or_else(|| variables.get("COMPOSE_PROJECT_NAME"))
+            .or_else(|| in_file.as_ref()?.text())
+            .map_or_else(|| name_of_folder(&dir), str::to_owned);
+        if let Err(error) = check_name(&name) {
+            notes.fail(format!(
+                "the name of the project, {name:?}, {error}; choose one with --project-name"
+            ));
+        }
+        let listed = variables
+            .get("COMPOSE_PROFILES")
+            .into_iter()
+            .flat_map(|all| all.split(','));
+        let profiles = match options.profiles.is_empty() {
+            true => listed.map(|one| one.trim().to_owned()).collect(),
+            false => options.profiles.iter().cloned().collect(),
+        };
+        let variables = variables.with("COMPOSE_PROJECT_NAME", &name);
+        (!notes.has_errors()).then_some(Self {
+            name,
+            dir,
+            root,
+            variables,
+            profiles,
+        })
+    }
+}
+
+/// The files that docker compose takes in this folder or above it.
+fn find(from: &Path, listed: Option<&str>, notes: &Notes) -> Option<Vec<PathBuf>> {
+    if let Some(listed) = listed.filter(|listed| !listed.is_empty()) {
+        return Some(listed.split(':').map(|file| from.join(file)).collect());
+    }
+    let mut candidates = from
+        .ancestors()
+        .flat_map(|dir| FILE_NAMES.map(|name| dir.join(name)));
+    let Some(first) = candidates.find(|path| path.is_file()) else {
+        notes.fail(format!(
+            "there is no {} here or in a folder above; name the file with -f",
+            FILE_NAMES.join(", ")
+        ));
+        return None;
+    };
+    let mut overrides = FILE_NAMES
+        .iter()
+        .map(|name| name.replace('.', ".override."));
+    let second = overrides.find(|name| first.with_file_name(name).is_file());
+    if let Some(second) = &second {
+        let first = first.file_name().unwrap_or_default().display();
+        notes.tell(format!(
+            "{second} is merged in, as docker compose does; `-f {first}` leaves it out"
+        ));
+    }
+    let second = second.map(|name| first.with_file_name(name));
+    Some([first].into_iter().chain(second).collect())
+}
+
+fn name_of_folder(dir: &Path) -> String {
+    let name = dir
+        .file_name()
+        .unwrap_or_default()
+        .to_string_lossy()
+        .to_lowercase();
+    let name = String::from_iter(
+        name.chars()
+            .filter(|c| c.is_ascii_alphanumeric() || "-_".contains(*c)),
+    );
+    name.trim_start_matches(['-', '_']).to_owned()
+}
+
+/// Merges each service that has `extends` into the one that it names.
+fn extend_services(file: &mut Node, dir: &Path, notes: &Notes) -> Option<()> {
+    let original = file.clone();
+    for (_, service) in file
+        .get_mut("services")
+        .into_iter()
+        .flat_map(Node::entries_mut)
+    {
+        let mut from = original.clone();
+        for depth in 0.. {
+            let Some(extends) = service.take("extends") else {
+                break;
+            };
+            if let Some(other) = extends.get("file").and_then(Node::text) {
+                if Path::new(other.trim_start_matches("./")).parent() != Some(Path::new("")) {
+                    notes.error(
+                        &extends,
+                        "extends takes only a file in the folder of the project; copy the keys",
+                    );
+                    return None;
+                }
+                from = Node::read(&dir.join(other), other, notes)?;
+            }
+            let name = extends
+                .get("service")
+                .unwrap_or(&extends)
+                .text()
+                .unwrap_or_default();
+            let base = from.get("services").and_then(|all| all.child(name));
+            let Some(mut base) = base.filter(|_| depth < EXTENDS_MAX).cloned() else {
+                notes.error(
+                    &extends,
+                    format!("extends: there is no service {name:?}, or it extends this one"),
+                );
+                return None;
+            };
+            base.place = service.place.clone();
+            base.merge(service.clone());
+            *service = base;
+        }
+    }
+    Some(())
+}

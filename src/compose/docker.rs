@@ -1,0 +1,206 @@
+//! The Docker beside `maelctl`: builds the images of a project, and saves them as blobs.
+//!
+//! It is used through the program `docker`, so that its contexts, builders and logins apply. Errors are sentences.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{self, Read as _};
+use std::path::PathBuf;
+use std::process::{Command, Stdio};
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use super::Blob;
+use crate::model::blob::{Digest, MANIFEST_MAX, Manifest};
+
+/// How an image is built.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Build {
+    /// The arguments of `docker build`, without the name of the image.
+    pub(super) arguments: Vec<String>,
+    /// The values of `--build-arg`, which other users must not see on a command line.
+    pub(super) variables: BTreeMap<String, String>,
+    pub(super) platform: Option<String>,
+}
+
+/// An image on this machine.
+#[derive(Debug, Clone, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct LocalImage {
+    id: String,
+    /// Such as `amd64`.
+    pub architecture: String,
+    repo_digests: Option<Vec<String>>,
+}
+
+impl LocalImage {
+    /// Whether it may have come from a registry. Newer engines say so of every image.
+    pub fn has_digest(&self) -> bool {
+        self.repo_digests.iter().flatten().next().is_some()
+    }
+}
+
+/// What is remembered of an image that was saved, so that it is not saved again while the cluster has it.
+#[derive(Debug, Serialize, Deserialize)]
+struct Saved {
+    manifest: Digest,
+    sizes: BTreeMap<Digest, u64>,
+}
+
+#[derive(Debug, Clone, Default)]
+pub struct Docker {
+    /// The folder for what is remembered.
+    pub cache: Option<PathBuf>,
+    /// Whether builds show their progress on standard error.
+    pub is_verbose: bool,
+}
+
+/// One image in the `manifest.json` of `docker save`.
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct SavedIndex {
+    config: String,
+    layers: Vec<String>,
+}
+
+fn run(arguments: &[&str], change: impl FnOnce(&mut Command)) -> Result<Vec<u8>, String> {
+    let mut command = Command::new("docker");
+    command.args(arguments).stdin(Stdio::null());
+    change(&mut command);
+    let output = command
+        .output()
+        .map_err(|error| format!("cannot run docker on this machine: {error}"))?;
+    let errors = String::from_utf8_lossy(&output.stderr);
+    match output.status.success() {
+        true => Ok(output.stdout),
+        false => Err(
+            format!("`docker {}` has failed\n{}", arguments[0], errors.trim())
+                .trim()
+                .to_owned(),
+        ),
+    }
+}
+
+impl Docker {
+    /// `None` if this machine does not have the image, or has no Docker.
+    pub fn inspect(&self, image: &str) -> Option<LocalImage> {
+        let output = run(&["image", "inspect", "--", image], |_| {}).ok()?;
+        serde_json::from_slice::<Vec<LocalImage>>(&output)
+            .ok()?
+            .pop()
+    }
+
+    /// Builds an image, for `processor` unless the file names a platform.
+    ///
+    /// # Errors
+    /// The build has failed.
+    pub fn build(&self, image: &str, build: &Build, processor: Option<&str>) -> Result<(), String> {
+        let own = run(&["version", "--format", "{{.Server.Arch}}"], |_| {})?;
+        let other = processor.filter(|wanted| own.trim_ascii() != wanted.as_bytes());
+        let platform = build
+            .platform
+            .clone()
+            .or_else(|| other.map(|other| format!("linux/{other}")));
+        let built = run(&["build", "--tag", image], |command| {
+            command.args(
+                platform
+                    .iter()
+                    .flat_map(|platform| ["--platform", platform]),
+            );
+            command.args(&build.arguments).envs(&build.variables);
+            // With attestations each build has another ID, although nothing has changed.
+            command.env("BUILDX_NO_DEFAULT_ATTESTATIONS", "1");
+            match self.is_verbose {
+                true => command.stdout(io::stderr()).stderr(Stdio::inherit()),
+                false => command.arg("--quiet"),
+            };
+        });
+        built.map(drop)
+    }
+
+    fn cache_file(&self, image: &LocalImage) -> Option<PathBuf> {
+        Some(
+            self.cache
+                .as_ref()?
+                .join(image.id.parse::<Digest>().ok()?.hex()),
+        )
+    }
+
+    /// The manifest of an image and the sizes of all its blobs, if it was saved before.
+    pub fn remembered(&self, image: &LocalImage) -> Option<(Digest, BTreeMap<Digest, u64>)> {
+        let saved: Saved = serde_json::from_slice(&fs::read(self.cache_file(image)?).ok()?).ok()?;
+        Some((saved.manifest, saved.sizes))
+    }
+
+    /// The digest of the manifest of an image, and all its blobs.
+    ///
+    /// # Errors
+    /// Docker has failed, or the folder for temporary files is full.
+    pub fn save(&self, image: &LocalImage) -> Result<(Digest, Vec<Blob>), String> {
+        let failed = |error| {
+            format!(
+                "cannot keep the image in {}: {error}",
+                std::env::temp_dir().display()
+            )
+        };
+        let file = tempfile::tempfile().map_err(failed)?;
+        let output = file.try_clone().map_err(failed)?;
+        run(&["save", &image.id], |command| _ = command.stdout(output))?;
+        let (manifest, blobs) = split(&Arc::new(file)).map_err(failed)?;
+        if let Some((dir, path)) = self.cache.as_ref().zip(self.cache_file(image)) {
+            let sizes = blobs.iter().map(|blob| (blob.digest, blob.size)).collect();
+            let saved = serde_json::to_vec(&Saved { manifest, sizes }).unwrap_or_default();
+            // Without it the image is only saved again.
+            let _ = fs::create_dir_all(dir).and_then(|()| fs::write(path, saved));
+        }
+        Ok((manifest, blobs))
+    }
+}
+
+/// Finds the blobs in the archive of `docker save`: in its old layout, and in that of OCI, whose layers may be
+/// compressed.
+pub(super) fn split(file: &Arc<File>) -> io::Result<(Digest, Vec<Blob>)> {
+    let (mut parts, mut links, mut index) = (BTreeMap::new(), BTreeMap::new(), Vec::new());
+    io::Seek::rewind(&mut &**file)?;
+    for entry in tar::Archive::new(&**file).entries_with_seek()? {
+        let entry = entry?;
+        let name = entry.path()?.into_owned();
+        // A layer that is in the image twice is a link the second time.
+        if let Some(to) = entry.link_name()? {
+            links.insert(
+                name.clone(),
+                super::mounts::normal(&name.with_file_name(&*to)),
+            );
+        } else if name.as_os_str() == "manifest.json" {
+            entry.take(MANIFEST_MAX).read_to_end(&mut index)?;
+        } else {
+            parts.insert(name, (entry.raw_file_position(), entry.size()));
+        }
+    }
+    let blob = |name: &String| {
+        let name = PathBuf::from(name);
+        let part = parts.get(links.get(&name).unwrap_or(&name));
+        let (offset, size) =
+            part.ok_or_else(|| io::Error::other(format!("`docker save` has left out {name:?}")))?;
+        Blob::within(file, *offset, *size)
+    };
+    let index = serde_json::from_slice::<Vec<SavedIndex>>(&index)?.pop();
+    let index = index.ok_or_else(|| io::Error::other("`docker save` has written no image"))?;
+    let (config, mut blobs) = (
+        blob(&index.config)?,
+        index
+            .layers
+            .iter()
+            .map(blob)
+            .collect::<io::Result<Vec<_>>>()?,
+    );
+    let manifest = Manifest {
+        config: config.digest,
+        layers: blobs.iter().map(|layer| layer.digest).collect(),
+    };
+    let manifest = Blob::of_bytes(&serde_json::to_vec(&manifest)?)?;
+    let digest = manifest.digest;
+    blobs.extend([config, manifest]);
+    Ok((digest, blobs))
+}

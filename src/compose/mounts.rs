@@ -1,0 +1,558 @@
+//! The mounts of the services. A path beside the compose file is one of four things, because the nodes do not have
+//! it: files that are sent with each release, data that become a volume, source code that the image has anyway, or
+//! a path of each node.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::path::{Component as Part, Path, PathBuf};
+
+use serde_json::json;
+
+use super::notes::Notes;
+use super::service::{Service, bytes};
+use super::yaml::{Node, read_text};
+use super::{Blob, Files, Project};
+use crate::hash::hash64;
+use crate::model::cfg::VALUE_MAX;
+use crate::model::component::CREATE;
+
+/// How the names of folders with data begin, also inside the context of a build.
+const DATA_WORDS: &str = "data db upload media storage log files backup volume state cache pg postgres mysql maria \
+                          redis mongo";
+
+/// What may follow the target of a mount.
+const MODES: &str =
+    "ro rw z Z cached delegated consistent nocopy shared rshared slave rslave private rprivate";
+
+/// How many files of a mounted folder are searched for the names of other services.
+const SEARCHED_MAX: usize = 200;
+
+/// One item of `volumes`.
+struct Mount<'a> {
+    node: &'a Node,
+    /// A name or a path; `None` for a volume without a name.
+    source: Option<&'a str>,
+    target: String,
+    read_only: bool,
+    is_path: bool,
+}
+
+fn is_mode(word: &str) -> bool {
+    MODES.split(' ').any(|mode| mode == word)
+}
+
+impl<'a> Mount<'a> {
+    /// Whether a word of its source or target is a usual one for data.
+    fn is_named_data(&self) -> bool {
+        let text = format!("{} {}", self.source.unwrap_or_default(), self.target).to_lowercase();
+        let is_data = |word: &str| {
+            word.ends_with("data") || DATA_WORDS.split(' ').any(|one| word.starts_with(one))
+        };
+        self.target.starts_with("/var/lib/")
+            || text.split(|c: char| !c.is_alphanumeric()).any(is_data)
+    }
+
+    /// `None` for a tmpfs, and for what is no mount.
+    fn parse(node: &'a Node) -> Option<Self> {
+        let (source, target, read_only) = match node
+            .text()
+            .map(|text| Vec::from_iter(text.split(':')))
+            .as_deref()
+        {
+            Some([target]) => (None, *target, false),
+            Some([target, "ro" | "rw"]) => (None, *target, false),
+            Some([source, target]) => (Some(*source), *target, false),
+            Some([source, target, mode]) if mode.split(',').all(is_mode) => (
+                Some(*source),
+                *target,
+                mode.split(',').any(|one| one == "ro"),
+            ),
+            Some(_) => return None,
+            None if node.get_text("type") == Some("tmpfs") => return None,
+            None => (
+                node.get_text("source"),
+                node.get_text("target")?,
+                node.is_on("read_only"),
+            ),
+        };
+        let is_path = node.get_text("type") == Some("bind")
+            || source.is_some_and(|one| one.starts_with(['.', '/', '~']));
+        let target = normal(Path::new(target)).to_string_lossy().into_owned();
+        (source != Some("")).then_some(Self {
+            node,
+            source,
+            target,
+            read_only,
+            is_path,
+        })
+    }
+
+    /// The path on this machine. `None` for a volume, and for a path of the nodes.
+    fn local_path(&self, files: &Files) -> Option<PathBuf> {
+        let source = self.source.filter(|_| self.is_path)?;
+        let path = normal(&match source.strip_prefix('~') {
+            Some(rest) => PathBuf::from(format!("{}{rest}", files.variables.get("HOME")?)),
+            None => files.dir.join(source),
+        });
+        let is_beside = path.starts_with(&files.dir) && files.dir.parent().is_some();
+        (!source.starts_with('/') || is_beside).then_some(path)
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Content {
+    Files,
+    Data,
+    Sources,
+}
+
+/// A path without `.` and `..`. Links are not followed.
+pub(super) fn normal(path: &Path) -> PathBuf {
+    let mut normal = PathBuf::new();
+    for part in path.components() {
+        match part {
+            Part::CurDir => {}
+            Part::ParentDir => _ = normal.pop(),
+            Part::Prefix(_) | Part::RootDir | Part::Normal(_) => normal.push(part),
+        }
+    }
+    normal
+}
+
+fn has_entries(path: &Path) -> bool {
+    // One that cannot be read has data of another user.
+    fs::read_dir(path).map_or_else(|_| path.is_dir(), |mut entries| entries.next().is_some())
+}
+
+/// The folder from which the image of a service is built, also if another service of the project builds it.
+fn build_context(service: &Service<'_>, files: &Files) -> Option<PathBuf> {
+    let all = files
+        .root
+        .get("services")
+        .map(Node::entries)
+        .unwrap_or_default();
+    let builds_it = |(name, other): &(String, Node)| {
+        let other = files.variables.filled(other, &Notes::default());
+        let usual = format!("{}-{name}", files.name);
+        let is_same = service.node.get_text("image") == other.get_text("image").or(Some(&usual));
+        other.get("build").filter(|_| is_same).cloned()
+    };
+    let build = service.node.get("build").cloned();
+    let build = build.or_else(|| all.iter().find_map(builds_it))?;
+    let context = build.text().or_else(|| build.get_text("context"));
+    Some(normal(&files.dir.join(context.unwrap_or(".")))).filter(|context| context.is_dir())
+}
+
+/// What a path beside the file is to one service.
+fn content(service: &Service<'_>, mount: &Mount<'_>, path: &Path, files: &Files) -> Content {
+    let (context, target) = (build_context(service, files), &mount.target);
+    let is_config =
+        target.ends_with(".d") || target.contains("initdb") || target.contains("/conf.d/");
+    if path.is_file() {
+        Content::Files
+    } else if context
+        .as_ref()
+        .is_some_and(|context| context.starts_with(path))
+    {
+        Content::Sources
+    } else if has_entries(path) && (mount.read_only || is_config || files.dir.starts_with(path)) {
+        Content::Files
+    } else if context.is_some_and(|context| path.starts_with(context))
+        && has_entries(path)
+        && !mount.is_named_data()
+    {
+        Content::Sources
+    } else {
+        Content::Data
+    }
+}
+
+/// The folders in which at least one service keeps data. Those that only read them get the same volume.
+pub(super) fn data_folders(services: &[Service<'_>], files: &Files) -> BTreeSet<PathBuf> {
+    let of = |service: &Service<'_>| {
+        let mounts = service.node.list("volumes").iter().filter_map(Mount::parse);
+        let paths = mounts.filter_map(|mount| Some((mount.local_path(files)?, mount)));
+        let data =
+            paths.filter(|(path, mount)| content(service, mount, path, files) == Content::Data);
+        Vec::from_iter(data.map(|(path, _)| path))
+    };
+    services.iter().flat_map(of).collect()
+}
+
+/// A text as a part of the name of a volume or setting.
+fn plain(text: &str) -> String {
+    let words = text.split(|c: char| !c.is_ascii_alphanumeric() && !"-.".contains(c));
+    let plain = Vec::from_iter(words.filter(|word| !["", ".", ".."].contains(word))).join("_");
+    match text.is_ascii() {
+        true => plain,
+        // Other letters are left out, and must still make a difference.
+        false => format!("{plain}{:06x}", hash64(text.as_bytes()) >> 40),
+    }
+}
+
+/// Reads the mounts of the services of one project.
+pub(super) struct Mounts<'a> {
+    pub(super) files: &'a Files,
+    /// The keys at the top of the file, with the values of their variables.
+    pub(super) top: &'a Node,
+    pub(super) data_folders: BTreeSet<PathBuf>,
+    /// The folder that each volume stands for, so far.
+    pub(super) folders: BTreeMap<String, PathBuf>,
+    pub(super) project: &'a mut Project,
+}
+
+impl Mounts<'_> {
+    pub(super) fn read(&mut self, service: &mut Service<'_>) {
+        let node = service.node.clone();
+        let mut mounts: Vec<Mount<'_>> = Vec::new();
+        for item in node.list("volumes") {
+            if let Some(mount) = Mount::parse(item) {
+                // Of two mounts at one place the later counts, which is how a second file replaces one.
+                mounts.retain(|other| other.target != mount.target);
+                mounts.push(mount);
+            } else if let (Some("tmpfs"), Some(target)) =
+                (item.get_text("type"), item.get_text("target"))
+            {
+                let size = item
+                    .get_text("tmpfs.size")
+                    .and_then(bytes)
+                    .map(|size| format!("size={size}"));
+                let mode = item
+                    .get_text("tmpfs.mode")
+                    .map(|mode| format!("mode={}", mode.replace('o', "")));
+                tmpfs(
+                    service,
+                    item,
+                    target,
+                    &Vec::from_iter(size.into_iter().chain(mode)).join(","),
+                );
+            } else {
+                service.notes.error(
+                    item,
+                    "this is not a mount; write SOURCE:TARGET or SOURCE:TARGET:ro",
+                );
+            }
+        }
+        let mut left_out = Vec::new();
+        mounts.sort_by_key(|mount| mount.source.is_none());
+        for mount in &mounts {
+            match (mount.source, mount.local_path(self.files)) {
+                // It only keeps the sources from hiding what the image has there.
+                (None, _)
+                    if left_out
+                        .iter()
+                        .any(|outer| Path::new(&mount.target).starts_with(outer)) => {}
+                (None, _) => {
+                    let name = format!(
+                        "{}_{}_{}",
+                        self.files.name,
+                        service.name,
+                        plain(&mount.target)
+                    );
+                    volume(service, mount, &name);
+                }
+                (Some(source), Some(path)) => {
+                    if self.local(service, mount, source, &path) == Content::Sources {
+                        left_out.push(mount.target.clone());
+                    }
+                }
+                (Some(source), None) if mount.is_path => node_path(service, mount, source),
+                (Some(source), None) => self.named(service, mount, source),
+            }
+        }
+        for item in node.list("tmpfs") {
+            let text = item.text().unwrap_or_default();
+            let (target, options) = text.split_once(':').unwrap_or((text, ""));
+            tmpfs(service, item, target, options);
+        }
+        for kind in ["secrets", "configs"] {
+            node.list(kind)
+                .iter()
+                .for_each(|item| self.file(service, item, kind));
+        }
+    }
+
+    fn named(&self, service: &mut Service<'_>, mount: &Mount<'_>, source: &str) {
+        let Some(declared) = self.top.get("volumes").and_then(|all| all.child(source)) else {
+            let text = format!(
+                "volume {source} is not listed under `volumes` at the top; a path begins with ./ or /"
+            );
+            return service.notes.error(mount.node, text);
+        };
+        let is_bind = declared
+            .get_text("driver_opts.o")
+            .is_some_and(|options| options.contains("bind"));
+        let has_driver = declared
+            .get_text("driver")
+            .is_some_and(|driver| driver != "local");
+        let is_external = declared.is_on("external") || declared.get("external.name").is_some();
+        let name = declared
+            .get_text("name")
+            .or_else(|| declared.get_text("external.name"));
+        match (declared.get_text("driver_opts.device"), name) {
+            (Some(device), _) if is_bind && device.starts_with('/') => node_path(service, mount, device),
+            _ if has_driver || declared.get("driver_opts").is_some() => service.notes.error(
+                declared,
+                format!(
+                    "volume {source} has a driver or options, which are not supported; create it with `docker volume \
+                     create` on the nodes, and write `external: true`"
+                ),
+            ),
+            (_, Some(name)) => volume(service, mount, name),
+            (_, None) if is_external => volume(service, mount, source),
+            (_, None) => volume(service, mount, &format!("{}_{source}", self.files.name)),
+        }
+    }
+
+    /// Mounts a path of this machine, and returns what it was taken for.
+    fn local(
+        &mut self,
+        service: &mut Service<'_>,
+        mount: &Mount<'_>,
+        source: &str,
+        path: &Path,
+    ) -> Content {
+        let (notes, node) = (service.notes, mount.node);
+        let content = match content(service, mount, path, self.files) {
+            Content::Files if self.data_folders.contains(path) => Content::Data,
+            content @ (Content::Files | Content::Data | Content::Sources) => content,
+        };
+        match content {
+            Content::Sources => {
+                let text = format!("{source} is source code, which the image has, and is left out");
+                match build_context(service, self.files)
+                    .is_some_and(|context| context.starts_with(path))
+                {
+                    true => notes.note(node, text),
+                    false => notes.warn(
+                        node,
+                        format!("{text}; if the program writes data there, use a named volume"),
+                    ),
+                }
+            }
+            Content::Files => {
+                if !mount.read_only {
+                    let text = "is sent with each release, and is read-only; what the program changes needs a volume";
+                    notes.note(node, format!("{source} {text}"));
+                }
+                if path.join(".env").exists() {
+                    notes.warn(
+                        node,
+                        format!("{source} has a file .env, which is sent along and not encrypted"),
+                    );
+                }
+                self.send(service, node, path, &mount.target);
+            }
+            Content::Data => {
+                let relative = path
+                    .strip_prefix(&self.files.dir)
+                    .unwrap_or_else(|_| Path::new(source));
+                let name = format!("{}_{}", self.files.name, plain(&relative.to_string_lossy()));
+                let is_file = Path::new(&mount.target)
+                    .extension()
+                    .is_some_and(|ending| ending != "d");
+                let first = self
+                    .folders
+                    .entry(name.clone())
+                    .or_insert_with(|| path.to_owned());
+                let declared = self
+                    .top
+                    .get("volumes")
+                    .and_then(|all| all.child(&name[self.files.name.len() + 1..]));
+                if first != path || declared.is_some() {
+                    let text = "which another folder or volume of this file is too; rename one, or use a named volume";
+                    notes.error(node, format!("{source} would be the volume {name}, {text}"));
+                } else if has_entries(path) {
+                    self.project.folders.insert(name.clone(), path.to_owned());
+                    let text =
+                        format!("{source} becomes the volume {name}, which is filled from it once");
+                    let advice =
+                        "later changes here are not sent; if it is configuration or code, add :ro";
+                    match mount.is_named_data() {
+                        true => notes.note(node, text),
+                        false => notes.warn(node, format!("{text}; {advice}")),
+                    }
+                } else if !path.exists() && is_file && path.extension().is_some() {
+                    notes.error(node, format!("there is no file {source}"));
+                } else {
+                    notes.note(node, format!("{source} becomes the volume {name}"));
+                }
+                volume(service, mount, &name);
+            }
+        }
+        content
+    }
+
+    fn send(&mut self, service: &mut Service<'_>, node: &Node, path: &Path, target: &str) {
+        match Blob::of_files(path) {
+            Ok(blob) => {
+                service.push(
+                    "volumes",
+                    node,
+                    json!({"type": "files", "source": blob.digest, "target": target}),
+                );
+                self.project.blobs.push(blob);
+            }
+            Err(error) => service
+                .notes
+                .error(node, format!("cannot read {}: {error}", path.display())),
+        }
+        let mut open = vec![path.to_owned()];
+        for _ in 0..SEARCHED_MAX {
+            let Some(path) = open.pop() else { break };
+            let mut inner = Vec::from_iter(
+                fs::read_dir(&path)
+                    .into_iter()
+                    .flatten()
+                    .flatten()
+                    .map(|one| one.path()),
+            );
+            inner.sort();
+            open.extend(inner);
+            service
+                .texts
+                .extend(path.is_file().then(|| read_text(&path).ok()).flatten());
+        }
+    }
+
+    /// One item of `secrets` or `configs`.
+    fn file(&mut self, service: &mut Service<'_>, item: &Node, kind: &str) {
+        let source = item
+            .get("source")
+            .unwrap_or(item)
+            .text()
+            .unwrap_or_default();
+        let Some(declared) = self.top.get(kind).and_then(|all| all.child(source)) else {
+            return service.notes.error(
+                item,
+                format!("{source} is not listed under `{kind}` at the top"),
+            );
+        };
+        let folder = Path::new(if kind == "secrets" {
+            "/run/secrets"
+        } else {
+            "/"
+        });
+        let target = folder
+            .join(item.get_text("target").unwrap_or(source))
+            .to_string_lossy()
+            .into_owned();
+        let file = declared
+            .get_text("file")
+            .map(|file| self.files.dir.join(file));
+        let variable = declared.get_text("environment");
+        let value = match (file, variable, declared.get("content").and_then(Node::text)) {
+            (Some(path), ..) if kind == "configs" => {
+                return self.send(service, declared, &path, &target);
+            }
+            (Some(path), ..) => read_secret(&path)
+                .map_err(|error| format!("cannot read {}: {error}", path.display())),
+            (_, Some(name), _) => {
+                let value = self.files.variables.get(name).map(Vec::from);
+                value.ok_or_else(|| {
+                    format!("variable {name} has no value; set it in .env or in the shell")
+                })
+            }
+            (_, _, Some(text)) => {
+                service.texts.push(text.to_owned());
+                Ok(text.into())
+            }
+            // The setting of that name, which `maelctl cfg put` has made.
+            _ if declared.get("external").is_some() => {
+                let name = declared.get_text("name").unwrap_or(source);
+                return service.push("cfg", item, json!({"name": name, "file": target}));
+            }
+            _ => Err(format!("{source} has neither file nor environment")),
+        };
+        match value {
+            Ok(value) if value.len() > VALUE_MAX => {
+                service.notes.error(
+                    declared,
+                    format!("{source} has more than {VALUE_MAX} bytes; mount it under volumes"),
+                );
+            }
+            Ok(value) => {
+                let name = format!("{kind}.{}", plain(source));
+                service.push("cfg", item, json!({"name": name, "file": target}));
+                service.secrets.insert(name, Some(value));
+            }
+            Err(problem) => service.notes.error(declared, problem),
+        }
+    }
+}
+
+/// At most one byte more than a secret may have.
+fn read_secret(path: &Path) -> std::io::Result<Vec<u8>> {
+    let (mut bytes, file) = (Vec::new(), fs::File::open(path)?);
+    std::io::Read::read_to_end(
+        &mut std::io::Read::take(file, VALUE_MAX as u64 + 1),
+        &mut bytes,
+    )?;
+    Ok(bytes)
+}
+
+fn volume(service: &mut Service<'_>, mount: &Mount<'_>, name: &str) {
+    let Mount {
+        target, read_only, ..
+    } = mount;
+    service.push(
+        "volumes",
+        mount.node,
+        json!({"type": "volume", "source": name, "target": target, "read_only": read_only}),
+    );
+}
+
+fn tmpfs(service: &mut Service<'_>, node: &Node, target: &str, options: &str) {
+    service.push(
+        "volumes",
+        node,
+        json!({"type": "tmpfs", "target": target, "options": options}),
+    );
+}
+
+/// Mounts a path of whichever node runs the instance.
+fn node_path(service: &mut Service<'_>, mount: &Mount<'_>, source: &str) {
+    let Mount {
+        node,
+        target,
+        read_only,
+        ..
+    } = mount;
+    if source.ends_with("docker.sock") {
+        let own = service.own("volumes").map(Node::items).unwrap_or_default();
+        if !own
+            .iter()
+            .filter_map(Mount::parse)
+            .any(|own| own.target == *target)
+        {
+            let text = format!(
+                "the socket of Docker shows only the containers of one node, and gives power over that node; a proxy \
+                 that reads their labels is not needed, because `ports` and event sources route requests. If the \
+                 socket is meant, move this line to `x-maelstrom: {{volumes: [{source}:{target}{}]}}`",
+                if *read_only { ":ro" } else { "" }
+            );
+            service.notes.error(node, text);
+        }
+        return;
+    }
+    let is_system = ["/dev", "/proc", "/sys", "/etc/localtime", "/etc/timezone"]
+        .iter()
+        .any(|one| source.starts_with(one));
+    if !is_system
+        && service
+            .own("constraints")
+            .or_else(|| service.node.get("deploy.placement"))
+            .is_none()
+    {
+        let text = "is a path of whichever node runs the service; use a named volume, or choose the node with \
+                    `x-maelstrom: {constraints: [node=NAME]}`";
+        service.notes.warn(node, format!("{source} {text}"));
+    }
+    let creates = node.text().is_some() || node.is_on("bind.create_host_path");
+    let (source, options) = (
+        normal(Path::new(source)),
+        (creates && !is_system).then_some(CREATE),
+    );
+    let bind = json!({"type": "bind", "source": source, "target": target, "read_only": read_only, "options": options});
+    service.push("volumes", node, bind);
+}

@@ -1,0 +1,108 @@
+//! What the user is told about the files of a project, each with its place.
+
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::fmt;
+use std::rc::Rc;
+
+use super::yaml::Node;
+
+/// A line of a file.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Place {
+    pub(super) file: Rc<str>,
+    /// From 1.
+    pub(super) line: usize,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Level {
+    /// Says what was chosen where the file leaves a choice.
+    Note,
+    /// Something works otherwise than with docker compose.
+    Warning,
+    /// Nothing is changed.
+    Error,
+}
+
+/// One line for the user.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Note {
+    pub level: Level,
+    place: Option<Place>,
+    text: String,
+}
+
+impl fmt::Display for Note {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self.level {
+            Level::Note => "note: ",
+            Level::Warning => "warning: ",
+            Level::Error => "error: ",
+        })?;
+        if let Some(Place { file, line }) = &self.place {
+            write!(f, "{file}:{line}: ")?;
+        }
+        f.write_str(&self.text)
+    }
+}
+
+/// Collects notes. What an anchor repeats in many services is told once.
+#[derive(Debug, Default)]
+pub struct Notes {
+    all: RefCell<BTreeSet<Note>>,
+    harmless: RefCell<BTreeSet<String>>,
+}
+
+impl Notes {
+    pub(super) fn add(&self, level: Level, place: Option<&Place>, text: impl Into<String>) {
+        let (place, text) = (place.cloned(), text.into());
+        self.all.borrow_mut().insert(Note { level, place, text });
+    }
+
+    pub(super) fn error(&self, at: &Node, text: impl Into<String>) {
+        self.add(Level::Error, Some(&at.place), text);
+    }
+
+    pub(super) fn warn(&self, at: &Node, text: impl Into<String>) {
+        self.add(Level::Warning, Some(&at.place), text);
+    }
+
+    pub(super) fn note(&self, at: &Node, text: impl Into<String>) {
+        self.add(Level::Note, Some(&at.place), text);
+    }
+
+    /// An error without a place.
+    pub(super) fn fail(&self, text: impl Into<String>) {
+        self.add(Level::Error, None, text);
+    }
+
+    /// A note without a place.
+    pub(super) fn tell(&self, text: impl Into<String>) {
+        self.add(Level::Note, None, text);
+    }
+
+    /// A key that means nothing here, and that nobody will miss.
+    pub(super) fn harmless(&self, key: &str) {
+        self.harmless.borrow_mut().insert(key.to_owned());
+    }
+
+    pub fn has_errors(&self) -> bool {
+        self.all
+            .borrow()
+            .iter()
+            .any(|note| note.level == Level::Error)
+    }
+
+    /// Takes all notes: the errors last, and each level in the order of the files.
+    pub fn take(&self) -> Vec<Note> {
+        let harmless = Vec::from_iter(self.harmless.take());
+        if !harmless.is_empty() {
+            self.tell(format!(
+                "not needed here, and ignored: {}",
+                harmless.join(", ")
+            ));
+        }
+        Vec::from_iter(self.all.take())
+    }
+}

@@ -1,0 +1,521 @@
+//! One service of a compose file on its way to a component, and the keys that concern no other service.
+
+use std::collections::BTreeMap;
+
+use serde_json::{Value as Json, json};
+
+use super::Files;
+use super::docker::Build;
+use super::notes::Notes;
+use super::variables::{COMMANDS, argument_setting};
+use super::yaml::{Node, Value, read_text};
+use crate::model::cfg::{CfgName, VALUE_MAX};
+use crate::model::component::START_TIMEOUT;
+use crate::model::units::{format_duration, parse_duration};
+
+/// The keys whose value is that of a field as it is.
+const PLAIN: [(&str, &str); 21] = [
+    ("user", "user"),
+    ("working_dir", "cwd"),
+    ("hostname", "hostname"),
+    ("cap_add", "cap_add"),
+    ("cap_drop", "cap_drop"),
+    ("security_opt", "security_opt"),
+    ("sysctls", "sysctls"),
+    ("stop_signal", "stop.signal"),
+    ("stop_grace_period", "stop.grace"),
+    ("logging.driver", "log.driver"),
+    ("logging.options", "log.options"),
+    ("deploy.update_config.order", "restart"),
+    ("healthcheck.interval", "health.interval"),
+    ("healthcheck.timeout", "health.timeout"),
+    ("healthcheck.retries", "health.failures"),
+    // 0 and -1 stand for no limit in these.
+    ("pids_limit", "pids_limit"),
+    ("deploy.resources.limits.pids", "pids_limit"),
+    ("cpus", "cpu"),
+    ("deploy.resources.limits.cpus", "cpu"),
+    ("command", "command"),
+    ("entrypoint", "entrypoint"),
+];
+
+/// The keys that are amounts of bytes.
+const SIZES: [(&str, &str); 5] = [
+    ("shm_size", "shm_size"),
+    ("mem_limit", "memory.limit"),
+    ("deploy.resources.limits.memory", "memory.limit"),
+    ("mem_reservation", "memory.reserve"),
+    ("deploy.resources.reservations.memory", "memory.reserve"),
+];
+
+/// The parts of a variable's name that show a secret.
+const SECRET_WORDS: [&str; 10] = [
+    "PASS",
+    "PWD",
+    "SECRET",
+    "TOKEN",
+    "KEY",
+    "SALT",
+    "CREDENTIAL",
+    "PRIVATE",
+    "AUTH",
+    "DSN",
+];
+
+#[derive(Debug)]
+pub(super) struct Service<'a> {
+    pub(super) name: &'a str,
+    /// `PROJECT-service`.
+    pub(super) component: String,
+    /// With the values of its variables.
+    pub(super) node: Node,
+    pub(super) notes: &'a Notes,
+    /// The definition so far, and for each of its fields the key that it is from.
+    pub(super) doc: Json,
+    pub(super) origins: BTreeMap<String, Node>,
+    /// All its variables, the secret ones included.
+    pub(super) environment: BTreeMap<String, String>,
+    /// `None` keeps the value that the cluster has.
+    pub(super) secrets: BTreeMap<String, Option<Vec<u8>>>,
+    /// The text of its command and configuration files, in which it may name other services.
+    pub(super) texts: Vec<String>,
+}
+
+impl Service<'_> {
+    /// Sets `FIELD` or `GROUP.FIELD`.
+    pub(super) fn set(&mut self, field: &str, from: &Node, value: impl Into<Json>) {
+        *field
+            .split('.')
+            .fold(&mut self.doc, |doc, part| &mut doc[part]) = value.into();
+        self.origins.insert(field.to_owned(), from.clone());
+    }
+
+    /// Adds an item to a list.
+    pub(super) fn push(&mut self, field: &str, from: &Node, value: impl Into<Json>) {
+        let mut items = self.doc[field]
+            .take()
+            .as_array()
+            .cloned()
+            .unwrap_or_default();
+        self.origins
+            .insert(format!("{field}[{}]", items.len()), from.clone());
+        items.push(value.into());
+        self.doc[field] = items.into();
+    }
+
+    /// A key below `x-maelstrom`.
+    pub(super) fn own(&self, path: &str) -> Option<&Node> {
+        self.node.get("x-maelstrom")?.get(path)
+    }
+
+    /// The name of its image without registry and tag, such as `postgres`.
+    pub(super) fn image_name(&self) -> &str {
+        let image = self.doc["image"].as_str().unwrap_or_default();
+        let last = image
+            .split('@')
+            .next()
+            .and_then(|name| name.rsplit('/').next());
+        last.and_then(|last| last.split(':').next())
+            .unwrap_or_default()
+    }
+
+    /// Takes the keys that need no other service.
+    pub(super) fn read(&mut self, files: &Files) {
+        let node = self.node.clone();
+        for (key, field) in PLAIN {
+            let is_limit = ["pids_limit", "cpu"].contains(&field);
+            match node.get(key).map(|one| (one, one.text())) {
+                Some((one, Some(""))) if key == "entrypoint" => self.set(field, one, json!([""])),
+                Some((one, None)) if key == "entrypoint" && one.items().is_empty() => {
+                    self.set(field, one, json!([""]))
+                }
+                Some((_, Some(text)))
+                    if text.is_empty() || is_limit && text.parse().is_ok_and(|n: f64| n <= 0.0) => {
+                }
+                Some((one, _)) => self.set(field, one, one.json()),
+                None => {}
+            }
+        }
+        for (field, one) in SIZES
+            .iter()
+            .filter_map(|(key, field)| Some((field, node.get(key)?)))
+        {
+            match one.text().and_then(bytes) {
+                Some(0) => {}
+                Some(bytes) => self.set(field, one, bytes),
+                None => self
+                    .notes
+                    .error(one, "this is not an amount of bytes, such as 512m or 2g"),
+            }
+        }
+        for (key, one) in ["init", "read_only"]
+            .iter()
+            .filter_map(|key| Some((key, node.get(key)?)))
+        {
+            self.set(key, one, one.is_true());
+        }
+        if let Some(labels) = node.get("labels") {
+            let pairs = labels.pairs().into_iter();
+            let pairs =
+                pairs.map(|(name, value)| (name, Json::from(value.text().unwrap_or_default())));
+            self.set("labels", labels, Json::from_iter(pairs));
+        }
+        if let Some((policy, text)) = node.get("pull_policy").zip(node.get_text("pull_policy")) {
+            // A tag is looked up at each release anyway, and then the image never changes.
+            if !["always", "missing", "if_not_present", "never", "build"].contains(&text) {
+                self.notes.warn(
+                    policy,
+                    format!("pull_policy {text} is ignored: a tag is looked up at each apply"),
+                );
+            }
+        }
+        self.read_lists(&node);
+        self.read_health(&node);
+        self.read_environment(&node, files);
+        self.read_privileges(&node);
+        let words = ["command", "entrypoint", "healthcheck.test"]
+            .iter()
+            .map(|key| node.list(key));
+        let lines =
+            words.map(|words| Vec::from_iter(words.iter().filter_map(Node::text)).join(" "));
+        self.texts.extend(lines);
+    }
+
+    fn read_lists(&mut self, node: &Node) {
+        if let Some(all) = node.get("ulimits") {
+            let limit = |(name, one): &(String, Node)| {
+                let [soft, hard] = ["soft", "hard"]
+                    .map(|key| one.get(key).unwrap_or(one).text().unwrap_or_default());
+                (name.clone(), Json::from(format!("{soft}:{hard}")))
+            };
+            self.set(
+                "ulimits",
+                all,
+                Json::from_iter(all.entries().iter().map(limit)),
+            );
+        }
+        for one in node.list("extra_hosts") {
+            let addresses = one
+                .entries()
+                .iter()
+                .flat_map(|(name, all)| all.items().iter().map(move |one| (name, one)));
+            for (name, address) in addresses {
+                self.push(
+                    "extra_hosts",
+                    address,
+                    format!("{name}:{}", address.text().unwrap_or_default()),
+                );
+            }
+            if !one.is_map() {
+                self.push("extra_hosts", one, one.json());
+            }
+        }
+        for one in node.list("devices") {
+            let parts = ["source", "target", "permissions"]
+                .iter()
+                .filter_map(|key| one.get_text(key));
+            self.push(
+                "devices",
+                one,
+                one.text()
+                    .map_or_else(|| Vec::from_iter(parts).join(":"), str::to_owned),
+            );
+        }
+        for one in node.list("deploy.placement.constraints") {
+            let text = one.text().unwrap_or_default().replace(' ', "");
+            match (text.strip_prefix("node.labels."), text.strip_prefix("node.hostname")) {
+                (Some(label), _) => self.push("constraints", one, label),
+                (_, Some(name)) => self.push("constraints", one, format!("node{name}")),
+                _ => self.notes.warn(one, "this constraint is ignored: all nodes are equal; use node.hostname or node.labels.NAME"),
+            }
+        }
+    }
+
+    fn read_health(&mut self, node: &Node) {
+        let Some(check) = node.get("healthcheck") else {
+            return;
+        };
+        let words = Vec::from_iter(check.list("test").iter().filter_map(Node::text));
+        let command = match (check.get_text("test"), &words[..]) {
+            (_, ["NONE"]) => None,
+            _ if check.is_on("disable") => None,
+            (Some(line), _) => Some(json!(["/bin/sh", "-c", line])),
+            (None, ["CMD-SHELL", line @ ..]) => Some(json!(["/bin/sh", "-c", line.join(" ")])),
+            (None, ["CMD", words @ ..]) => Some(json!(words)),
+            (None, []) => None,
+            (None, _) => {
+                return self.notes.error(
+                    check,
+                    "healthcheck.test must begin with CMD, CMD-SHELL or NONE",
+                );
+            }
+        };
+        if let Some(command) = command {
+            self.set("health.command", check, command);
+            // The defaults of Docker.
+            for field in ["interval", "timeout"]
+                .into_iter()
+                .filter(|field| check.get(field).is_none())
+            {
+                self.set(&format!("health.{field}"), check, "30s");
+            }
+        } else if check.is_on("disable") || words == ["NONE"] {
+            self.set("health.command", check, json!([""]));
+        }
+        let time = |key| {
+            check
+                .get_text(key)
+                .and_then(|text| parse_duration(text).ok())
+        };
+        let retries = check
+            .get_text("retries")
+            .and_then(|text| text.parse().ok())
+            .unwrap_or(3);
+        let tries = time("interval").unwrap_or_default().saturating_mul(retries);
+        let longest = time("start_period")
+            .unwrap_or_default()
+            .saturating_add(tries);
+        if longest > START_TIMEOUT {
+            let longest = longest.min(START_TIMEOUT * 12);
+            self.set("start_timeout", check, format_duration(longest));
+            self.set("rollout.deadline", check, format_duration(longest * 2));
+        }
+    }
+
+    fn read_environment(&mut self, node: &Node, files: &Files) {
+        for one in node.list("env_file") {
+            let path = one.get("path").unwrap_or(one).text().unwrap_or_default();
+            match read_text(&files.dir.join(path)) {
+                Ok(text) if one.get_text("format") == Some("raw") => {
+                    let pairs = text
+                        .lines()
+                        .filter(|line| !line.starts_with('#'))
+                        .filter_map(|line| line.split_once('='));
+                    self.environment
+                        .extend(pairs.map(|(name, value)| (name.to_owned(), value.to_owned())));
+                }
+                Ok(text) => self
+                    .environment
+                    .extend(files.variables.env_file(&text, path, self.notes)),
+                Err(_)
+                    if one
+                        .get("required")
+                        .is_some_and(|required| !required.is_true()) => {}
+                Err(error) => self
+                    .notes
+                    .error(one, format!("cannot read {path}: {error}")),
+            }
+            self.origins.insert("env".to_owned(), one.clone());
+        }
+        for (name, value) in node.get("environment").map(Node::pairs).unwrap_or_default() {
+            self.origins.insert(format!("env.{name}"), value.clone());
+            match (&value.value, files.variables.get(&name)) {
+                (Value::Text(text), _) => drop(self.environment.insert(name, text.clone())),
+                (Value::Null, Some(text)) => drop(self.environment.insert(name, text.to_owned())),
+                (Value::Null, None) => {
+                    self.environment.remove(&name);
+                    self.notes.note(
+                        &value,
+                        format!("variable {name} has no value here, so it is not set"),
+                    );
+                }
+                (Value::List(_) | Value::Map(_), _) => self
+                    .notes
+                    .error(&value, format!("{name} must be a single value")),
+            }
+        }
+        let made_of_secrets = self.find_secrets(files);
+        for (name, value) in &self.environment {
+            if is_secret(name, value) || made_of_secrets.contains(name) && fits_setting(name, value)
+            {
+                self.secrets
+                    .insert(name.clone(), Some(value.clone().into_bytes()));
+            } else if !(name == "PORT" && value.is_empty()) {
+                self.doc["env"][name] = value.as_str().into();
+            }
+        }
+        let kept = self
+            .own("secrets")
+            .map(Node::items)
+            .unwrap_or_default()
+            .iter()
+            .filter_map(Node::text);
+        self.secrets
+            .extend(Vec::from_iter(kept.map(|name| (name.to_owned(), None))));
+    }
+
+    /// Returns the variables into which a secret is filled. A secret in a command becomes a setting, and where that
+    /// is impossible there is a warning.
+    fn find_secrets(&mut self, files: &Files) -> Vec<String> {
+        let written = files
+            .root
+            .get("services")
+            .and_then(|all| all.child(self.name));
+        for key in COMMANDS.into_iter().chain(["labels"]) {
+            let Some(node) = written.and_then(|service| service.get(key)) else {
+                continue;
+            };
+            for (name, value) in files.variables.secrets_in(node) {
+                if let Some(setting) = argument_setting(&name, value).filter(|_| key != "labels") {
+                    self.secrets.insert(setting, Some(value.into()));
+                    continue;
+                }
+                let text = format!(
+                    "{key} gets the value of {name}, which `comp show` and `export` then print; to keep it secret, \
+                     pass it in `environment`, and let a shell read $${name}"
+                );
+                self.notes.warn(node, text);
+            }
+        }
+        let pairs = written.and_then(|service| service.get("environment"));
+        let pairs = pairs.map(Node::pairs).unwrap_or_default().into_iter();
+        let secret = pairs.filter(|(_, value)| !files.variables.secrets_in(value).is_empty());
+        secret.map(|(name, _)| name).collect()
+    }
+
+    /// What gives a container power over its node must be said a second time.
+    fn read_privileges(&self, node: &Node) {
+        if let Some(one) = node
+            .get("privileged")
+            .filter(|one| one.is_true() && self.own("privileged").is_none())
+        {
+            let text = "privileged gives the container all of whichever node it runs on; if that is meant, add \
+                        `x-maelstrom: {privileged: true}`, else use cap_add and devices";
+            self.notes.error(one, text);
+        }
+        let Some(mode) = node
+            .get("network_mode")
+            .filter(|_| self.own("network").is_none())
+        else {
+            return;
+        };
+        match mode.text().unwrap_or_default() {
+            "" | "bridge" | "default" => self.notes.harmless("network_mode"),
+            "none" => self.notes.warn(mode, "network_mode none is ignored: the container can reach the internet"),
+            "host" => self.notes.error(
+                mode,
+                "network_mode host opens the ports of the container on whichever node it runs on, and allows one \
+                 instance per node; if that is meant, add `x-maelstrom: {network: host}`, else publish its ports",
+            ),
+            other => self.notes.error(
+                mode,
+                format!(
+                    "network_mode {other} is not supported: instances may be on different nodes, and share no \
+                     network; call the other service by its name, or run both programs in one container"
+                ),
+            ),
+        }
+    }
+
+    /// Sets the image. Returns how it is built, if it is.
+    pub(super) fn read_image(&mut self, files: &Files) -> Option<Build> {
+        let node = self.node.clone();
+        let image = node.get("image").filter(|image| image.text() != Some(""));
+        image
+            .iter()
+            .for_each(|image| self.set("image", image, image.json()));
+        let Some(build) = node.get("build") else {
+            if image.is_none() && self.own("image").or_else(|| self.own("command")).is_none() {
+                let lack = format!("service {} has neither image nor build", self.name);
+                match node.get("command") {
+                    Some(command) => self.notes.note(
+                        command,
+                        format!("{lack}, so its command runs as a program, on nodes with `--runtime process`"),
+                    ),
+                    None => self.notes.error(&node, lack),
+                }
+            }
+            return None;
+        };
+        let context = build
+            .text()
+            .or_else(|| build.get_text("context"))
+            .unwrap_or(".");
+        let is_remote = context.contains("://") || context.starts_with("git@");
+        let dir = files.dir.join(context);
+        let file = dir.join(build.get_text("dockerfile").unwrap_or("Dockerfile"));
+        if !is_remote && !file.exists() && build.get("dockerfile_inline").is_none() {
+            let missing = format!("there is no {}", super::mounts::normal(&file).display());
+            match image {
+                Some(_) => self
+                    .notes
+                    .note(build, format!("{missing}, so the image is used as it is")),
+                None => self.notes.error(build, missing),
+            }
+            return None;
+        }
+        if image.is_none() {
+            self.set("image", build, self.component.clone());
+        }
+        let mut new = Build {
+            platform: node.get_text("platform").map(str::to_owned),
+            ..Build::default()
+        };
+        let named = build.get_text("dockerfile").map(|name| {
+            if is_remote {
+                name.into()
+            } else {
+                file.to_string_lossy()
+            }
+        });
+        new.arguments
+            .extend(named.map(|file| format!("--file={file}")));
+        let values = ["target", "network"]
+            .iter()
+            .filter_map(|key| Some(format!("--{key}={}", build.get_text(key)?)));
+        new.arguments.extend(values);
+        let flags = ["pull", "no_cache"].iter().filter(|key| build.is_on(key));
+        new.arguments
+            .extend(flags.map(|key| format!("--{}", key.replace('_', "-"))));
+        for (name, value) in build.get("args").map(Node::pairs).unwrap_or_default() {
+            match value.text().or_else(|| files.variables.get(&name)) {
+                Some(value) if is_secret(&name, value) => {
+                    new.arguments.push(format!("--build-arg={name}"));
+                    new.variables.insert(name, value.to_owned());
+                }
+                Some(value) => new.arguments.push(format!("--build-arg={name}={value}")),
+                None => {}
+            }
+        }
+        new.arguments.push(if is_remote {
+            context.to_owned()
+        } else {
+            dir.to_string_lossy().into_owned()
+        });
+        Some(new)
+    }
+}
+
+/// Whether a variable is stored encrypted and never shown: its name says so, or it is a URL with a password. A
+/// value that a setting cannot hold exactly is none.
+pub(super) fn is_secret(name: &str, value: &str) -> bool {
+    let upper = name.to_ascii_uppercase();
+    let is_named = SECRET_WORDS.iter().any(|word| upper.contains(word)) || upper.ends_with("_PW");
+    let login = value
+        .split_once("://")
+        .and_then(|(_, rest)| rest.rsplit_once('@'));
+    let has_password = login.is_some_and(|(login, _)| login.contains(':'))
+        || ["password=", "pwd="]
+            .iter()
+            .any(|one| value.to_ascii_lowercase().contains(one));
+    (is_named && !upper.ends_with("_FILE") || has_password) && fits_setting(name, value)
+}
+
+fn fits_setting(name: &str, value: &str) -> bool {
+    name.parse::<CfgName>().is_ok() && (1..=VALUE_MAX).contains(&value.len())
+}
+
+/// An amount of bytes as Docker reads it: `512m` and `512MB` are 512 MiB.
+pub(super) fn bytes(text: &str) -> Option<u64> {
+    let lower = text.trim().to_ascii_lowercase();
+    let rest = lower.trim_end_matches('b').trim_end_matches('i');
+    let unit = "kmgt".find(|unit| rest.ends_with(unit));
+    let number: f64 = rest[..rest.len() - usize::from(unit.is_some())]
+        .trim()
+        .parse()
+        .ok()?;
+    let factor = unit.map_or(1, |unit| 1_u64 << (10 * (unit + 1)));
+    number
+        .is_finite()
+        .then_some((number.max(0.0) * factor as f64) as u64)
+}

@@ -1,0 +1,452 @@
+//! What compose files become, and what their authors are told.
+
+use std::sync::Arc;
+
+use serde_json::{Value as Json, json};
+
+use super::keys::{SERVICE, TOP, Treatment};
+use super::*;
+use crate::model::blob::Manifest;
+
+/// The project in a folder with these files, and all its notes.
+fn read(files: &[(&str, &str)]) -> (Option<Project>, String) {
+    let dir = tempfile::tempdir().expect("a folder");
+    for (name, text) in files {
+        let path = dir.path().join(name);
+        std::fs::create_dir_all(path.parent().expect("a folder")).expect("folders");
+        std::fs::write(path, text).expect("written");
+    }
+    let options = Options {
+        name: Some("p".to_owned()),
+        environment: [("FROM_SHELL".to_owned(), "shell".to_owned())].into(),
+        working_dir: dir.path().to_owned(),
+        ..Options::default()
+    };
+    let notes = Notes::default();
+    let project =
+        Files::open(&options, &notes).and_then(|files| files.translate(None, true, &notes));
+    (
+        project,
+        String::from_iter(notes.take().iter().map(|note| format!("{note}\n"))),
+    )
+}
+
+fn good(files: &[(&str, &str)]) -> Project {
+    let (project, notes) = read(files);
+    project.expect(&notes)
+}
+
+fn doc<'a>(project: &'a Project, service: &str) -> &'a Json {
+    &project.spec.components[&format!("p-{service}")].definition
+}
+
+#[test]
+fn the_manual_has_the_table_of_keys() {
+    let row = |(keys, how): &(&str, Treatment)| {
+        let keys = keys
+            .split(' ')
+            .map(|key| format!("`{}`", key.replace("[]", "").replace(".*", "")));
+        let text = match how {
+            Treatment::Taken(text) => (*text).to_owned(),
+            Treatment::Harmless => "not needed".to_owned(),
+            Treatment::Ignored(text) => format!("**warning:** {text}"),
+            Treatment::Refused(text) => format!("**error:** {text}"),
+        };
+        format!("| {} | {text} |\n", Vec::from_iter(keys).join(", "))
+    };
+    for table in [SERVICE, TOP] {
+        let rows = format!(
+            "| --- | --- |\n{}\n",
+            String::from_iter(table.iter().map(row))
+        );
+        assert!(
+            include_str!("../../docs/compose.md").contains(&rows),
+            "docs/compose.md needs:\n{rows}"
+        );
+    }
+}
+
+#[test]
+fn variables_have_the_values_that_docker_compose_gives_them() {
+    let env = "A=1 # note\nexport B = 'x $A # y'\nC=\"${A}\\n\\$A\"\nD=\"two\nlines\"\nEMPTY=\nFROM_SHELL=file\r\nE=a#b\n";
+    let cases = [
+        ("$A ${B}", "1 x $A # y"),
+        ("$C|$D|$E", "1\n$A|two\nlines|a#b"),
+        ("${EMPTY:-d} ${EMPTY-d} ${NONE-${NONE:-${A}}}", "d  1"),
+        ("${A:+y}${NONE:+y}${EMPTY+y} ${A:-${NONE:?}}", "yy 1"),
+        ("$$A $ 5$ $1 $FROM_SHELL", "$A $ 5$ $1 shell"),
+    ];
+    for (text, value) in cases {
+        let file = format!(
+            "services: {{a: {{image: x, expose: [1], environment: {{V: '{text}', N: 1.10, O: no}}}}}}"
+        );
+        let (project, notes) = read(&[("compose.yaml", &file), (".env", env)]);
+        assert_eq!(
+            doc(&project.expect(&notes), "a")["env"],
+            json!({"V": value, "N": "1.10", "O": "no"})
+        );
+        assert_eq!(notes, "");
+    }
+}
+
+#[test]
+fn what_is_wrong_is_named_with_its_line() {
+    let bomb = (1..30).map(|n| format!("x-{n}: &a{n} [*a{0}, *a{0}]\n", n - 1));
+    let bomb = format!("x-0: &a0 x\n{}", String::from_iter(bomb));
+    let service = |more: &str| format!("services:\n  a:\n    image: x\n    {more}\n");
+    for (file, note) in [
+        (
+            "services:\n\ta: {}".to_owned(),
+            "error: compose.yaml:2: the line is indented with a tab",
+        ),
+        (bomb, "the aliases repeat too much"),
+        (String::new(), "this is no compose file"),
+        (
+            service("image: y"),
+            "error: compose.yaml:4: the key image is there a second time",
+        ),
+        (
+            service("enviroment: []"),
+            "error: compose.yaml:4: enviroment is not a key of a compose file; did you mean environment?",
+        ),
+        (
+            service("command: a $UNSET"),
+            "warning: compose.yaml:4: variable UNSET has no value",
+        ),
+        (
+            service("user: ${U:?say who}"),
+            "error: compose.yaml:4: variable U has no value: say who",
+        ),
+        (
+            service("user: ${U"),
+            "error: compose.yaml:4: a ${ is not closed",
+        ),
+        (
+            service("dns: 1.1.1.1"),
+            "warning: compose.yaml:4: dns is ignored",
+        ),
+        (service("tty: true"), "not needed here, and ignored: tty"),
+        (
+            service("stop_signal: NONE"),
+            "error: compose.yaml:4: field stop.signal",
+        ),
+        (
+            service("x-maelstrom: {idel: 5m}"),
+            "error: compose.yaml:4: field idel",
+        ),
+        (
+            service("volumes: [data:/data]"),
+            "error: compose.yaml:4: volume data is not listed",
+        ),
+        (
+            service("volumes: [./no.conf:/etc/no.conf]"),
+            "error: compose.yaml:4: there is no file ./no.conf",
+        ),
+        (
+            service("ports: ['80:http']"),
+            "error: compose.yaml:4: this is not [[ADDRESS:]",
+        ),
+        (
+            service("depends_on: [b]"),
+            "error: compose.yaml:4: a depends on b, and there is no such service",
+        ),
+        (
+            service("restart: alwys"),
+            "error: compose.yaml:4: restart must be one of no,",
+        ),
+        (
+            service("expose: [abc]"),
+            "error: compose.yaml:4: this is not a port",
+        ),
+        (
+            service("ports: ['80:80/sctp']"),
+            "error: compose.yaml:4: this is not [[ADDRESS:]",
+        ),
+        (
+            service("ports: ['10.0.0.1:25:25']"),
+            "warning: compose.yaml:4: the address is ignored",
+        ),
+        (
+            service("volumes: [./x:/x:readonly]"),
+            "error: compose.yaml:4: this is not a mount",
+        ),
+        (
+            service("volumes: [./a/b:/x, ./a_b:/y]"),
+            "error: compose.yaml:4: ./a_b would be the volume p_a_b",
+        ),
+        (
+            service("volumes: [./data:/x]\nvolumes: {data: }"),
+            "error: compose.yaml:4: ./data would be the volume p_data",
+        ),
+        (service("depends_on: [a]"), "a depend on each other"),
+        (service("extends: a"), "it extends this one"),
+    ] {
+        let notes = read(&[("compose.yaml", &file)]).1;
+        assert!(notes.contains(note), "{note:?} is not in:\n{notes}");
+    }
+}
+
+#[test]
+fn many_aliases_of_few_anchors_are_read() {
+    let services = (0..71).map(|n| format!("  s{n}: {{<<: *a, environment: *e}}\n"));
+    let file = format!(
+        "x-a: &a {{image: x, command: w}}\nx-e: &e {{A: b}}\nservices:\n{}",
+        String::from_iter(services)
+    );
+    assert_eq!(
+        doc(&good(&[("compose.yaml", &file)]), "s70")["env"]["A"],
+        "b"
+    );
+}
+
+#[test]
+fn a_second_file_and_extends_are_merged_as_by_docker_compose() {
+    let first = "services:
+  base: {image: x, profiles: [never], user: one, environment: [A=1, B=1]}
+  a:
+    extends: base
+    profiles: !reset []
+    command: [one, two]
+    ports: ['80:80']
+    volumes: [/x:/data, /y:/other]
+";
+    let second = "services:
+  a: {command: [three], environment: {B: 2}, ports: !override ['81:81'], volumes: [/z:/data]}
+";
+    let project = good(&[("compose.yaml", first), ("compose.override.yml", second)]);
+    let doc = doc(&project, "a");
+    let sources = Vec::from_iter(
+        doc["volumes"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .map(|one| &one["source"]),
+    );
+    assert_eq!(
+        json!([
+            doc["user"],
+            doc["command"],
+            doc["env"],
+            doc["port"],
+            sources
+        ]),
+        json!(["one", ["three"], {"A": "1", "B": "2"}, 81, ["/y", "/z"]])
+    );
+}
+
+#[test]
+fn a_service_is_a_server_a_worker_or_a_job_by_what_the_others_say_of_it() {
+    let file = "services:
+  web: {image: app, restart: always, ports: ['80:3000'], depends_on: [queue, search], environment: {API: 'http://api:9000'}}
+  api: {image: api, command: serve}
+  queue: {image: app, command: work queue}
+  redis: {image: 'docker.io/library/redis:7', command: --save 60 1, restart: 'no'}
+  once: {image: app, restart: 'no', command: go}
+  create-buckets: {image: mc, entrypoint: mb}
+  search: {image: search}
+";
+    let project = good(&[("compose.yaml", file)]);
+    let kinds = [
+        "web",
+        "api",
+        "queue",
+        "redis",
+        "once",
+        "create-buckets",
+        "search",
+    ]
+    .map(|name| &doc(&project, name)["kind"]);
+    assert_eq!(
+        json!(kinds),
+        json!([
+            "service", "service", "worker", "service", "job", "job", null
+        ])
+    );
+    assert_eq!(
+        doc(&project, "web")["uses"],
+        json!(["api=p-api", "redis=p-redis", "search=p-search"])
+    );
+    assert_eq!(doc(&project, "api")["expose"], json!([9000]));
+    assert_eq!(
+        doc(&project, "redis").get("uses"),
+        None,
+        "a new service does not restart a store"
+    );
+}
+
+#[test]
+fn http_gets_host_names_other_protocols_a_port_and_a_database_nothing() {
+    let file = "services:
+  git: {image: git, ports: ['3000:3000', '2222:22', '9000:9000']}
+  my_ui: {image: ui, ports: [{target: 80, published: 8080}]}
+  admin: {image: adminer, ports: ['127.0.0.1:8081:8080']}
+  db: {image: own, ports: ['5432:5432']}
+";
+    let sources = good(&[("compose.yaml", file)]).spec.sources;
+    assert_eq!(
+        json!(sources),
+        json!({
+            "p-git": {"component": "p-git", "http": {"host": "git.p.localhost"}},
+            "p-git-22": {"component": "p-git", "tcp": {"listen": 2222, "port": 22}},
+            "p-git-9000": {"component": "p-git", "http": {"host": "9000.git.p.localhost", "port": 9000}},
+            "p-my_ui": {"component": "p-my_ui", "http": {"host": "my-ui.p.localhost"}},
+        })
+    );
+}
+
+#[test]
+fn a_path_beside_the_file_is_sent_becomes_a_volume_or_is_left_out() {
+    let file = "services:
+  app:
+    build: .
+    expose: [80]
+    volumes: ['.:/src', /src/node_modules, './static:/static', './uploads:/uploads', './init:/docker-entrypoint-initdb.d']
+  proxy:
+    image: proxy
+    ports: ['80:80']
+    volumes: ['./uploads:/www:ro', './app.conf:/etc/app.conf', '/srv/logs:/logs']
+";
+    let others = [
+        "Dockerfile",
+        "static/a",
+        "uploads/a",
+        "init/a.sql",
+        "app.conf",
+    ]
+    .map(|name| (name, ""));
+    let project = good(&[&[("compose.yaml", file)], &others[..]].concat());
+    let mounts = |service| {
+        let all = doc(&project, service)["volumes"]
+            .as_array()
+            .into_iter()
+            .flatten();
+        json!(Vec::from_iter(
+            all.map(|one| [&one["type"], &one["target"]])
+        ))
+    };
+    assert_eq!(
+        mounts("app"),
+        json!([
+            ["volume", "/uploads"],
+            ["files", "/docker-entrypoint-initdb.d"]
+        ])
+    );
+    assert_eq!(
+        mounts("proxy"),
+        json!([
+            ["volume", "/www"],
+            ["files", "/etc/app.conf"],
+            ["bind", "/logs"]
+        ])
+    );
+    assert_eq!(Vec::from_iter(project.folders.keys()), ["p_uploads"]);
+}
+
+#[test]
+fn passwords_leave_the_definition_and_sizes_count_as_in_docker() {
+    let file = "services:
+  a:
+    image: x
+    expose: [1]
+    mem_limit: 1.5G
+    shm_size: 64mb
+    cpus: 0
+    environment: {DB_PASSWORD: one, URL: 'postgres://u:two@db/x', KEY_FILE: /run/key, HOST: db}
+";
+    let project = good(&[("compose.yaml", file)]);
+    let doc = doc(&project, "a");
+    assert_eq!(doc["env"], json!({"KEY_FILE": "/run/key", "HOST": "db"}));
+    assert_eq!(
+        Vec::from_iter(project.spec.components["p-a"].secrets.keys()),
+        ["DB_PASSWORD", "URL"]
+    );
+    assert_eq!(
+        json!([doc["memory"]["limit"], doc["shm_size"], doc["cpu"]]),
+        json!([1536 << 20, 64 << 20, null])
+    );
+}
+
+#[test]
+fn what_is_made_of_a_secret_is_a_secret_or_gets_a_warning() {
+    let file = "services:
+  a:
+    image: x
+    expose: [1]
+    environment: ['DB=root:${DB_PASSWORD}@tcp(db)/x', HINT=$$DB_PASSWORD]
+    healthcheck: {test: 'ping -p$DB_PASSWORD'}
+    command: serve --password ${DB_PASSWORD} --token $TOKEN
+";
+    let (project, notes) = read(&[
+        ("compose.yaml", file),
+        (".env", "DB_PASSWORD=hush\nTOKEN=a b"),
+    ]);
+    assert!(
+        notes.contains("warning: compose.yaml:7: command gets the value of TOKEN"),
+        "{notes}"
+    );
+    let project = project.expect(&notes);
+    let doc = doc(&project, "a");
+    assert_eq!(doc["env"], json!({"HINT": "$DB_PASSWORD"}));
+    assert!(!doc.to_string().contains("hush"), "{doc}");
+    assert_eq!(
+        doc["command"],
+        "serve --password $(COMPOSE_DB_PASSWORD) --token a b"
+    );
+    let secrets = &project.spec.components["p-a"].secrets;
+    assert_eq!(
+        Vec::from_iter(secrets.keys()),
+        ["COMPOSE_DB_PASSWORD", "DB"]
+    );
+}
+
+#[test]
+fn data_are_never_left_out_and_the_project_is_never_a_volume() {
+    let file = "services:
+  web: {build: app, image: shop, volumes: ['./app/Data:/a', './app/x:/var/lib/x', './фото:/b', './данные:/c']}
+  worker: {image: shop, command: work, volumes: ['.:/app']}
+  node: {image: node, command: work, volumes: ['.:/app']}
+";
+    let others = ["app/Dockerfile", "app/Data/a", "app/x/a"].map(|name| (name, ""));
+    let project = good(&[&[("compose.yaml", file)], &others[..]].concat());
+    assert_eq!(
+        Vec::from_iter(project.folders.keys()),
+        ["p_app_Data", "p_app_x"]
+    );
+    assert_eq!(doc(&project, "worker").get("volumes"), None);
+    assert_eq!(doc(&project, "node")["volumes"][0]["type"], "files");
+}
+
+#[test]
+fn the_layers_of_a_saved_image_are_found_in_both_layouts_and_behind_links() {
+    let mut archive = tar::Builder::new(tempfile::tempfile().expect("a file"));
+    let index = json!([{"Config": "blobs/sha256/c", "Layers": ["blobs/sha256/l", "b/layer.tar"]}])
+        .to_string();
+    for (name, text) in [
+        ("blobs/sha256/c", "{}"),
+        ("blobs/sha256/l", "layer"),
+        ("manifest.json", &index),
+    ] {
+        let mut header = tar::Header::new_gnu();
+        header.set_size(text.len() as u64);
+        archive
+            .append_data(&mut header, name, text.as_bytes())
+            .expect("packed");
+    }
+    let mut link = tar::Header::new_gnu();
+    link.set_entry_type(tar::EntryType::Symlink);
+    link.set_size(0);
+    archive
+        .append_link(&mut link, "b/layer.tar", "../blobs/sha256/l")
+        .expect("packed");
+    let (manifest, _) =
+        docker::split(&Arc::new(archive.into_inner().expect("a file"))).expect("an image");
+    let digest = |bytes: &[u8]| Blob::of_bytes(bytes).expect("a blob").digest;
+    let expected = Manifest {
+        config: digest(b"{}"),
+        layers: vec![digest(b"layer"); 2],
+    };
+    assert_eq!(
+        manifest,
+        digest(&serde_json::to_vec(&expected).expect("JSON"))
+    );
+}

@@ -1,0 +1,510 @@
+//! Turns the services of a project into components and event sources, in steps: the keys of each service, then
+//! what follows from all of them together, and last `x-maelstrom`, which overrides the rest.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use serde_json::{Value as Json, json};
+
+use super::calls::{Calls, Role};
+use super::mounts::{self, Mounts};
+use super::notes::Notes;
+use super::service::Service;
+use super::yaml::{Node, Value};
+use super::{Files, Project, keys, ports};
+use crate::admin::api::ComponentSpec;
+use crate::model::address::parse_host;
+use crate::model::component::merge;
+use crate::model::source::Trigger;
+use crate::model::{Component, Invalid, Source};
+use crate::rollout::release::circle;
+
+/// The lists of `x-maelstrom` that add to those of the service. Other values replace.
+const JOINED: [&str; 4] = ["volumes", "uses", "cfg", "constraints"];
+
+impl Files {
+    /// `host` is the host name of the project unless its file names one; `builds` says whether images will be
+    /// built. `None` after an error in `notes`.
+    pub fn translate(&self, host: Option<&str>, builds: bool, notes: &Notes) -> Option<Project> {
+        keys::check(keys::TOP, &self.root, "", builds, notes);
+        let kept = ["volumes", "networks", "secrets", "configs", "x-maelstrom"];
+        let top = self
+            .root
+            .entries()
+            .iter()
+            .filter(|(key, _)| kept.contains(&&**key));
+        let top = self
+            .variables
+            .filled(&self.root.with(Value::Map(top.cloned().collect())), notes);
+        for (key, node) in top
+            .get("x-maelstrom")
+            .map(Node::entries)
+            .unwrap_or_default()
+        {
+            if !["host", "infer"].contains(&&**key) {
+                notes.error(
+                    node,
+                    format!(
+                        "x-maelstrom has no key {key} at the top of a file; allowed: host, infer"
+                    ),
+                );
+            }
+        }
+        let mut project = Project::default();
+        project.spec.host = host
+            .or_else(|| top.get_text("x-maelstrom.host"))
+            .map(str::to_owned);
+        let mut services = self.services(builds, notes)?;
+        for service in &mut services {
+            let build = service.read_image(self);
+            let image = service.doc["image"].as_str().unwrap_or_default().to_owned();
+            project.builds.extend(build.map(|build| (image, build)));
+            service.read(self);
+        }
+        let data_folders = mounts::data_folders(&services, self);
+        let mut mounts = Mounts {
+            files: self,
+            top: &top,
+            data_folders,
+            folders: BTreeMap::new(),
+            project: &mut project,
+        };
+        services.iter_mut().for_each(|service| mounts.read(service));
+        check_networks(&services, &top, notes);
+        let calls = Calls {
+            services: &services,
+        };
+        let roles = Vec::from_iter(services.iter().map(|service| calls.role(service)));
+        let runs = |(service, role): (&Service<'_>, &Role)| match service.own("run") {
+            Some(run) => run.is_true(),
+            None => {
+                *role == Role::Job
+                    && (calls.must_complete(service) || service.own_sources().is_empty())
+            }
+        };
+        let runs = Vec::from_iter(services.iter().zip(&roles).map(runs));
+        if top.get("x-maelstrom.infer").is_none_or(Node::is_true) {
+            let usual = format!("{}.localhost", self.name.replace('_', "-"));
+            let host = parse_host(project.spec.host.as_deref().unwrap_or(&usual));
+            let host = host
+                .map_err(|refusal| notes.fail(format!("the host name {refusal}")))
+                .ok()?;
+            let found = services
+                .iter()
+                .map(|one| (calls.uses(one, &roles), calls.called_ports(one)));
+            let found = Vec::from_iter(found);
+            project.spec.sources = ports::route(&mut services, &host);
+            for ((service, role), (uses, ports)) in services.iter_mut().zip(&roles).zip(found) {
+                service.infer(*role, uses, ports);
+            }
+        }
+        let after = self.order(&services, notes);
+        for (service, runs) in services.into_iter().zip(runs) {
+            project
+                .spec
+                .sources
+                .extend(service.checked_sources(&self.name));
+            let (name, mut spec) = service.finish();
+            (spec.runs, spec.after) = (runs, Vec::from_iter(after[&name].iter().cloned()));
+            project.spec.components.insert(name, spec);
+        }
+        (!notes.has_errors()).then_some(project)
+    }
+
+    /// The host name that the file gives the project.
+    pub fn host(&self) -> Option<String> {
+        let filled = self
+            .variables
+            .filled(self.root.get("x-maelstrom.host")?, &Notes::default());
+        filled
+            .text()
+            .filter(|host| !host.is_empty())
+            .map(str::to_owned)
+    }
+
+    /// The services that the profiles start.
+    fn services<'a>(&'a self, builds: bool, notes: &'a Notes) -> Option<Vec<Service<'a>>> {
+        let mut services: Vec<Service<'_>> = Vec::new();
+        for (name, node) in self
+            .root
+            .get("services")
+            .map(Node::entries)
+            .unwrap_or_default()
+        {
+            let mut profiles = node
+                .list("profiles")
+                .iter()
+                .filter_map(Node::text)
+                .peekable();
+            let has_none = profiles.peek().is_none();
+            if !(has_none
+                || self.profiles.contains("*")
+                || profiles.any(|one| self.profiles.contains(one)))
+            {
+                notes.note(
+                    node,
+                    format!("service {name} is left out; --profile starts it"),
+                );
+                continue;
+            }
+            let node = self.variables.filled_service(node, notes);
+            if ["deploy.replicas", "scale"]
+                .iter()
+                .any(|key| node.get_text(key) == Some("0"))
+            {
+                notes.note(
+                    &node,
+                    format!("service {name} is left out, because it has no replicas"),
+                );
+                continue;
+            }
+            keys::check(keys::SERVICE, &node, "", builds, notes);
+            let component = format!(
+                "{}-{}",
+                self.name,
+                name.to_ascii_lowercase().replace('.', "-")
+            );
+            if let Err(error) = crate::id::check_name(&component) {
+                notes.error(
+                    &node,
+                    format!("the name of the component, {component}, {error}"),
+                );
+            } else if services.iter().any(|other| other.component == component) {
+                notes.error(
+                    &node,
+                    format!("two services would be the component {component}; rename one"),
+                );
+            } else if node.get("x-maelstrom").is_some_and(|own| !own.is_map()) {
+                notes.error(&node, "x-maelstrom must be a map");
+            } else {
+                services.push(Service {
+                    name,
+                    component,
+                    node,
+                    notes,
+                    doc: json!({}),
+                    origins: BTreeMap::new(),
+                    environment: BTreeMap::new(),
+                    secrets: BTreeMap::new(),
+                    texts: Vec::new(),
+                });
+            }
+        }
+        if services.is_empty() && !notes.has_errors() {
+            notes.error(&self.root, "the project has no service to start");
+        }
+        Some(services).filter(|all| !all.is_empty())
+    }
+
+    /// For each component, those that it comes after.
+    fn order(&self, services: &[Service<'_>], notes: &Notes) -> BTreeMap<String, BTreeSet<String>> {
+        let mut after = BTreeMap::new();
+        for service in services {
+            let mut before = BTreeSet::new();
+            for (name, entry) in service.dependencies() {
+                let is_optional = entry
+                    .get("required")
+                    .is_some_and(|required| !required.is_true());
+                let is_left_out = self
+                    .root
+                    .get("services")
+                    .is_some_and(|all| all.child(&name).is_some());
+                match services.iter().find(|other| other.name == name) {
+                    Some(other) => drop(before.insert(other.component.clone())),
+                    None if is_optional => {}
+                    None if is_left_out => notes.warn(
+                        &entry,
+                        format!("{} depends on {name}, which is left out", service.name),
+                    ),
+                    None => notes.error(
+                        &entry,
+                        format!(
+                            "{} depends on {name}, and there is no such service",
+                            service.name
+                        ),
+                    ),
+                }
+            }
+            after.insert(service.component.clone(), before);
+        }
+        if let Some(names) = circle(&after) {
+            let members =
+                Vec::from_iter(services.iter().filter(|one| names.contains(&one.component)));
+            let names = Vec::from_iter(members.iter().map(|one| one.name)).join(", ");
+            let text = format!(
+                "{names} depend on each other; remove one depends_on, because a call waits anyway"
+            );
+            members
+                .iter()
+                .take(1)
+                .for_each(|first| notes.error(&first.node, &text));
+        }
+        after
+    }
+}
+
+fn check_networks(services: &[Service<'_>], top: &Node, notes: &Notes) {
+    for service in services
+        .iter()
+        .filter(|one| one.node.get("network_mode").is_none())
+    {
+        for (name, entry) in service.networks() {
+            match top.get("networks").and_then(|all| all.child(&name)) {
+                None if name == "default" => {}
+                None => {
+                    let text = format!("network {name} is not listed under `networks` at the top");
+                    notes.error(entry.as_ref().unwrap_or(&service.node), text);
+                }
+                Some(network) => {
+                    let external = network
+                        .get("external")
+                        .filter(|one| one.is_true() || one.is_map());
+                    if let Some(external) = external.filter(|_| service.own("network").is_none()) {
+                        let text = format!(
+                            "network {name} is made elsewhere, on one machine; remove it and call other projects with \
+                             `x-maelstrom: {{uses: [NAME]}}`, or create it on each node and write `x-maelstrom: {{network: NAME}}`"
+                        );
+                        notes.error(external, text);
+                    }
+                    if let Some(internal) = network.get("internal").filter(|one| one.is_true()) {
+                        let text = "internal is ignored: nobody reaches these services from outside, but they can reach \
+                                    the internet; block that in the firewall of the nodes";
+                        notes.warn(internal, text);
+                    }
+                }
+            }
+        }
+    }
+}
+
+impl Service<'_> {
+    /// Sets what docker compose does without being told, and Maelstrom does not.
+    fn infer(&mut self, role: Role, uses: BTreeMap<String, String>, called: BTreeSet<u16>) {
+        let node = self.node.clone();
+        let is_function = self.own("kind").and_then(Node::text) == Some("function");
+        let is_container = self.doc.get("image").is_some();
+        for (name, component) in uses {
+            self.push("uses", &node, format!("{name}={component}"));
+        }
+        match role {
+            _ if is_function => {
+                return drop(self.doc.as_object_mut().map(|doc| doc.remove("port")));
+            }
+            Role::Server => self.set("kind", &node, "service"),
+            Role::Worker => {
+                self.set("kind", &node, "worker");
+                if node.get("stop_grace_period").is_none() {
+                    self.set("stop.grace", &node, "10s");
+                }
+            }
+            Role::Job => self.set("kind", &node, "job"),
+            Role::Unknown { .. } if self.doc.get("start_timeout").is_some() => {}
+            Role::Unknown { is_awaited } => {
+                let time = if is_awaited { "2m" } else { "30s" };
+                self.set("start_timeout", &node, time);
+                let text = format!(
+                    "service {} names no port; if it opens none within {time}, it is taken for a worker. `expose` or \
+                     `x-maelstrom: {{kind: worker}}` says what it is",
+                    self.name
+                );
+                self.notes.note(&node, text);
+            }
+        }
+        if is_container {
+            self.set("port_variable", &node, false);
+        }
+        match role {
+            Role::Server => {
+                let published = self.published().into_iter().map(|port| port.target);
+                let mut ports = BTreeSet::from_iter(published.chain(self.exposed()).chain(called));
+                ports.retain(|port| self.doc["port"] != *port);
+                self.set("expose", &node, Json::from_iter(ports.into_iter().take(32)));
+            }
+            Role::Job | Role::Worker => {
+                let fields = self.doc.as_object_mut().into_iter();
+                fields.for_each(|doc| {
+                    doc.retain(|field, _| {
+                        field != "port" && (field != "health" || role == Role::Worker)
+                    })
+                });
+            }
+            Role::Unknown { .. } => {}
+        }
+        let replicas = self.infer_scale(role);
+        // Docker gives a container's own address to its host name.
+        if is_container
+            && replicas == Some(1)
+            && role != Role::Job
+            && self.doc.get("hostname").is_none()
+            && self.name.len() < 64
+        {
+            self.set("hostname", &node, self.name);
+        }
+    }
+
+    /// Docker compose runs exactly as many instances as it is told, all the time. Returns how many, if that is
+    /// fixed.
+    fn infer_scale(&mut self, role: Role) -> Option<u32> {
+        let node = self.node.clone();
+        let own = |field: &str| {
+            self.own(field)
+                .or_else(|| self.own(&format!("instances.{field}")))
+                .cloned()
+        };
+        let (min, max) = (own("min"), own("max"));
+        if let Some(mode) = node
+            .get("deploy.mode")
+            .filter(|mode| mode.text().is_some_and(|one| one.starts_with("global")))
+        {
+            self.set("instances.global", mode, true);
+            return None;
+        }
+        if own("global").is_some_and(|global| global.is_true()) {
+            return None;
+        }
+        let given = node.get("deploy.replicas").or_else(|| node.get("scale"));
+        let (replicas, at) =
+            given.map_or_else(|| (json!("1"), &node), |given| (given.json(), given));
+        let count = |value: &Json| value.as_str()?.parse::<u32>().ok();
+        if role != Role::Job && min.is_none() {
+            self.set("instances.min", at, replicas.clone());
+        }
+        let is_fixed =
+            max.is_none() && min.is_none_or(|min| count(&min.json()) <= count(&replicas));
+        if is_fixed {
+            self.set("instances.max", at, replicas.clone());
+        }
+        let writes = |one: &Json| one["type"] == "volume" && one["read_only"] == false;
+        let is_bound = self
+            .own("constraints")
+            .or_else(|| node.get("deploy.placement"))
+            .is_some();
+        if count(&replicas) > Some(1)
+            && !is_bound
+            && self.doc["volumes"]
+                .as_array()
+                .is_some_and(|all| all.iter().any(writes))
+        {
+            let text = "replicas on different nodes each get a volume of their own; to share it, choose one node with \
+                        `x-maelstrom: {constraints: [node=NAME]}`";
+            self.notes.warn(at, text);
+        }
+        count(&replicas).filter(|_| is_fixed)
+    }
+
+    /// The event sources in `x-maelstrom`: under the name of their kind, or under `sources` with a name each.
+    fn own_sources(&self) -> Vec<(String, Node)> {
+        let direct = Trigger::NAMES.iter().filter_map(|kind| {
+            let section = self.own(kind)?;
+            let name = if *kind == "http" { "" } else { kind };
+            Some((
+                name.to_owned(),
+                section.with(Value::Map(vec![((*kind).to_owned(), section.clone())])),
+            ))
+        });
+        let listed = self
+            .own("sources")
+            .filter(|all| !all.is_map())
+            .map(Node::items)
+            .unwrap_or_default();
+        let listed = listed
+            .iter()
+            .zip(1..)
+            .map(|(source, number)| (format!("{number}"), source.clone()));
+        direct
+            .chain(listed)
+            .chain(
+                self.own("sources")
+                    .map(Node::entries)
+                    .unwrap_or_default()
+                    .to_vec(),
+            )
+            .collect()
+    }
+
+    pub(super) fn has_own_source(&self, kind: &str) -> bool {
+        self.own_sources()
+            .iter()
+            .any(|(_, source)| source.get(kind).is_some())
+    }
+
+    fn checked_sources(&self, project: &str) -> Vec<(String, Json)> {
+        let source = |(name, node): (String, Node)| {
+            let name = match &*name {
+                "" => self.component.clone(),
+                name if name.starts_with(&format!("{project}-")) => name.to_owned(),
+                name => format!("{}-{name}", self.component),
+            };
+            let mut doc = json!({});
+            merge(&mut doc, &node.json());
+            merge(&mut doc, &json!({"component": self.component}));
+            match name.parse().map(|name| Source::parse(&name, &doc)) {
+                Ok(Ok(_)) => {}
+                Ok(Err(Invalid(errors))) => errors.iter().for_each(|error| {
+                    self.notes
+                        .error(node.get(&error.field).unwrap_or(&node), error.to_string())
+                }),
+                Err(error) => self.notes.error(
+                    &node,
+                    format!("the name of the event source, {name}, {error}"),
+                ),
+            }
+            (name, doc)
+        };
+        self.own_sources().into_iter().map(source).collect()
+    }
+
+    /// Applies `x-maelstrom` and checks the definition. Returns the name of the component too.
+    fn finish(mut self) -> (String, ComponentSpec) {
+        let own = self.node.get("x-maelstrom").cloned();
+        for (field, node) in own.iter().flat_map(Node::entries) {
+            if JOINED.contains(&&**field) {
+                node.items()
+                    .iter()
+                    .for_each(|item| self.push(field, item, item.json()));
+            } else if !["sources", "secrets", "run"]
+                .iter()
+                .chain(Trigger::NAMES)
+                .any(|other| other == field)
+            {
+                merge(&mut self.doc, &json!({field: node.json()}));
+            }
+        }
+        let parsed = self
+            .component
+            .parse()
+            .map(|name| Component::parse(&name, &self.doc));
+        for error in parsed
+            .ok()
+            .and_then(Result::err)
+            .into_iter()
+            .flat_map(|invalid| invalid.0)
+        {
+            let mut paths = error
+                .field
+                .rmatch_indices(['.', '['])
+                .map(|(at, _)| &error.field[..at]);
+            let place = |path: &str| {
+                own.as_ref()
+                    .and_then(|own| own.get(path))
+                    .or_else(|| self.origins.get(path))
+            };
+            let place = place(&error.field).or_else(|| paths.find_map(place));
+            // A service without an image was reported as such.
+            if error.field != "image" || self.doc.get("image").is_some() {
+                self.notes
+                    .error(place.unwrap_or(&self.node), error.to_string());
+            }
+        }
+        let secrets = self.secrets.into_iter();
+        let spec = ComponentSpec {
+            service: self.name.to_owned(),
+            definition: self.doc,
+            secrets: secrets
+                .map(|(name, value)| (name, value.map(|bytes| BASE64_STANDARD.encode(bytes))))
+                .collect(),
+            ..ComponentSpec::default()
+        };
+        (self.component, spec)
+    }
+}

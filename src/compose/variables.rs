@@ -1,0 +1,316 @@
+//! Variables as docker compose has them: `${NAME:-default}` in the files, and `.env` files.
+//!
+//! No note shows the value of a variable.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::rc::Rc;
+
+use super::Options;
+use super::notes::{Level, Notes, Place};
+use super::service::is_secret;
+use super::yaml::{Node, Value, read_text};
+
+/// How deep defaults may be nested.
+const DEPTH_MAX: usize = 16;
+
+/// The longest value in bytes: that of a variable of a process is 128 KiB.
+const VALUE_MAX: usize = 1 << 20;
+
+/// The keys of a service that hold a command.
+pub(super) const COMMANDS: [&str; 3] = ["command", "entrypoint", "healthcheck.test"];
+
+/// The name of the setting for a secret that is filled into a command. `None` if the value would change how the
+/// command is split into words.
+pub(super) fn argument_setting(name: &str, value: &str) -> Option<String> {
+    let is_special = |c: char| c.is_whitespace() || ['"', '\'', '\\'].contains(&c);
+    (!value.contains(is_special)).then(|| format!("COMPOSE_{name}"))
+}
+
+/// The variables of the shell and of `.env`.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Variables(BTreeMap<String, String>);
+
+impl Variables {
+    pub(super) fn read(options: &Options, dir: &Path, notes: &Notes) -> Self {
+        let mut all = Self(options.environment.clone());
+        let given = options
+            .env_files
+            .iter()
+            .map(|file| (options.working_dir.join(file), file.to_string_lossy()));
+        let usual = Some((dir.join(".env"), ".env".into())).filter(|(path, _)| path.is_file());
+        for (path, shown) in given.chain(usual.filter(|_| options.env_files.is_empty())) {
+            match read_text(&path) {
+                Ok(text) => all.0.extend(all.env_file(&text, &shown, notes)),
+                Err(error) => notes.fail(format!("cannot read {shown}: {error}")),
+            }
+            all.0.extend(options.environment.clone());
+        }
+        all
+    }
+
+    pub(super) fn with(mut self, name: &str, value: &str) -> Self {
+        self.0.insert(name.to_owned(), value.to_owned());
+        self
+    }
+
+    pub(super) fn get(&self, name: &str) -> Option<&str> {
+        self.0.get(name).map(String::as_str)
+    }
+
+    /// The variables with a secret value that a text, or the texts in a tree, name; and these values.
+    pub(super) fn secrets_in(&self, node: &Node) -> Vec<(String, &str)> {
+        match &node.value {
+            Value::Null => Vec::new(),
+            Value::Text(text) => {
+                let text = text.replace("$$", "");
+                let names = text.split('$').skip(1).filter_map(|rest| {
+                    let is_other = |c: char| !c.is_ascii_alphanumeric() && c != '_';
+                    rest.trim_start_matches('{').split(is_other).next()
+                });
+                let named = names.filter_map(|name| Some((name.to_owned(), self.get(name)?)));
+                named
+                    .filter(|(name, value)| name != "PWD" && is_secret(name, value))
+                    .collect()
+            }
+            Value::List(items) => items.iter().flat_map(|one| self.secrets_in(one)).collect(),
+            Value::Map(entries) => entries
+                .iter()
+                .flat_map(|(_, one)| self.secrets_in(one))
+                .collect(),
+        }
+    }
+
+    /// [`Self::filled`] for a service. In its commands, a secret becomes `$(SETTING)` instead.
+    pub(super) fn filled_service(&self, service: &Node, notes: &Notes) -> Node {
+        let mut filled = self.filled(service, notes);
+        for path in COMMANDS {
+            let place = path
+                .split('.')
+                .try_fold(&mut filled, |node, key| node.get_mut(key));
+            if let Some((written, place)) = service.get(path).zip(place) {
+                let mut hiding = self.clone();
+                for (name, value) in self.secrets_in(written) {
+                    if let Some(setting) = argument_setting(&name, value) {
+                        hiding.0.insert(name, format!("$({setting})"));
+                    }
+                }
+                *place = hiding.filled(written, &Notes::default());
+            }
+        }
+        filled
+    }
+
+    /// A copy of a tree with the values of the variables in its texts.
+    pub(super) fn filled(&self, node: &Node, notes: &Notes) -> Node {
+        node.with(match &node.value {
+            Value::Null => Value::Null,
+            Value::Text(text) => {
+                Value::Text(fill(text, &|name| self.get(name), (notes, &node.place), 0))
+            }
+            Value::List(items) => {
+                Value::List(items.iter().map(|one| self.filled(one, notes)).collect())
+            }
+            Value::Map(entries) => Value::Map(
+                entries
+                    .iter()
+                    .map(|(key, one)| (key.clone(), self.filled(one, notes)))
+                    .collect(),
+            ),
+        })
+    }
+
+    /// The variables of a `.env` file. Its values may name these variables, and those of earlier lines.
+    pub(super) fn env_file(
+        &self,
+        text: &str,
+        shown: &str,
+        notes: &Notes,
+    ) -> BTreeMap<String, String> {
+        let (mut all, mut rest) = (
+            BTreeMap::<String, String>::new(),
+            text.trim_start_matches('\u{feff}'),
+        );
+        let mut place = Place {
+            file: Rc::from(shown),
+            line: 1,
+        };
+        while !rest.is_empty() {
+            let (line, mut next) = rest.split_once('\n').unwrap_or((rest, ""));
+            let statement = line.trim();
+            let statement = statement
+                .strip_prefix("export ")
+                .unwrap_or(statement)
+                .trim_start();
+            let (name, value) =
+                statement.split_at(statement.find(['=', ':']).unwrap_or(statement.len()));
+            let name = name.trim_end();
+            let is_name = |b: u8| b.is_ascii_alphanumeric() || b"_.-[]".contains(&b);
+            let lookup = |name: &str| self.get(name).or_else(|| all.get(name).map(String::as_str));
+            let value = if statement.is_empty() || statement.starts_with('#') {
+                None
+            } else if name.is_empty() || !name.bytes().all(is_name) {
+                notes.add(Level::Error, Some(&place), "the line is not NAME=VALUE");
+                None
+            } else if value.is_empty() {
+                self.get(name).map(str::to_owned)
+            } else {
+                // A value in quotes may go on in the next lines.
+                let from =
+                    rest[line.trim_end().len() - value.len() + 1..].trim_start_matches([' ', '\t']);
+                match quoted(from) {
+                    Some(Ok((text, after))) => {
+                        next = after.split_once('\n').map_or("", |(_, next)| next);
+                        Some(if from.starts_with('"') {
+                            fill(&text, &lookup, (notes, &place), 0)
+                        } else {
+                            text
+                        })
+                    }
+                    Some(Err(())) => {
+                        notes.add(
+                            Level::Error,
+                            Some(&place),
+                            format!("the quote of {name} is not closed"),
+                        );
+                        None
+                    }
+                    None => {
+                        let text = value[1..].split(" #").next().unwrap_or_default().trim();
+                        Some(fill(text, &lookup, (notes, &place), 0))
+                    }
+                }
+            };
+            all.extend(value.map(|value| (name.to_owned(), value)));
+            place.line += rest[..rest.len() - next.len()].matches('\n').count();
+            rest = next;
+        }
+        all
+    }
+}
+
+/// The variables of a `.env` file, which may name those of `environment`.
+pub fn read_env_file(
+    text: &str,
+    shown: &str,
+    environment: BTreeMap<String, String>,
+    notes: &Notes,
+) -> BTreeMap<String, String> {
+    Variables(environment).env_file(text, shown, notes)
+}
+
+/// The text between the quotes at the beginning, and what follows. `None` without a quote there.
+fn quoted(text: &str) -> Option<Result<(String, &str), ()>> {
+    let quote = text
+        .chars()
+        .next()
+        .filter(|first| ['"', '\''].contains(first))?;
+    let (mut value, mut rest) = (String::new(), text[1..].chars());
+    while let Some(found) = rest.next() {
+        if found == quote {
+            return Some(Ok((value, rest.as_str())));
+        }
+        let escaped = match (found, rest.clone().next()) {
+            ('\\', Some(next)) if next == quote => &text[..1],
+            ('\\', Some('n')) if quote == '"' => "\n",
+            ('\\', Some('r')) if quote == '"' => "\r",
+            ('\\', Some('t')) if quote == '"' => "\t",
+            ('\\', Some('\\')) if quote == '"' => "\\",
+            ('\\', Some('$')) if quote == '"' => "$$",
+            _ => {
+                value.push(found);
+                continue;
+            }
+        };
+        value.push_str(escaped);
+        rest.next();
+    }
+    Some(Err(()))
+}
+
+type Lookup<'a, 'v> = &'a dyn Fn(&str) -> Option<&'v str>;
+
+/// A text with the values of its variables.
+fn fill(text: &str, lookup: Lookup<'_, '_>, at: (&Notes, &Place), depth: usize) -> String {
+    let tell = |level, text: String| at.0.add(level, Some(at.1), text);
+    let (mut filled, mut rest) = (String::new(), text);
+    while let Some((before, after)) = rest.split_once('$') {
+        filled.push_str(before);
+        let (expression, next) = match after.strip_prefix('{') {
+            Some(inner) => match closing_brace(inner).filter(|_| depth < DEPTH_MAX) {
+                Some(end) => (&inner[..end], &inner[end + 1..]),
+                None => {
+                    tell(
+                        Level::Error,
+                        "a ${ is not closed; write $$ for a dollar sign".to_owned(),
+                    );
+                    return filled;
+                }
+            },
+            None if name_length(after) > 0 => after.split_at(name_length(after)),
+            None => {
+                filled.push('$');
+                rest = after.strip_prefix('$').unwrap_or(after);
+                continue;
+            }
+        };
+        rest = next;
+        let (name, operation) = expression.split_at(name_length(expression));
+        let value = lookup(name).filter(|value| !value.is_empty() || !operation.starts_with(':'));
+        let mut word = operation.strip_prefix(':').unwrap_or(operation).chars();
+        let (sign, word) = (word.next(), || fill(word.as_str(), lookup, at, depth + 1));
+        match (sign, value) {
+            _ if name.is_empty() || operation == ":" => tell(Level::Error, FORMS.to_owned()),
+            (None | Some('-' | '?'), Some(value)) => filled.push_str(value),
+            (Some('-'), None) | (Some('+'), Some(_)) => filled.push_str(&word()),
+            (Some('+'), None) => {}
+            (Some('?'), None) => {
+                let why = Some(word()).filter(|why| !why.is_empty());
+                let why = why.map(|why| format!(": {why}")).unwrap_or_default();
+                tell(
+                    Level::Error,
+                    format!("variable {name} has no value{why}; set it in .env or in the shell"),
+                );
+            }
+            (None, None) => tell(
+                Level::Warning,
+                format!(
+                    "variable {name} has no value, so it is empty; set it in .env, or write $$ for a dollar sign"
+                ),
+            ),
+            (Some(_), _) => tell(Level::Error, FORMS.to_owned()),
+        }
+        if filled.len() > VALUE_MAX {
+            tell(
+                Level::Error,
+                format!("the value has more than {VALUE_MAX} bytes"),
+            );
+            return String::new();
+        }
+    }
+    filled + rest
+}
+
+const FORMS: &str = "a variable is written ${NAME}, ${NAME:-default}, ${NAME:+other} or ${NAME:?error}; write $$ for a \
+                     dollar sign";
+
+fn name_length(text: &str) -> usize {
+    let length = text
+        .bytes()
+        .take_while(|b| b.is_ascii_alphanumeric() || *b == b'_')
+        .count();
+    if text.starts_with(|c: char| c.is_ascii_digit()) {
+        0
+    } else {
+        length
+    }
+}
+
+/// The position of the `}` that ends an expression which may contain others.
+fn closing_brace(text: &str) -> Option<usize> {
+    let mut open = 0;
+    text.bytes().position(|byte| {
+        open += i32::from(byte == b'{') - i32::from(byte == b'}');
+        open < 0
+    })
+}

@@ -1,0 +1,389 @@
+//! A YAML document as a tree in which each value knows its line. Anchors and `<<` are resolved, and every
+//! scalar stays the text that was written: `1.10` and `no` are texts in a compose file.
+//!
+//! Also merges two such trees by the rules of docker compose.
+
+use std::collections::BTreeMap;
+use std::io::Read as _;
+use std::path::Path;
+use std::rc::Rc;
+
+use serde_json::Value as Json;
+use serde_saphyr::granit_parser::{Event, Parser, ScalarStyle, StrInput, Tag};
+
+use super::notes::{Level, Notes, Place};
+
+/// The largest file in bytes. That of Sentry, the largest of 98, has 30 KiB.
+const FILE_MAX: u64 = 4 << 20;
+
+/// The size of a tree after its aliases are resolved, in bytes with [`NODE_SIZE`] for each value. A small file
+/// can repeat an anchor until no memory is left.
+const TREE_MAX: usize = 64 << 20;
+const NODE_SIZE: usize = 64;
+
+const DEPTH_MAX: usize = 64;
+
+/// The keys whose lists replace each other. Other lists are joined.
+const REPLACED: [&str; 3] = ["command", "entrypoint", "test"];
+
+/// The keys that may be a map, or a list of `NAME` or `NAME=VALUE`.
+const PAIRS: [&str; 6] = [
+    "environment",
+    "labels",
+    "args",
+    "sysctls",
+    "depends_on",
+    "networks",
+];
+
+#[derive(Debug, Clone)]
+pub(super) struct Node {
+    /// For the value of a key, the line of the key.
+    pub(super) place: Place,
+    pub(super) value: Value,
+    /// It has the tag `!override` or `!reset`, and replaces the value of an earlier file.
+    replaces: bool,
+}
+
+#[derive(Debug, Clone)]
+pub(super) enum Value {
+    Null,
+    Text(String),
+    List(Vec<Node>),
+    Map(Vec<(String, Node)>),
+}
+
+impl Node {
+    /// Reads a file whose top is a map. `None` after an error in `notes`.
+    pub(super) fn read(path: &Path, shown: &str, notes: &Notes) -> Option<Self> {
+        let read =
+            read_text(path).map_err(|error| notes.fail(format!("cannot read {shown}: {error}")));
+        let text = read.ok()?;
+        let mut reader = Reader {
+            events: Parser::new_from_str(text.trim_start_matches('\u{feff}')),
+            place: Place {
+                file: Rc::from(shown),
+                line: 1,
+            },
+            anchors: BTreeMap::new(),
+            size: 0,
+        };
+        let read = reader.document().map_err(|problem| {
+            let line = text
+                .lines()
+                .nth(reader.place.line.saturating_sub(1))
+                .unwrap_or_default();
+            let has_tab = line.trim_start_matches(' ').starts_with('\t');
+            let problem = if has_tab {
+                "the line is indented with a tab; YAML needs spaces"
+            } else {
+                &problem
+            };
+            notes.add(Level::Error, Some(&reader.place), problem);
+        });
+        read.ok()
+    }
+
+    /// A value at the place of this one.
+    pub(super) fn with(&self, value: Value) -> Self {
+        Self {
+            place: self.place.clone(),
+            value,
+            replaces: false,
+        }
+    }
+
+    pub(super) fn text(&self) -> Option<&str> {
+        match &self.value {
+            Value::Text(text) => Some(text),
+            Value::Null | Value::List(_) | Value::Map(_) => None,
+        }
+    }
+
+    pub(super) fn is_true(&self) -> bool {
+        let text = self.text().unwrap_or_default().to_ascii_lowercase();
+        ["true", "yes", "on", "y"].contains(&&*text)
+    }
+
+    pub(super) fn is_map(&self) -> bool {
+        matches!(self.value, Value::Map(_))
+    }
+
+    /// The items of a list. A single value counts as a list of one.
+    pub(super) fn items(&self) -> &[Self] {
+        match &self.value {
+            Value::Null => &[],
+            Value::List(items) => items,
+            Value::Text(_) | Value::Map(_) => std::slice::from_ref(self),
+        }
+    }
+
+    pub(super) fn entries(&self) -> &[(String, Self)] {
+        match &self.value {
+            Value::Map(entries) => entries,
+            Value::Null | Value::Text(_) | Value::List(_) => &[],
+        }
+    }
+
+    pub(super) fn entries_mut(&mut self) -> &mut [(String, Self)] {
+        match &mut self.value {
+            Value::Map(entries) => entries,
+            Value::Null | Value::Text(_) | Value::List(_) => &mut [],
+        }
+    }
+
+    /// The entries of a map, or of a list of `NAME` and `NAME=VALUE`.
+    pub(super) fn pairs(&self) -> Vec<(String, Self)> {
+        let pair = |item: &Self| {
+            let text = item.text()?;
+            Some(match text.split_once('=') {
+                Some((name, value)) => (name.to_owned(), item.with(Value::Text(value.to_owned()))),
+                None => (text.to_owned(), item.with(Value::Null)),
+            })
+        };
+        match self.is_map() {
+            true => self.entries().to_vec(),
+            false => self.items().iter().filter_map(pair).collect(),
+        }
+    }
+
+    /// The value of a key, also if that is null.
+    pub(super) fn child(&self, key: &str) -> Option<&Self> {
+        let found = self.entries().iter().find(|(name, _)| name == key);
+        found.map(|(_, node)| node)
+    }
+
+    /// The value at a path of keys such as `deploy.replicas`, unless it is null.
+    pub(super) fn get(&self, path: &str) -> Option<&Self> {
+        let found = path.split('.').try_fold(self, |node, key| node.child(key));
+        found.filter(|node| !matches!(node.value, Value::Null))
+    }
+
+    pub(super) fn get_text(&self, path: &str) -> Option<&str> {
+        self.get(path)?.text().filter(|text| !text.is_empty())
+    }
+
+    pub(super) fn is_on(&self, path: &str) -> bool {
+        self.get(path).is_some_and(Self::is_true)
+    }
+
+    /// The items of the list at a path.
+    pub(super) fn list(&self, path: &str) -> &[Self] {
+        self.get(path).map_or(&[], Self::items)
+    }
+
+    pub(super) fn get_mut(&mut self, key: &str) -> Option<&mut Self> {
+        let found = self.entries_mut().iter_mut().find(|(name, _)| name == key);
+        found.map(|(_, node)| node)
+    }
+
+    pub(super) fn take(&mut self, key: &str) -> Option<Self> {
+        let Value::Map(entries) = &mut self.value else {
+            return None;
+        };
+        let at = entries.iter().position(|(name, _)| name == key)?;
+        Some(entries.remove(at).1)
+    }
+
+    /// Each scalar is a text, which the fields of a definition all take.
+    pub(super) fn json(&self) -> Json {
+        match &self.value {
+            Value::Null => Json::Null,
+            Value::Text(text) => text.as_str().into(),
+            Value::List(items) => items.iter().map(Self::json).collect(),
+            Value::Map(entries) => entries
+                .iter()
+                .map(|(key, one)| (key.clone(), one.json()))
+                .collect(),
+        }
+    }
+
+    /// Merges the tree of a later file into this one.
+    pub(super) fn merge(&mut self, later: Self) {
+        match (&mut self.value, later.value, later.replaces) {
+            (Value::Map(entries), Value::Map(new), false) => {
+                for (key, mut node) in new {
+                    match entries.iter_mut().find(|(name, _)| *name == key) {
+                        None => entries.push((key, node)),
+                        Some((_, old)) if REPLACED.contains(&&*key) => *old = node,
+                        Some((_, old)) => {
+                            for side in [&mut *old, &mut node] {
+                                if PAIRS.contains(&&*key) && matches!(side.value, Value::List(_)) {
+                                    side.value = Value::Map(side.pairs());
+                                } else if key == "build" && side.text().is_some() {
+                                    side.value =
+                                        Value::Map(vec![("context".to_owned(), side.clone())]);
+                                } else if key == "env_file" {
+                                    side.value = Value::List(side.items().to_vec());
+                                }
+                            }
+                            old.merge(node);
+                        }
+                    }
+                }
+            }
+            (Value::List(items), Value::List(new), false) => items.extend(new),
+            (Value::Map(_) | Value::List(_), Value::Null, false) => {}
+            (_, value, _) => (self.value, self.place) = (value, later.place),
+        }
+    }
+
+    fn size(&self) -> usize {
+        NODE_SIZE
+            + match &self.value {
+                Value::Null => 0,
+                Value::Text(text) => text.len(),
+                Value::List(items) => items.iter().map(Self::size).sum(),
+                Value::Map(entries) => entries
+                    .iter()
+                    .map(|(key, one)| key.len() + one.size())
+                    .sum(),
+            }
+    }
+
+    fn depth(&self) -> usize {
+        let inner = match &self.value {
+            Value::Null | Value::Text(_) => None,
+            Value::List(items) => items.iter().map(Self::depth).max(),
+            Value::Map(entries) => entries.iter().map(|(_, one)| one.depth()).max(),
+        };
+        1 + inner.unwrap_or(0)
+    }
+}
+
+/// Reads a text of at most [`FILE_MAX`] bytes.
+pub(super) fn read_text(path: &Path) -> std::io::Result<String> {
+    let mut text = String::new();
+    std::fs::File::open(path)?
+        .take(FILE_MAX + 1)
+        .read_to_string(&mut text)?;
+    match text.len() as u64 > FILE_MAX {
+        true => Err(std::io::Error::other(format!(
+            "it has more than {FILE_MAX} bytes"
+        ))),
+        false => Ok(text),
+    }
+}
+
+/// Builds the tree from the events of the parser. Errors are sentences about `place`.
+struct Reader<'a> {
+    events: Parser<'a, StrInput<'a>>,
+    place: Place,
+    anchors: BTreeMap<usize, Node>,
+    size: usize,
+}
+
+impl<'a> Reader<'a> {
+    /// The next event that is part of a value. `None` at the end of the file.
+    fn next(&mut self) -> Result<Option<Event<'a>>, String> {
+        for found in self.events.by_ref() {
+            let (event, span) = found.map_err(|error| {
+                self.place.line = error.marker().line();
+                error.info()
+            })?;
+            if event.is_node() || matches!(event, Event::SequenceEnd | Event::MappingEnd) {
+                self.place.line = span.start.line();
+                return Ok(Some(event));
+            }
+        }
+        Ok(None)
+    }
+
+    fn document(&mut self) -> Result<Node, String> {
+        let root = self.node(0)?.filter(Node::is_map);
+        let root =
+            root.ok_or("this is no compose file, which begins with keys such as `services:`")?;
+        match self.next()? {
+            None => Ok(root),
+            Some(_) => {
+                Err("a second document begins here; put it into a file of its own".to_owned())
+            }
+        }
+    }
+
+    /// `None` at the end of a list or map.
+    fn node(&mut self, depth: usize) -> Result<Option<Node>, String> {
+        let (event, place) = (self.next()?, self.place.clone());
+        if depth > DEPTH_MAX {
+            return Err(format!(
+                "values are nested more than {DEPTH_MAX} levels deep"
+            ));
+        }
+        let Some(event) = event else {
+            return Ok(None);
+        };
+        if let Some(id) = event.alias_id() {
+            let node = self
+                .anchors
+                .get(&id)
+                .ok_or("an alias is inside its own anchor")?;
+            self.size += node.size();
+            return match self.size > TREE_MAX || depth + node.depth() > DEPTH_MAX {
+                true => Err("the aliases repeat too much".to_owned()),
+                false => Ok(Some(node.clone())),
+            };
+        }
+        let tag = event.tag().map(Tag::suffix).unwrap_or_default();
+        let value = if let Some((text, style)) = event.scalar() {
+            let is_null = style == ScalarStyle::Plain
+                && tag != "str"
+                && ["", "~", "null", "Null", "NULL"].contains(&text);
+            if is_null {
+                Value::Null
+            } else {
+                Value::Text(text.to_owned())
+            }
+        } else if matches!(event, Event::SequenceStart(..)) {
+            Value::List(
+                std::iter::from_fn(|| self.node(depth + 1).transpose())
+                    .collect::<Result<_, _>>()?,
+            )
+        } else if matches!(event, Event::MappingStart(..)) {
+            Value::Map(self.entries(depth + 1)?)
+        } else {
+            return Ok(None);
+        };
+        let node = Node {
+            place,
+            value: if tag == "reset" { Value::Null } else { value },
+            replaces: ["reset", "override"].contains(&tag),
+        };
+        if let Some(id) = event.anchor_id() {
+            self.size += node.size();
+            self.anchors.insert(id, node.clone());
+        }
+        Ok(Some(node))
+    }
+
+    fn entries(&mut self, depth: usize) -> Result<Vec<(String, Node)>, String> {
+        let (mut entries, mut merged) = (Vec::new(), Vec::new());
+        let mut keys = std::collections::BTreeSet::new();
+        while let Some(key) = self.node(depth)? {
+            let name = key.text().ok_or("a key must be a text")?.to_owned();
+            if name != "<<" && !keys.insert(name.clone()) {
+                return Err(format!("the key {name} is there a second time"));
+            }
+            let value = self.node(depth)?.ok_or("a key has no value")?;
+            match &*name {
+                "<<" if value.items().iter().all(Node::is_map) => {
+                    merged.extend(value.items().iter().flat_map(Node::entries).cloned());
+                }
+                "<<" => return Err("<< needs a map, or a list of maps".to_owned()),
+                _ => entries.push((
+                    name,
+                    Node {
+                        place: key.place,
+                        ..value
+                    },
+                )),
+            }
+        }
+        // Of two maps that are merged in, the first wins.
+        entries.extend(
+            merged
+                .into_iter()
+                .filter(|(name, _)| keys.insert(name.clone())),
+        );
+        Ok(entries)
+    }
+}
