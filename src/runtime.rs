@@ -13,25 +13,32 @@ use std::time::Duration;
 pub use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 
+use crate::blobs::BlobStore;
 use crate::failure::Phase;
 use crate::id::{ClusterId, InstanceId, NodeId};
 use crate::model::Component;
+use crate::model::blob::Artifact;
 use crate::model::cfg::{Delivery, SettingValue};
 use crate::model::component::Image;
+use crate::model::component::Workload;
 use crate::model::instance::Usage;
+use crate::session::Exec;
 
 pub mod delivery;
 pub(crate) mod disk;
 pub mod docker;
+pub mod exec;
 mod files;
 mod freezer;
 pub mod listening;
 pub mod logs;
+pub mod names;
 pub mod probe;
 pub mod process;
 pub(crate) mod reserve;
 mod supervisor;
 
+pub use files::Files;
 pub use logs::LogBook;
 pub use process::set_file_limit;
 
@@ -48,6 +55,38 @@ pub struct InstanceSpec {
 }
 
 impl InstanceSpec {
+    /// In the command, entrypoint and health command, `$(NAME)` becomes the value of the setting
+    /// that the instance gets as the variable NAME. So a secret can be an argument without being in the definition.
+    pub fn new(
+        id: InstanceId,
+        mut component: Arc<Component>,
+        version: String,
+        cfg: Vec<SettingValue>,
+    ) -> Self {
+        if !cfg.is_empty() {
+            let Component {
+                workload, health, ..
+            } = Arc::make_mut(&mut component);
+            let mut commands = vec![&mut health.command];
+            match workload {
+                Workload::Image(image) => {
+                    commands.extend([&mut image.command, &mut image.entrypoint])
+                }
+                Workload::Command(command) => commands.push(&mut command.argv),
+            }
+            commands
+                .into_iter()
+                .flatten()
+                .for_each(|word| *word = with_settings(word, &cfg));
+        }
+        Self {
+            id,
+            component,
+            version,
+            cfg,
+        }
+    }
+
     /// The environment that the user defined: that of the definition, overridden by the settings.
     pub(crate) fn variables(&self) -> BTreeMap<&str, &str> {
         let env = self
@@ -62,6 +101,28 @@ impl InstanceSpec {
         });
         env.chain(given).collect()
     }
+}
+
+/// Replaces each `$(NAME)` that names a setting. A value is not searched again.
+fn with_settings(word: &str, cfg: &[SettingValue]) -> String {
+    let value = |name: &str| {
+        let given = cfg
+            .iter()
+            .find(|given| matches!(&given.to, Delivery::Variable(known) if **known == *name));
+        std::str::from_utf8(&given?.value).ok()
+    };
+    let mut parts = word.split("$(");
+    let mut filled = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        match part
+            .split_once(')')
+            .and_then(|(name, rest)| Some([value(name)?, rest]))
+        {
+            Some(texts) => filled.extend(texts),
+            None => filled.extend(["$(", part]),
+        }
+    }
+    filled
 }
 
 #[cfg(test)]
@@ -166,7 +227,7 @@ pub struct RuntimeError {
 
 impl RuntimeError {
     /// An error of one operation, while the runtime itself can be reached.
-    fn new(phase: Phase, reason: String) -> Self {
+    pub(crate) fn new(phase: Phase, reason: String) -> Self {
         Self {
             phase,
             reason,
@@ -208,10 +269,45 @@ pub struct ImageDigest {
     pub is_local: bool,
 }
 
+/// Gets what a project has brought, from whichever node has it.
+pub trait Blobs: fmt::Debug + Send + Sync + 'static {
+    /// The blobs on this node.
+    fn store(&self) -> &BlobStore;
+
+    /// Returns when all blobs of an artifact are in [`Self::store`].
+    fn fetch(
+        &self,
+        artifact: Artifact,
+        progress: OnProgress,
+    ) -> BoxFuture<'_, Result<(), RuntimeError>>;
+}
+
 /// Starts, freezes and stops instances.
 pub trait Runtime: fmt::Debug + Send + Sync + 'static {
     /// `process` or `docker`.
     fn name(&self) -> &'static str;
+
+    /// The processor that images must be made for, such as `amd64`. Empty if unknown.
+    fn processor(&self) -> &'static str {
+        ""
+    }
+
+    /// The files of its instances, among them the names that each may call.
+    fn files(&self) -> Option<&Files> {
+        None
+    }
+
+    /// Says where images with `pull: cluster` and mounts of type `files` come from. Called once, before the
+    /// first start.
+    fn set_blobs(&self, blobs: std::sync::Weak<dyn Blobs>) {
+        let _ = blobs;
+    }
+
+    /// The ports that an image exposes. Empty if this node does not have the image.
+    fn exposed_ports<'a>(&'a self, image: &'a Image) -> BoxFuture<'a, Vec<u16>> {
+        let _ = image;
+        Box::pin(async { Vec::new() })
+    }
 
     /// Resolves the tag of an image to its digest, which is the same for all nodes. The error says
     /// why this node cannot. Answers within seconds.
@@ -247,6 +343,11 @@ pub trait Runtime: fmt::Debug + Send + Sync + 'static {
     fn remove_volume<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<(), RuntimeError>> {
         let _ = name;
         Box::pin(async { Ok(()) })
+    }
+
+    /// What copies volumes to other nodes and from them. `None` if this runtime has no volumes.
+    fn copier(&self) -> Option<docker::Copier> {
+        None
     }
 
     /// Removes a tag, and with it the image if nothing else refers to it.
@@ -320,6 +421,19 @@ pub trait Runtime: fmt::Debug + Send + Sync + 'static {
     ) -> BoxFuture<'a, Result<(), String>> {
         let _ = (spec, started, command, limit);
         Box::pin(async { Err(format!("the runtime {} runs no health checks", self.name())) })
+    }
+
+    /// Starts the supervisor of a command in an instance that is not frozen, as [`Runtime::run_beside`]
+    /// would run it. The supervisor speaks the frames of [`crate::session`], and ends the command when its
+    /// input is closed.
+    fn exec<'a>(
+        &'a self,
+        spec: &'a InstanceSpec,
+        started: SocketAddr,
+        exec: &'a Exec,
+    ) -> BoxFuture<'a, Result<exec::Pipes, String>> {
+        let _ = (spec, started, exec);
+        Box::pin(async { Err(format!("the runtime {} runs no commands", self.name())) })
     }
 
     /// What an instance uses. `None` if the runtime cannot tell.

@@ -1,15 +1,18 @@
 //! The parent process of an instance that is a job or a function: it speaks HTTP to the node, and
-//! to its child what the child understands.
+//! to its child what the child understands. For any instance that calls other components it first sets
+//! up their names, and then gives way to the program of a service or a worker.
 //!
 //! A small program of its own, because it is in every such instance, also in containers, and lives
-//! on when the daemon is restarted. So this module uses no other one.
+//! on when the daemon is restarted. So this module uses no other one, except for the frames of `session`.
 
 mod body;
 mod clock;
+pub mod exec;
 mod function;
 mod job;
+pub mod keeper;
 mod log;
-mod own_tmp;
+mod mounts;
 mod process;
 mod server;
 mod settings;
@@ -19,12 +22,13 @@ use std::error::Error;
 use std::ffi::OsString;
 use std::io;
 use std::net::SocketAddr;
+use std::os::unix::process::CommandExt as _;
 use std::path::PathBuf;
-use std::process::ExitCode;
+use std::process::{Command, ExitCode};
 
 pub use function::NOT_STARTED;
 pub use settings::VARIABLE;
-use settings::{Kind, Settings};
+use settings::{Calls, Kind, Settings};
 
 /// The exit code for faults of the supervisor or its settings, as `docker run` has it.
 const FAULT: u8 = 125;
@@ -47,7 +51,11 @@ enum SupervisorError {
 /// Runs the command that the arguments name, until it has ended. Settings come from the variable
 /// `MAELSTROM_SUPERVISOR`.
 pub fn run(arguments: impl Iterator<Item = OsString>) -> ExitCode {
-    let code = supervise(arguments.collect()).unwrap_or_else(|error| {
+    let arguments: Vec<OsString> = arguments.collect();
+    if arguments.first().is_some_and(exec::is_role) {
+        return ExitCode::from(exec::run(&arguments));
+    }
+    let code = supervise(arguments).unwrap_or_else(|error| {
         log::note(&with_causes(&error));
         FAULT
     });
@@ -59,11 +67,23 @@ fn supervise(command: Vec<OsString>) -> Result<u8, SupervisorError> {
     if command.is_empty() {
         return Err(SupervisorError::NoCommand);
     }
+    if settings.kind == Kind::Keeper {
+        let kept = keeper::run_process(command[0].as_ref(), command.len() > 1);
+        return kept
+            .map(|()| 0)
+            .map_err(|error| SupervisorError::System("start the keeper", error));
+    }
     if let Some(bytes) = settings.own_tmp {
         let parts = command.iter().map(PathBuf::from);
         let parts: Vec<PathBuf> = parts.chain(settings.exit_file.clone()).collect();
-        own_tmp::set_up(bytes, &parts)
+        mounts::replace_tmp(bytes, &parts)
             .map_err(|error| SupervisorError::System("make a /tmp for this instance", error))?;
+    }
+    if let Some(calls) = &settings.calls {
+        prepare_calls(calls, settings.kind)?;
+    }
+    if settings.kind == Kind::Exec {
+        return Ok(exec(&command, settings.arg0.as_deref()));
     }
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -74,12 +94,39 @@ fn supervise(command: Vec<OsString>) -> Result<u8, SupervisorError> {
         match settings.kind {
             Kind::Job => job::run(&settings, &command).await,
             Kind::Function => function::run(&settings, &command).await,
-            Kind::Check => Ok(0),
+            Kind::Check | Kind::Exec | Kind::Keeper => Ok(0),
         }
     });
     // A job has already stored its code, before its answer.
     settings.store_exit_code(*result.as_ref().unwrap_or(&FAULT));
     result
+}
+
+/// Returns when the program can call other components with its first instruction.
+fn prepare_calls(calls: &Calls, kind: Kind) -> Result<(), SupervisorError> {
+    if let Some(hosts) = &calls.hosts {
+        mounts::replace_hosts(hosts)
+            .map_err(|error| SupervisorError::System("give this instance a hosts file", error))?;
+    }
+    let started = match &calls.folder {
+        Some(folder) if kind == Kind::Exec => keeper::start_process(folder),
+        Some(folder) => keeper::start_thread(folder, calls),
+        None => Ok(()),
+    };
+    started.map_err(|error| SupervisorError::System("open the sockets for calls", error))
+}
+
+/// Replaces this process by the command, which so is process 1 in a container. Returns only if the
+/// command cannot be started.
+fn exec(command: &[OsString], arg0: Option<&str>) -> u8 {
+    let mut program = Command::new(&command[0]);
+    program.args(&command[1..]).env_remove(VARIABLE);
+    if let Some(arg0) = arg0 {
+        program.arg0(arg0);
+    }
+    let error = program.exec();
+    log::note(&format!("cannot start {}: {error}", command[0].display()));
+    start_failure(&error)
 }
 
 /// The exit code for a command that cannot be started, as `docker run` has it.

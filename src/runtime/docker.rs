@@ -14,35 +14,42 @@ use bollard::query_parameters::RemoveImageOptions;
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
+use super::exec::Pipes;
 use super::files::Files;
 use super::freezer::Freezer;
 use super::{
-    BoxFuture, Found, ImageDigest, InstanceSpec, LogBook, OnProgress, Owner, Runtime, RuntimeError,
-    RuntimeEvent, Started, listening,
+    Blobs, BoxFuture, Found, ImageDigest, InstanceSpec, LogBook, OnProgress, Owner, Runtime,
+    RuntimeError, RuntimeEvent, Started, listening,
 };
 use crate::failure::Phase;
 use crate::id::{InstanceId, NodeId};
 use crate::model::component::Image;
 use crate::model::instance::Usage;
+use crate::session::Exec;
 
 mod adopt;
 mod capture;
 mod check;
 mod client;
+mod copier;
 mod create;
 mod digest;
 mod ending;
 mod events;
+mod exec;
 mod image;
 mod instance;
 mod login;
+mod network;
 mod own_image;
 mod pull;
 mod retry;
 mod signals;
 mod start;
+mod stored;
 mod volumes;
 
+pub use copier::{Copier, Imported};
 pub use create::{
     LABEL_CLUSTER, LABEL_COMPONENT, LABEL_INSTANCE, LABEL_NODE, LABEL_PORT, LABEL_VERSION,
 };
@@ -50,6 +57,7 @@ pub use create::{
 use client::{CallError, Client, SLOW};
 use image::Images;
 use instance::{Frozen, Table};
+use network::PrivateNetwork;
 use pull::Pulls;
 
 /// Runs components as Docker containers. Dropping it ends its tasks; the containers keep running.
@@ -67,6 +75,7 @@ struct Shared {
     pulls: Pulls,
     images: Images,
     files: Files,
+    network: PrivateNetwork,
     /// The engine's default log driver.
     log_driver: String,
     /// The processor of the engine's machine, in the words of images. Empty if unknown.
@@ -112,6 +121,7 @@ impl DockerRuntime {
             pulls: Pulls::default(),
             images: Images::default(),
             files: Files::new(&owner),
+            network: PrivateNetwork::default(),
             log_driver: info.logging_driver.unwrap_or_default(),
             processor: match info.architecture.as_deref() {
                 Some("x86_64") => "amd64",
@@ -146,6 +156,29 @@ impl Drop for DockerRuntime {
 impl Runtime for DockerRuntime {
     fn name(&self) -> &'static str {
         "docker"
+    }
+
+    fn processor(&self) -> &'static str {
+        self.0.processor
+    }
+
+    fn files(&self) -> Option<&Files> {
+        Some(&self.0.files)
+    }
+
+    fn set_blobs(&self, blobs: std::sync::Weak<dyn Blobs>) {
+        _ = self.0.pulls.blobs.set(blobs);
+    }
+
+    fn exposed_ports<'a>(&'a self, image: &'a Image) -> BoxFuture<'a, Vec<u16>> {
+        Box::pin(async move {
+            let own = own_image::find(&self.0.client, image).await;
+            let facts = self
+                .0
+                .images
+                .facts(&self.0.client, own.as_ref().unwrap_or(image));
+            facts.await.map(|facts| facts.ports).unwrap_or_default()
+        })
     }
 
     fn detach(&self) {
@@ -186,6 +219,10 @@ impl Runtime for DockerRuntime {
             let removed = volumes::remove(&self.0.client, name).await;
             removed.map_err(|error| error.at(Phase::Start))
         })
+    }
+
+    fn copier(&self) -> Option<Copier> {
+        Some(Copier(Arc::clone(&self.0)))
     }
 
     fn remove_image<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<(), RuntimeError>> {
@@ -282,6 +319,15 @@ impl Runtime for DockerRuntime {
             let container = container.ok_or("its container is gone")?;
             check::run(&self.0, container, command.to_vec(), limit).await
         })
+    }
+
+    fn exec<'a>(
+        &'a self,
+        spec: &'a InstanceSpec,
+        _: SocketAddr,
+        exec: &'a Exec,
+    ) -> BoxFuture<'a, Result<Pipes, String>> {
+        Box::pin(exec::start(&self.0, &spec.id, exec))
     }
 
     fn usage<'a>(&'a self, id: &'a InstanceId) -> BoxFuture<'a, Option<Usage>> {

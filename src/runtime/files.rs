@@ -1,4 +1,4 @@
-//! Settings that instances get as files. The files are kept in memory and never on a disk, in a
+//! Settings that instances get as files, and the names that they may call. The files are kept in memory and never on a disk, in a
 //! directory that only the daemon's user may enter. They are removed with their instance; the next
 //! daemon removes those that a killed one left.
 //!
@@ -11,6 +11,9 @@ use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as 
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
+use tokio::sync::Notify;
+
+use super::names::Names;
 use super::{InstanceSpec, Owner, RuntimeError};
 use crate::failure::Phase;
 use crate::id::InstanceId;
@@ -24,6 +27,9 @@ const MEMORY_TYPES: [u64; 2] = [0x0102_1994, 0x8584_58f6];
 
 /// The directory of the files that have a name but no path.
 const NAMED: &str = "named";
+
+/// The directory with the names of an instance, and the socket for its keeper.
+const CALLS: &str = "calls";
 
 /// Who must be able to read the files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -46,16 +52,19 @@ pub(super) struct SettingsFiles {
     /// Variables that hold the path of a file: the name of the variable, and the path or name of
     /// the file.
     pub(super) variables: Vec<(String, String)>,
+    /// What the instance may call, and the directory with the record of that.
+    pub(super) calls: Option<(Names, PathBuf)>,
 }
 
 /// The settings files of all instances of one owner.
 #[derive(Debug)]
-pub(super) struct Files {
+pub struct Files {
     /// The parent of the instances' directories; `None` without a file system in memory.
     root: Option<PathBuf>,
     /// Held while directories are created or removed, so that the root is not removed while an
     /// instance's directory is created in it.
     changing: Mutex<()>,
+    has_new_caller: Notify,
 }
 
 fn failed(reason: String) -> RuntimeError {
@@ -74,10 +83,30 @@ impl Files {
         Self {
             root,
             changing: Mutex::default(),
+            has_new_caller: Notify::new(),
         }
     }
 
-    /// Writes the files of an instance and replaces earlier ones.
+    /// The instances that may have [`Names`], each with the directory for [`Names::read`].
+    pub fn callers(&self) -> impl Iterator<Item = (InstanceId, PathBuf)> {
+        self.instances().map(|(id, dir)| (id, dir.join(CALLS)))
+    }
+
+    /// Waits until there is a new one among [`Self::callers`]. Only one task may wait.
+    pub async fn new_caller(&self) {
+        self.has_new_caller.notified().await;
+    }
+
+    fn instances(&self) -> impl Iterator<Item = (InstanceId, PathBuf)> {
+        // Nobody else must be able to write there: a record says what a socket leads to.
+        let root = self.root.as_ref().filter(|root| check_root(root).is_ok());
+        let entries = root.and_then(|root| fs::read_dir(root).ok());
+        let entries = entries.into_iter().flatten().flatten();
+        entries.filter_map(|entry| Some((entry.file_name().to_str()?.parse().ok()?, entry.path())))
+    }
+
+    /// Writes the files of an instance and replaces earlier ones. `own_ports` are ports on which it listens
+    /// and which its definition does not name.
     ///
     /// # Errors
     /// There is no space, or no file system in memory. Then none of the files is left.
@@ -85,29 +114,40 @@ impl Files {
         &self,
         spec: &InstanceSpec,
         reader: Reader,
+        own_ports: &[u16],
     ) -> Result<SettingsFiles, RuntimeError> {
-        if !spec
-            .cfg
-            .iter()
-            .any(|given| matches!(given.to, Delivery::File { .. }))
-        {
-            return Ok(SettingsFiles::default());
-        }
+        let has_files = (spec.cfg.iter()).any(|given| matches!(given.to, Delivery::File { .. }));
         let Some(root) = &self.root else {
+            if !has_files && spec.component.uses.is_empty() {
+                return Ok(SettingsFiles::default());
+            }
             return Err(failed(format!(
-                "component {} needs settings as files, but this node has no file system in memory \
-                 for them (a tmpfs at {} that the daemon may write to)",
+                "component {} needs settings as files or calls others, but this node has no file \
+                 system in memory for that (a tmpfs at {} that the daemon may write to)",
                 spec.component.name,
                 IN_MEMORY.join(" or ")
             )));
         };
-        let placed = self.write(root, spec, reader);
+        let names = Names::of(spec);
+        if !has_files && names.is_none() {
+            return Ok(SettingsFiles::default());
+        }
+        let placed = self.write(root, spec, reader).and_then(|mut placed| {
+            if let Some(mut names) = names {
+                let dir = root.join(spec.id.as_str()).join(CALLS);
+                names.own_ports.extend(own_ports);
+                names.write(spec, &dir)?;
+                placed.calls = Some((names, dir));
+                self.has_new_caller.notify_one();
+            }
+            Ok(placed)
+        });
         if placed.is_err() {
             self.remove(&spec.id);
         }
         placed.map_err(|error| {
             failed(format!(
-                "cannot write the settings of an instance to {}: {error}",
+                "cannot write the files of an instance to {}: {error}",
                 root.display()
             ))
         })
@@ -127,7 +167,7 @@ impl Files {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
                 _ => {}
             }
-            for dir in [&instance_dir, &named, &placed] {
+            for dir in [&instance_dir, &named, &placed, &instance_dir.join(CALLS)] {
                 fs::create_dir(dir)?;
                 // The umask of the daemon must not apply.
                 fs::set_permissions(dir, std::os::unix::fs::PermissionsExt::from_mode(dir_mode))?;
@@ -178,6 +218,10 @@ impl Files {
                 .map(|root| root.join(spec.id.as_str()).join(NAMED)),
             files: Vec::new(),
             variables: variables.collect(),
+            calls: self.root.as_ref().and_then(|root| {
+                let dir = root.join(spec.id.as_str()).join(CALLS);
+                Some((Names::read(&dir)?, dir))
+            }),
         }
     }
 
@@ -198,16 +242,8 @@ impl Files {
 
     /// Removes the files of all instances for which `keep` returns false.
     pub(super) fn sweep(&self, keep: impl Fn(&InstanceId) -> bool) {
-        let entries = self.root.as_ref().and_then(|root| fs::read_dir(root).ok());
-        for entry in entries.into_iter().flatten().flatten() {
-            if let Some(id) = entry
-                .file_name()
-                .to_str()
-                .and_then(|name| name.parse().ok())
-                && !keep(&id)
-            {
-                self.remove(&id);
-            }
+        for (id, _) in self.instances().filter(|(id, _)| !keep(id)) {
+            self.remove(&id);
         }
     }
 }
@@ -232,6 +268,10 @@ fn create_root(root: &Path) -> io::Result<()> {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
         _ => {}
     }
+    check_root(root)
+}
+
+fn check_root(root: &Path) -> io::Result<()> {
     let found = fs::symlink_metadata(root)?;
     let is_ours = found.is_dir()
         && found.uid() == rustix::process::geteuid().as_raw()
@@ -271,6 +311,7 @@ mod tests {
         Files {
             root: Some(dir.join("root")),
             changing: Mutex::default(),
+            has_new_caller: Notify::new(),
         }
     }
 
@@ -309,7 +350,7 @@ mod tests {
         for (reader, inner, of_file) in [(Reader::Us, 0o700, 0o400), (Reader::Anyone, 0o755, 0o444)]
         {
             let spec = spec(given());
-            let placed = files.write_files(&spec, reader).expect("placed");
+            let placed = files.write_files(&spec, reader, &[]).expect("placed");
             let named = placed.dir.expect("a named one");
             assert_eq!(fs::read(named.join("a.key")).expect("there"), b"one");
             let read: Vec<_> = placed
@@ -337,15 +378,16 @@ mod tests {
         let dir = tempfile::tempdir().expect("a directory");
         let variable = SettingValue::new(Delivery::Variable("A".into()), b"x").expect("a text");
         files(dir.path())
-            .write_files(&spec(vec![variable]), Reader::Us)
+            .write_files(&spec(vec![variable]), Reader::Us, &[])
             .expect("nothing to do");
         assert!(!dir.path().join("root").exists());
         let none = Files {
             root: None,
             changing: Mutex::default(),
+            has_new_caller: Notify::new(),
         };
         let error = none
-            .write_files(&spec(vec![file("a", "hush")]), Reader::Us)
+            .write_files(&spec(vec![file("a", "hush")]), Reader::Us, &[])
             .expect_err("no place");
         assert!(
             error.reason.contains("component api") && error.reason.contains("tmpfs"),
@@ -361,7 +403,7 @@ mod tests {
         fs::create_dir(&elsewhere).expect("a directory");
         std::os::unix::fs::symlink(&elsewhere, &root).expect("a link");
         let error = files
-            .write_files(&spec(vec![file("a", "hush")]), Reader::Us)
+            .write_files(&spec(vec![file("a", "hush")]), Reader::Us, &[])
             .expect_err("a link");
         assert!(
             error.reason.contains("other users can access") && !error.reason.contains("hush"),
@@ -373,7 +415,7 @@ mod tests {
         fs::set_permissions(&root, fs::Permissions::from_mode(0o755)).expect("ours");
         assert!(
             files
-                .write_files(&spec(vec![file("a", "hush")]), Reader::Us)
+                .write_files(&spec(vec![file("a", "hush")]), Reader::Us, &[])
                 .is_err()
         );
     }
@@ -390,7 +432,7 @@ mod tests {
             }
         });
         for spec in [&one, &other] {
-            files.write_files(spec, Reader::Us).expect("placed");
+            files.write_files(spec, Reader::Us, &[]).expect("placed");
         }
         files.sweep(|id| *id == other.id);
         let left = fs::read_dir(dir.path().join("root"))

@@ -58,12 +58,20 @@ pub(super) fn queued(pid: Option<i64>, port: u16) -> Option<u32> {
     on_port.map(|listener| listener.queued).max()
 }
 
-/// All listening sockets in the network of a process, or in our own.
+/// The addresses of this machine at which programs listen on a port.
+pub fn on_port(port: u16) -> Vec<SocketAddr> {
+    let addresses = listeners(None).into_iter().map(|one| one.address);
+    addresses.filter(|address| address.port() == port).collect()
+}
+
+/// All listening sockets in the network of a process, or in our own, except those for calls.
 fn listeners(pid: Option<i64>) -> Vec<Listener> {
-    match pid {
+    let mut all = match pid {
         Some(pid) => table(&pid.to_string()),
         None => sock_diag::listeners().unwrap_or_else(|_| table("self")),
-    }
+    };
+    all.retain(|listener| !super::names::is_name(&listener.address));
+    all
 }
 
 /// The inodes of the sockets that a process has open.
@@ -221,6 +229,14 @@ pub fn advise(
             ))
         }
     }
+}
+
+/// The lowest port of a container that can be reached, unless it listens on the `expected` one.
+pub fn first_port(expected: SocketAddr, listening: &[SocketAddr]) -> Option<SocketAddr> {
+    let outside = listening.iter();
+    let outside = outside.filter(|found| !found.ip().to_canonical().is_loopback());
+    let first = outside.min_by_key(|found| (found.port() != expected.port(), found.port()))?;
+    (first.port() != expected.port()).then(|| with_port(*first, expected))
 }
 
 /// The address at which to reach a listening socket. A wildcard is replaced by the expected IP

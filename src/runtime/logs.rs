@@ -1,35 +1,38 @@
-//! The log book: the output of instances, stored on disk within bounds and streamed to followers.
+//! The log book: the output of instances, access logs and the entries of the event log, stored on disk
+//! within bounds and streamed to followers.
 //!
 //! It outlives instances and the daemon. Text is stored unchanged. Knows nothing of processes,
 //! containers or HTTP.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fmt;
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use tokio::sync::{Notify, broadcast};
+use serde::{Deserialize, Serialize};
+use tokio::sync::Notify;
 
 use super::disk::on_disk;
 use crate::id::{ComponentName, InstanceId};
 use crate::telemetry;
 use crate::time::Wall;
 
+mod retention;
+mod search;
 mod segments;
 
+pub use retention::{Pruned, Retention, Room};
+use search::Follower;
+pub use search::{Follow, Followed, Found, Search, Selection, Span};
 use segments::Segments;
 
 /// The longest line in bytes; a longer one is stored as several. Docker's own log splits at 16 KiB
 /// too, so both runtimes show the same lines.
 pub const LINE_MAX: usize = 16 * 1024;
-
-/// How many lines a follower may lag behind. At 100 bytes a line this is 100 KiB per followed
-/// component. A terminal over ssh prints about 10,000 lines a second, so 1024 lines cover a stall
-/// of 100 ms.
-const FOLLOW_LAG: usize = 1024;
 
 /// The time to copy some lines, several times over.
 const CATCH_UP: Duration = Duration::from_millis(20);
@@ -38,19 +41,71 @@ const CATCH_UP: Duration = Duration::from_millis(20);
 /// three for each start or stop of an instance.
 const WAITING_MAX: usize = 64;
 
+/// How many bytes of an access log or of events can wait for the disk: 10,000 events at once, or a fifth of
+/// a second at 50,000 requests a second.
+const RECORDS_WAITING_MAX: usize = 4 << 20;
+
+/// How many compressed files are read for the last lines of an instance. They have some 60,000 lines.
+const RECENT_FILES: usize = 8;
+
 /// How many logs are open at once. Each takes one of the 1024 file descriptors that a process has
 /// by default; opening a closed one again takes about 20 µs.
 const OPEN_MAX: usize = 128;
 
-/// How long the logs of a removed component are kept: a week, so that a failure on Friday can still
-/// be examined on Monday.
-const REMOVED_AGE: Duration = Duration::from_secs(7 * 24 * 3600);
+/// What a log holds.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum LogKind {
+    /// What the instances of a component write.
+    #[default]
+    Output,
+    /// One line for each request to a component.
+    Access,
+    /// Entries of the event log. The name of such a log is not that of a component.
+    Events,
+}
 
-/// Bytes that the logs of all removed components may take: eight full logs.
-const REMOVED_BYTES: u64 = 8 * 2 * segments::SEGMENT_MAX;
+/// Identifies a log. As text it is the name of its files.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct LogName {
+    kind: LogKind,
+    name: ComponentName,
+}
+
+impl LogName {
+    fn output(component: &ComponentName) -> Self {
+        Self {
+            kind: LogKind::Output,
+            name: component.clone(),
+        }
+    }
+
+    fn parse(text: &str) -> Option<Self> {
+        let (name, kind) = match text.split_once('.') {
+            None => (text, LogKind::Output),
+            Some((name, "access")) => (name, LogKind::Access),
+            Some((name, "events")) => (name, LogKind::Events),
+            Some(_) => return None,
+        };
+        Some(Self {
+            kind,
+            name: name.parse().ok()?,
+        })
+    }
+}
+
+impl fmt::Display for LogName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let suffix = match self.kind {
+            LogKind::Output => "",
+            LogKind::Access => ".access",
+            LogKind::Events => ".events",
+        };
+        write!(f, "{}{suffix}", self.name)
+    }
+}
 
 /// Where a line came from.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Stream {
     Stdout,
     Stderr,
@@ -80,49 +135,23 @@ pub struct Line {
     pub text: String,
 }
 
-/// What a follower receives.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Followed {
-    Line(Arc<Line>),
-    /// The follower was too slow and missed this many lines. They are still in the log.
-    Gap(u64),
-}
-
-/// The new lines of one component. The buffer is bounded: a reader that is too slow gets
-/// [`Followed::Gap`].
+/// What all logs have in common.
 #[derive(Debug)]
-pub struct Follow {
-    lines: broadcast::Receiver<Arc<Line>>,
-    instance: Option<InstanceId>,
+struct Shared {
+    dir: PathBuf,
+    retention: Retention,
+    /// The running time at the last sweep.
+    running: Mutex<Duration>,
+    /// Counts the writes to all logs, so that a follower knows which lines its search has seen.
+    writes: AtomicU64,
+    followers: Mutex<Vec<Follower>>,
 }
 
-impl Follow {
-    /// Waits for the next line. `None` once the log itself is gone. Cancel safe.
-    pub async fn next(&mut self) -> Option<Followed> {
-        loop {
-            match self.lines.recv().await {
-                Ok(line)
-                    if self
-                        .instance
-                        .as_ref()
-                        .is_none_or(|wanted| *wanted == line.instance) =>
-                {
-                    return Some(Followed::Line(line));
-                }
-                Ok(_) => {}
-                Err(broadcast::error::RecvError::Lagged(count)) => {
-                    return Some(Followed::Gap(count));
-                }
-                Err(broadcast::error::RecvError::Closed) => return None,
-            }
-        }
-    }
-}
-
-/// The log of one component.
+/// One log.
 #[derive(Debug)]
-struct ComponentLog {
-    component: ComponentName,
+struct Log {
+    name: LogName,
+    shared: Arc<Shared>,
     /// Locked for moments only, by any thread.
     waiting: Mutex<Waiting>,
     /// Locked while the disk works, so only by threads that may block.
@@ -133,6 +162,8 @@ struct ComponentLog {
 #[derive(Debug, Default)]
 struct Waiting {
     lines: Vec<Line>,
+    /// The length of their texts.
+    bytes: usize,
     /// Messages for which there was no place.
     lost: u64,
     /// The number of the last use, counted over all logs: the log with the lowest one is closed
@@ -143,13 +174,11 @@ struct Waiting {
 #[derive(Debug)]
 struct Stored {
     segments: Segments,
-    /// `Some` while anyone follows the log.
-    followers: Option<broadcast::Sender<Arc<Line>>>,
     /// Lines that could not be written since the last successful write.
     lost: u64,
 }
 
-impl ComponentLog {
+impl Log {
     /// Locks the files. Messages that were waiting are written first.
     fn stored(&self) -> MutexGuard<'_, Stored> {
         self.write([])
@@ -160,21 +189,23 @@ impl ComponentLog {
         let mut waiting = lock(&self.waiting);
         let earlier = std::mem::take(&mut waiting.lines);
         let lost = std::mem::take(&mut waiting.lost);
+        waiting.bytes = 0;
         drop(waiting);
-        stored.write(&self.component, earlier);
+        stored.write(self, earlier);
         stored.lost += lost;
-        stored.write(&self.component, lines);
+        stored.write(self, lines);
         stored
     }
 }
 
 impl Stored {
-    fn write(&mut self, component: &ComponentName, lines: impl IntoIterator<Item = Line>) {
+    fn write(&mut self, log: &Log, lines: impl IntoIterator<Item = Line>) {
         let mut ready = Vec::new();
         for line in lines {
             split(line, &mut ready);
         }
         let Some(first) = ready.first() else { return };
+        let count = ready.len() as u64;
         if self.lost > 0 {
             let text = format!(
                 "{} lines before this one could not be written to the log",
@@ -188,35 +219,30 @@ impl Stored {
             };
             ready.insert(0, gap);
         }
-        match self.segments.write(&ready) {
+        let shared = &log.shared;
+        let running = *lock(&shared.running);
+        match self.segments.write(&ready, running, shared.retention.bytes) {
             Ok(()) => self.lost = 0,
             Err(error) => {
                 if self.lost == 0 {
                     tracing::warn!(
-                        %component, error = &error as &dyn std::error::Error,
-                        "cannot write the log of a component"
+                        log = %log.name, error = &error as &dyn std::error::Error,
+                        "cannot write a log"
                     );
                 }
-                self.lost += ready.len() as u64;
+                self.lost += count;
             }
         }
-        if let Some(followers) = &self.followers {
-            for line in ready {
-                // Fails if nobody follows any more; later lines are then not sent at all.
-                if followers.send(Arc::new(line)).is_err() {
-                    self.followers = None;
-                    break;
-                }
-            }
-        }
+        let write = shared.writes.fetch_add(1, Ordering::SeqCst) + 1;
+        lock(&shared.followers).retain(|follower| follower.send(&log.name, write, &ready));
     }
 }
 
 /// All logs of this node. Many threads can use it at once. Calls block on the disk, so tasks make them
-/// `on_disk`; only [`LogBook::system`] may be called from anywhere.
+/// `on_disk`; only [`LogBook::system`] and [`LogBook::record`] may be called from anywhere.
 #[derive(Debug)]
 pub struct LogBook {
-    dir: PathBuf,
+    shared: Arc<Shared>,
     /// Wakes those who copy the output of instances.
     asked: Notify,
     logs: Mutex<OpenLogs>,
@@ -224,7 +250,7 @@ pub struct LogBook {
 
 #[derive(Debug, Default)]
 struct OpenLogs {
-    logs: BTreeMap<ComponentName, Arc<ComponentLog>>,
+    logs: BTreeMap<LogName, Arc<Log>>,
     uses: u64,
 }
 
@@ -233,26 +259,46 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn is_of(line: &Line, instance: Option<&InstanceId>) -> bool {
-    instance.is_none_or(|one| *one == line.instance)
-}
-
 impl LogBook {
     /// Opens the logs under `data_dir/logs`, readable by the owner alone.
     ///
     /// # Errors
     /// The directory cannot be created.
     pub fn open(data_dir: &Path) -> io::Result<Self> {
+        Self::open_with(data_dir, Retention::default())
+    }
+
+    /// As [`LogBook::open`], for logs that keep more or less than usual.
+    ///
+    /// # Errors
+    /// The directory cannot be created.
+    pub fn open_with(data_dir: &Path, retention: Retention) -> io::Result<Self> {
         let dir = data_dir.join("logs");
         std::fs::DirBuilder::new()
             .recursive(true)
             .mode(0o700)
             .create(&dir)?;
-        Ok(Self {
+        let running = retention::stored_running_time(&dir);
+        for name in segments::list(&dir)? {
+            // Most logs have no such file.
+            _ = Segments::new(&dir, &name).convert_previous(running);
+        }
+        let shared = Shared {
             dir,
+            retention,
+            running: Mutex::new(running),
+            writes: AtomicU64::new(0),
+            followers: Mutex::default(),
+        };
+        Ok(Self {
+            shared: Arc::new(shared),
             asked: Notify::new(),
             logs: Mutex::default(),
         })
+    }
+
+    pub fn retention(&self) -> Retention {
+        self.shared.retention
     }
 
     /// Waits until what instances have written so far is in the log, as far as that takes no longer than
@@ -285,24 +331,52 @@ impl LogBook {
     /// be written are counted, and their number is written as a system line as soon as writing
     /// succeeds again.
     pub fn append(&self, component: &ComponentName, lines: impl IntoIterator<Item = Line>) {
-        drop(self.component_log(component).write(lines));
+        drop(self.log(&LogName::output(component)).write(lines));
     }
 
     /// Writes a message of the runtime about an instance. Never blocks: while the disk hangs, some
     /// messages wait for it and the rest is counted as lost.
     pub fn system(&self, at: Wall, instance: &InstanceId, text: impl Into<String>) {
-        let log = self.component_log(&instance.component());
-        let mut waiting = lock(&log.waiting);
-        if waiting.lines.len() >= WAITING_MAX {
-            waiting.lost += 1;
-            return;
-        }
-        waiting.lines.push(Line {
+        let line = Line {
             at,
             instance: instance.clone(),
             stream: Stream::System,
             text: text.into(),
-        });
+        };
+        self.write_soon(&LogName::output(&instance.component()), line);
+    }
+
+    /// Writes a line that no instance wrote: that of a request, or an event. Never blocks, as
+    /// [`LogBook::system`].
+    pub fn record(&self, kind: LogKind, name: &ComponentName, at: Wall, text: String) {
+        let line = Line {
+            at,
+            instance: InstanceId::new(name, 0),
+            stream: Stream::Stdout,
+            text,
+        };
+        self.write_soon(
+            &LogName {
+                kind,
+                name: name.clone(),
+            },
+            line,
+        );
+    }
+
+    fn write_soon(&self, name: &LogName, line: Line) {
+        let log = self.log(name);
+        let mut waiting = lock(&log.waiting);
+        let is_full = match name.kind {
+            LogKind::Output => waiting.lines.len() >= WAITING_MAX,
+            LogKind::Access | LogKind::Events => waiting.bytes >= RECORDS_WAITING_MAX,
+        };
+        if is_full {
+            waiting.lost += 1;
+            return;
+        }
+        waiting.bytes += line.text.len();
+        waiting.lines.push(line);
         let is_first = waiting.lines.len() == 1;
         drop(waiting);
         // Whoever took the first one writes those that come after it too, or the next one does.
@@ -312,29 +386,31 @@ impl LogBook {
     }
 
     /// The last `count` lines of a component, or of one of its instances, oldest first. Empty if
-    /// there are none or they cannot be read.
+    /// there are none or they cannot be read. Only the last few megabytes of the log are read.
     pub fn tail(
         &self,
         component: &ComponentName,
         count: usize,
         instance: Option<&InstanceId>,
     ) -> Vec<Line> {
-        let log = self.component_log(component);
-        log.stored()
-            .segments
-            .tail(count, |line| is_of(line, instance))
+        let mut files = 0..RECENT_FILES;
+        let search = Search::of(component, count, instance);
+        self.search(&search, || files.next().is_some()).lines
     }
 
     /// The text of the last `count` lines that an instance wrote itself, oldest first and not sanitised.
     /// It may be gone already. For the answer that says why it failed.
     pub fn last_lines(&self, instance: &InstanceId, count: usize) -> Vec<String> {
-        let log = self.component_log(&instance.component());
-        let is_output = |line: &Line| line.stream != Stream::System;
-        let mut log = log.stored();
-        let lines = log
-            .segments
-            .tail(count, |line| is_of(line, Some(instance)) && is_output(line));
-        lines.into_iter().map(|line| line.text).collect()
+        // The node writes only a few lines of its own about an instance.
+        let more = count.saturating_add(WAITING_MAX);
+        let mut lines = self.tail(&instance.component(), more, Some(instance));
+        lines.retain(|line| line.stream != Stream::System);
+        let older = lines.len().saturating_sub(count);
+        lines
+            .into_iter()
+            .skip(older)
+            .map(|line| line.text)
+            .collect()
     }
 
     /// The last `count` lines, and a receiver for all later ones, without gap or duplicate.
@@ -344,56 +420,29 @@ impl LogBook {
         count: usize,
         instance: Option<&InstanceId>,
     ) -> (Vec<Line>, Follow) {
-        let log = self.component_log(component);
-        let mut log = log.stored();
-        let lines = log
-            .followers
-            .get_or_insert_with(|| broadcast::channel(FOLLOW_LAG).0)
-            .subscribe();
-        (
-            log.segments.tail(count, |line| is_of(line, instance)),
-            Follow {
-                lines,
-                instance: instance.cloned(),
-            },
-        )
+        let search = Search::of(component, count, instance);
+        let (found, follow) = self.search_and_follow(&search, || true);
+        (found.lines, follow)
     }
 
-    /// Deletes logs of components that are not `known`: those older than a week, and the oldest
-    /// beyond 64 MiB in total. To be called about once an hour; may take milliseconds.
-    ///
-    /// # Errors
-    /// The directory cannot be listed.
-    pub fn sweep(&self, now: Wall, known: &BTreeSet<ComponentName>) -> io::Result<()> {
-        let mut removed = segments::list(&self.dir)?;
-        removed.retain(|found| !known.contains(&found.component));
-        // Newest first, so that the oldest logs are the ones beyond the bound.
-        removed.sort_by_key(|found| std::cmp::Reverse(found.written));
-        let mut kept = 0;
-        for found in removed {
-            kept += found.bytes;
-            let age = now.since(found.written);
-            if age > REMOVED_AGE || kept > REMOVED_BYTES {
-                let log = self.component_log(&found.component);
-                log.stored().segments.delete();
-                lock(&self.logs).logs.remove(&found.component);
-            }
-        }
-        Ok(())
+    /// Writes the lines that wait for the disk. For the end of the daemon.
+    pub fn flush(&self) {
+        let logs: Vec<Arc<Log>> = lock(&self.logs).logs.values().cloned().collect();
+        logs.iter().for_each(|log| drop(log.stored()));
     }
 
-    /// The log of a component. Closes another one if too many are open.
-    fn component_log(&self, component: &ComponentName) -> Arc<ComponentLog> {
+    /// The log of this name. Closes another one if too many are open.
+    fn log(&self, name: &LogName) -> Arc<Log> {
         let mut open = lock(&self.logs);
         open.uses += 1;
         let used = open.uses;
-        let log = open.logs.entry(component.clone()).or_insert_with(|| {
-            Arc::new(ComponentLog {
-                component: component.clone(),
+        let log = open.logs.entry(name.clone()).or_insert_with(|| {
+            Arc::new(Log {
+                name: name.clone(),
+                shared: Arc::clone(&self.shared),
                 waiting: Mutex::default(),
                 stored: Mutex::new(Stored {
-                    segments: Segments::new(&self.dir, component),
-                    followers: None,
+                    segments: Segments::new(&self.shared.dir, name),
                     lost: 0,
                 }),
             })
@@ -410,18 +459,14 @@ impl LogBook {
 
 impl OpenLogs {
     /// Closes the least recently used log that nobody uses now. Its files stay.
-    fn close_oldest(&mut self, except: &Arc<ComponentLog>) {
-        let idle = |log: &Arc<ComponentLog>| {
-            // The one reference is the map's. A log with followers stays open, or their streams
-            // would end.
+    fn close_oldest(&mut self, except: &Arc<Log>) {
+        let idle = |log: &Arc<Log>| {
+            // The one reference is the map's.
             if Arc::ptr_eq(log, except) || Arc::strong_count(log) > 1 {
                 return None;
             }
-            let followed = (log.stored.try_lock().ok()?.followers)
-                .as_ref()
-                .is_some_and(|followers| followers.receiver_count() > 0);
             let waiting = lock(&log.waiting);
-            (!followed && waiting.lines.is_empty()).then_some(waiting.used)
+            waiting.lines.is_empty().then_some(waiting.used)
         };
         let oldest = self
             .logs

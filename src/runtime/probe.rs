@@ -12,10 +12,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use http_body_util::Empty;
 use hyper_util::rt::TokioIo;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::model::component::{Health, LOCALHOST};
+use crate::model::component::{Component, Health, Kind, LOCALHOST, Workload};
 
 /// The first pause between two attempts. A process answers about a millisecond after it was
 /// spawned. A refused connection on this machine takes 20 µs, so attempts at this rate cost a few
@@ -156,6 +157,41 @@ pub async fn speaks_http(address: SocketAddr) -> bool {
         .ok()
         .flatten()
         .is_some()
+}
+
+/// Whether an instance seems to be PostgreSQL, by its port or by the name of its program.
+pub fn is_postgres(component: &Component, address: SocketAddr) -> bool {
+    let program = match &component.workload {
+        Workload::Image(image) => image.command.first(),
+        Workload::Command(command) => command.argv.first(),
+    };
+    let is_named = program.is_some_and(|program| program.rsplit('/').next() == Some("postgres"));
+    component.kind == Kind::Service && (address.port() == 5432 || is_named)
+}
+
+/// Asks PostgreSQL whether it accepts sessions, as `pg_isready` does. It opens its port first, and refuses
+/// them until it has read its files.
+///
+/// # Errors
+/// It says that it is starting. Any other answer, or none, is left to its callers.
+pub async fn postgres(address: SocketAddr) -> Result<(), String> {
+    // Its length, version 3.0 of the protocol, and one parameter.
+    const STARTUP: &[u8] = b"\0\0\0\x17\0\x03\0\0user\0postgres\0\0";
+    // The field with the code `cannot_connect_now`.
+    const STARTING: &[u8] = b"\0C57P03\0";
+    let asked = async {
+        let mut stream = TcpStream::connect(address).await.ok()?;
+        stream.write_all(STARTUP).await.ok()?;
+        let mut answer = Vec::with_capacity(512);
+        stream.read_buf(&mut answer).await.ok()?;
+        Some(answer)
+    };
+    let answer = timeout(HTTP_TIMEOUT, asked).await.ok().flatten();
+    let answer = answer.unwrap_or_default();
+    match answer.windows(STARTING.len()).any(|part| part == STARTING) {
+        true => Err("PostgreSQL says that it is starting up".to_owned()),
+        false => Ok(()),
+    }
 }
 
 #[expect(

@@ -8,6 +8,7 @@
 mod capture;
 mod cgroup;
 mod command;
+mod exec;
 mod file_limit;
 mod record;
 pub(super) mod tree;
@@ -30,6 +31,7 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 use super::disk::on_disk;
+use super::exec::Pipes;
 use super::files::{Files, Reader, SettingsFiles};
 use super::logs::LogBook;
 use super::reserve::Reserve;
@@ -42,10 +44,12 @@ use crate::id::InstanceId;
 use crate::model::Component;
 use crate::model::component::{Kind, Workload};
 use crate::model::instance::Usage;
+use crate::session::Exec;
 use crate::telemetry;
 
 use capture::Capture;
 use cgroup::{Group, Hierarchies, Limits};
+use command::Role;
 pub use file_limit::set_file_limit;
 use record::{InstanceDir, Record};
 use tree::Tree;
@@ -252,7 +256,7 @@ impl Inner {
             cpu: component.cpu.map(std::num::NonZeroU32::get),
         };
         let group = self.cgroups.create(&spec.id, limits);
-        let placed = self.files.write_files(spec, Reader::Us);
+        let placed = self.files.write_files(spec, Reader::Us, &[]);
         let started =
             placed.and_then(|placed| self.spawn(spec, (address, listener), &home, &group, &placed));
         if started.is_err() {
@@ -274,11 +278,22 @@ impl Inner {
             }
         }
         if supervisor::tmp_size(component).is_some()
-            && let Err(why) = supervisor::may_own_tmp()
+            && let Err(why) = supervisor::may_mount()
         {
             self.note(
                 &spec.id,
                 format!("it shares /tmp with all programs of this machine: {why}"),
+            );
+        }
+        if !component.uses.is_empty()
+            && let Err(why) = supervisor::may_mount()
+        {
+            self.note(
+                &spec.id,
+                format!(
+                    "it gets no hosts file of its own, and finds other components only by \
+                     variables such as DB_HOST and DB_PORT: {why}"
+                ),
             );
         }
         started
@@ -292,11 +307,10 @@ impl Inner {
         group: &Group,
         placed: &SettingsFiles,
     ) -> Result<Started, RuntimeError> {
-        let mut command = command::build(spec, &self.owner, address, home)?;
+        let mut command = command::build(spec, &self.owner, address, home, placed, Role::Instance)?;
         if let Some(listener) = listener {
             command.stdin(OwnedFd::from(listener));
         }
-        command::add_settings(&mut command, placed);
         let io = |error: io::Error| failed(format!("cannot prepare {}: {error}", home.0.display()));
         let (out, err) = capture::create(home).map_err(io)?;
         let newest = u64::try_from(err.as_raw_fd()).unwrap_or(u64::MAX);
@@ -317,6 +331,29 @@ impl Inner {
             _ = rustix::process::waitid(WaitId::Pid(pid), WaitIdOptions::EXITED);
         }
         started
+    }
+
+    /// A command with the user, variables, files and folder of an instance.
+    fn beside(
+        &self,
+        spec: &InstanceSpec,
+        started: SocketAddr,
+        argv: Vec<String>,
+    ) -> Result<std::process::Command, String> {
+        let mut beside = Component::clone(&spec.component);
+        if let Workload::Command(workload) = &mut beside.workload {
+            workload.argv = argv;
+        }
+        // Unlike a job or a function, it waits for no event.
+        beside.kind = Kind::Worker;
+        let spec = InstanceSpec {
+            component: Arc::new(beside),
+            ..spec.clone()
+        };
+        let home = InstanceDir::of(&self.instances, &spec.id);
+        let (owner, placed) = (&self.owner, self.files.placed(&spec));
+        let built = command::build(&spec, owner, started, &home, &placed, Role::Beside);
+        built.map_err(|error| error.reason)
     }
 
     fn watch_new(
@@ -674,6 +711,10 @@ impl Runtime for ProcessRuntime {
         "process"
     }
 
+    fn files(&self) -> Option<&Files> {
+        Some(&self.0.files)
+    }
+
     fn detach(&self) {
         self.0.detached.cancel();
     }
@@ -757,20 +798,17 @@ impl Runtime for ProcessRuntime {
         limit: Duration,
     ) -> BoxFuture<'a, Result<(), String>> {
         Box::pin(async move {
-            let mut beside = Component::clone(&spec.component);
-            if let Workload::Command(workload) = &mut beside.workload {
-                workload.argv = command.to_vec();
-            }
-            let spec = InstanceSpec {
-                component: Arc::new(beside),
-                ..spec.clone()
-            };
-            let home = InstanceDir::of(&self.0.instances, &spec.id);
-            let built = command::build(&spec, &self.0.owner, started, &home);
-            let mut built = built.map_err(|error| error.reason)?;
-            command::add_settings(&mut built, &self.0.files.placed(&spec));
-            command::run(built, limit).await
+            command::run(self.0.beside(spec, started, command.to_vec())?, limit).await
         })
+    }
+
+    fn exec<'a>(
+        &'a self,
+        spec: &'a InstanceSpec,
+        started: SocketAddr,
+        exec: &'a Exec,
+    ) -> BoxFuture<'a, Result<Pipes, String>> {
+        Box::pin(exec::start(&self.0, spec, started, exec))
     }
 
     fn usage<'a>(&'a self, id: &'a InstanceId) -> BoxFuture<'a, Option<Usage>> {

@@ -1,5 +1,6 @@
 //! How runtimes start a job or a function: its command is a child of the supervisor, which brings it
-//! its events and reports how it ended (`src/supervisor.rs`).
+//! its events and reports how it ended (`src/supervisor.rs`). Other instances begin as a supervisor too if
+//! they call other components.
 //!
 //! Starts no instance itself.
 
@@ -9,8 +10,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::OnceLock;
 
-use serde_json::json;
+use serde_json::{Value, json};
 
+use super::names::{CALL_PORT, Names};
 use crate::model::Component;
 use crate::model::component::Kind;
 
@@ -51,9 +53,9 @@ pub(super) fn tmp_size(component: &Component) -> Option<u64> {
     (component.kind == Kind::Function).then_some(size)
 }
 
-/// Whether this machine allows an instance a `/tmp` of its own; the error says why not. Starts a process
+/// Whether this machine allows an instance a `/tmp` and a hosts file of its own; the error says why not. Starts a process
 /// when it is called for the first time.
-pub(super) fn may_own_tmp() -> Result<(), &'static str> {
+pub(super) fn may_mount() -> Result<(), &'static str> {
     static FOUND: OnceLock<Result<(), String>> = OnceLock::new();
     let try_it = || {
         let nowhere = SocketAddr::from(([127, 0, 0, 1], 0));
@@ -74,7 +76,7 @@ pub(super) fn may_own_tmp() -> Result<(), &'static str> {
         try_it().inspect_err(|why| {
             tracing::warn!(
                 why,
-                "functions that are programs share the /tmp of this machine"
+                "programs get no hosts file, and functions no /tmp, of their own"
             );
         })
     });
@@ -94,8 +96,24 @@ pub(super) struct Place<'a> {
     pub(super) extensions: Option<&'a str>,
 }
 
+/// The part of the settings with which an instance calls other components. `folder`: where its keeper
+/// finds the daemon; `None` for a command beside an instance. `hosts`: the hosts file of a program.
+pub(super) fn calls(names: &Names, folder: Option<&Path>, hosts: Option<&Path>) -> Value {
+    let has_names = !names.callees.is_empty();
+    let invoke_api = names.invoke_api.map(|at| SocketAddr::from((at, CALL_PORT)));
+    json!({
+        "folder": folder.filter(|_| has_names || invoke_api.is_some()),
+        "hosts": hosts, "invoke_api": invoke_api, "has_names": has_names,
+    })
+}
+
+/// The value of [`VARIABLE`] for a service or a worker, whose program is called `arg0`.
+pub(super) fn exec_config(calls: &Value, arg0: Option<&str>) -> String {
+    json!({"kind": "exec", "calls": calls, "arg0": arg0}).to_string()
+}
+
 /// The value of [`VARIABLE`] for an instance of this component.
-pub(super) fn config(component: &Component, place: Place<'_>) -> String {
+pub(super) fn config(component: &Component, place: Place<'_>, calls: Option<&Value>) -> String {
     let Component {
         name,
         kind,
@@ -108,7 +126,7 @@ pub(super) fn config(component: &Component, place: Place<'_>) -> String {
     } = component;
     let mut config = json!({
         "listen": place.listen, "is_listening": place.is_listening, "exit_file": place.exit_file,
-        "own_tmp": place.own_tmp,
+        "own_tmp": place.own_tmp, "calls": calls,
     });
     if *kind == Kind::Function {
         // AWS counts in these, although it calls them MB.

@@ -172,7 +172,7 @@ impl Reaper {
 }
 
 /// As a shell has it: a signal counts as 128 and its number.
-fn exit_code(status: WaitStatus) -> u8 {
+pub(super) fn exit_code(status: WaitStatus) -> u8 {
     let code = status
         .exit_status()
         .or_else(|| status.terminating_signal().map(|signal| 128 + signal));

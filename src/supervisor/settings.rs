@@ -20,6 +20,10 @@ pub(super) enum Kind {
     Function,
     /// Nothing: a node finds out whether its machine allows what the other settings ask for.
     Check,
+    /// A service or a worker, which takes the place of this process.
+    Exec,
+    /// The keeper of such an instance. Its argument is the folder of [`Calls`].
+    Keeper,
 }
 
 /// Unknown fields are ignored: the node may be newer than the supervisor of an instance.
@@ -27,6 +31,7 @@ pub(super) enum Kind {
 pub(super) struct Settings {
     pub(super) kind: Kind,
     /// Where the node sends events.
+    #[serde(default = "nowhere")]
     pub(super) listen: SocketAddr,
     /// Whether standard input is a socket that listens there already. The node can then send the
     /// event while this program starts.
@@ -41,6 +46,29 @@ pub(super) struct Settings {
     pub(super) own_tmp: Option<u64>,
     #[serde(default)]
     pub(super) function: FunctionSettings,
+    #[serde(default)]
+    pub(super) calls: Option<Calls>,
+    /// The name by which the program of [`Kind::Exec`] is called, if not by its path.
+    #[serde(default)]
+    pub(super) arg0: Option<String>,
+}
+
+fn nowhere() -> SocketAddr {
+    ([127, 0, 0, 1], 0).into()
+}
+
+/// What an instance needs to call other components.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Calls {
+    /// The folder with the daemon's socket. `None` if the instance needs no keeper, or has one already.
+    pub(super) folder: Option<PathBuf>,
+    /// The file that takes the place of `/etc/hosts`.
+    pub(super) hosts: Option<PathBuf>,
+    /// Where a function reaches the Invoke API.
+    pub(super) invoke_api: Option<SocketAddr>,
+    /// Whether the program must wait until the daemon has opened the sockets for its names.
+    pub(super) has_names: bool,
 }
 
 /// What only functions have.
@@ -125,6 +153,8 @@ mod tests {
     fn an_exit_code_replaces_the_one_before_and_leaves_no_other_file() {
         let folder = tempfile::tempdir().expect("a directory");
         let settings = Settings {
+            calls: None,
+            arg0: None,
             kind: Kind::Job,
             listen: SocketAddr::from(([127, 0, 0, 1], 0)),
             is_listening: false,

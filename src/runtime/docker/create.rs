@@ -5,9 +5,11 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::Path;
 
 use bollard::models::{
-    ContainerCreateBody, ContainerInspectResponse, EndpointSettings, HostConfig,
-    HostConfigLogConfig, Mount, MountType, NetworkingConfig, RestartPolicy, RestartPolicyNameEnum,
+    ContainerCreateBody, ContainerInspectResponse, DeviceMapping, EndpointSettings, HostConfig,
+    HostConfigLogConfig, Mount, MountType, NetworkingConfig, ResourcesUlimits, RestartPolicy,
+    RestartPolicyNameEnum,
 };
+use serde_json::Value;
 
 use super::super::files::SettingsFiles;
 use super::super::{InstanceSpec, Owner, RuntimeError, supervisor};
@@ -15,7 +17,7 @@ use super::image::ImageMetadata;
 use crate::failure::Phase;
 use crate::id::InstanceId;
 use crate::model::cfg::DIRECTORY;
-use crate::model::component::{Component, Image, Kind, Volume, VolumeKind};
+use crate::model::component::{Component, Container, Image, Kind, Volume, VolumeKind, ulimit};
 use crate::model::component::{PORT, PORT_VARIABLE, STOP_SIGNAL};
 
 /// The label with the id of the node that started a container.
@@ -50,6 +52,9 @@ const EXTENSIONS: &str = "/opt/extensions";
 
 /// Where the supervisor of a job or a function is mounted.
 pub(super) const SUPERVISOR: &str = "/run/maelstrom/supervisor";
+
+/// Where the keeper of an instance finds the socket of the daemon.
+const CALLS: &str = "/run/maelstrom/calls";
 
 /// The smallest memory reservation that Docker accepts. A smaller one is left out, as it would
 /// reserve next to nothing.
@@ -116,7 +121,7 @@ pub(super) fn body(
         return Err(RuntimeError::new(Phase::Start, reason));
     }
     let limit = component.memory_limit.map(signed);
-    let host_config = HostConfig {
+    let mut host_config = HostConfig {
         memory: limit,
         // Without this, Docker allows as much again in swap, and the limit would have no effect.
         memory_swap: limit,
@@ -126,12 +131,6 @@ pub(super) fn body(
         nano_cpus: component
             .cpu
             .map(|milli| i64::from(milli.get()) * 1_000_000),
-        mounts: Some(
-            (component.volumes.iter())
-                .chain(component.kept_image_volumes())
-                .map(mount)
-                .collect(),
-        ),
         network_mode: component.network.clone(),
         log_config: log_config(component, default_driver),
         // Activation decides what runs. A restart by Docker would be an instance that nobody asked
@@ -142,20 +141,69 @@ pub(super) fn body(
         }),
         // `None` leaves it to the settings of the engine, which adds no init process by default.
         init: image.init.then_some(true),
-        ..HostConfig::default()
+        ..options(&image.container)
     };
+    for volume in (component.volumes.iter()).chain(component.kept_image_volumes()) {
+        mount(volume, &mut host_config);
+    }
+    let container = &image.container;
     Ok(ContainerCreateBody {
         image: Some(image.resolved_reference()),
         cmd: Some(image.command.clone()).filter(|words| !words.is_empty()),
-        entrypoint: Some(image.entrypoint.clone()).filter(|words| !words.is_empty()),
+        entrypoint: match &image.entrypoint[..] {
+            [] => None,
+            [word] if word.is_empty() => Some(Vec::new()),
+            words => Some(words.to_vec()),
+        },
+        user: container.user.clone(),
+        working_dir: container.cwd.clone(),
+        // Docker refuses one in the network of the machine.
+        hostname: (container.hostname.clone()).filter(|_| !component.uses_host_network()),
         env: Some(env(spec, owner, port)),
         labels: Some(labels(spec, owner, port).collect()),
         // Otherwise that of the image.
         stop_signal: Some(component.stop.signal.clone()).filter(|signal| signal != STOP_SIGNAL),
         host_config: Some(host_config),
-        networking_config: names(component),
+        networking_config: names(component).filter(|_| !spec.is_temporary()),
         ..ContainerCreateBody::default()
     })
+}
+
+/// What the definition passes on to Docker. What it does not set is not sent.
+fn options(container: &Container) -> HostConfig {
+    fn given<T>(items: impl IntoIterator<Item = T>) -> Option<Vec<T>> {
+        Some(Vec::from_iter(items)).filter(|all| !all.is_empty())
+    }
+    let ulimits = container.ulimits.iter().filter_map(|(name, text)| {
+        let (soft, hard) = ulimit(text).ok()?;
+        Some(ResourcesUlimits {
+            name: Some(name.clone()),
+            soft: Some(soft),
+            hard: Some(hard),
+        })
+    });
+    let devices = container.devices.iter().map(|text| {
+        let mut parts = text.split(':').map(str::to_owned);
+        DeviceMapping {
+            path_on_host: parts.next(),
+            path_in_container: parts.next(),
+            cgroup_permissions: parts.next(),
+        }
+    });
+    HostConfig {
+        readonly_rootfs: container.read_only.then_some(true),
+        privileged: container.privileged.then_some(true),
+        cap_add: given(container.cap_add.clone()),
+        cap_drop: given(container.cap_drop.clone()),
+        security_opt: given(container.security_opt.clone()),
+        ulimits: given(ulimits),
+        sysctls: given(container.sysctls.clone()).map(FromIterator::from_iter),
+        shm_size: container.shm_size.map(signed),
+        pids_limit: container.pids_limit.map(|most| most.get().into()),
+        extra_hosts: given(container.extra_hosts.clone()),
+        devices: given(devices),
+        ..HostConfig::default()
+    }
 }
 
 /// On a network that the user has made, containers find each other by the names of their components, as
@@ -172,15 +220,42 @@ fn names(component: &Component) -> Option<NetworkingConfig> {
     })
 }
 
-/// Puts the supervisor in front of the command of a job or a function. `program` is its file on this
-/// machine.
+/// Gives a container the names that it may call. Returns the settings for its supervisor, if it has any
+/// names.
+pub(super) fn add_names(
+    body: &mut ContainerCreateBody,
+    spec: &InstanceSpec,
+    placed: &SettingsFiles,
+    port: u16,
+) -> Option<Value> {
+    let (names, folder) = placed.calls.as_ref()?;
+    let variables = names.variables(spec, port).into_iter();
+    let env = body.env.get_or_insert_default();
+    env.extend(variables.map(|(name, value)| format!("{name}={value}")));
+    let host_config = body.host_config.get_or_insert_default();
+    let hosts = names.hosts(spec);
+    let hosts = hosts.map(|(one, address)| format!("{}:{address}", one.name));
+    host_config
+        .extra_hosts
+        .get_or_insert_default()
+        .extend(hosts);
+    // The folder and not the socket, because each daemon makes a new socket.
+    let mounts = host_config.mounts.get_or_insert_default();
+    mounts.push(read_only(folder, CALLS));
+    Some(supervisor::calls(names, Some(Path::new(CALLS)), None))
+}
+
+/// Puts the supervisor in front of the command. `program` is its file on this machine, and `calls` is from
+/// [`add_names`].
 pub(super) fn add_supervisor(
     body: &mut ContainerCreateBody,
     program: &Path,
-    component: &Component,
+    spec: &InstanceSpec,
     facts: ImageMetadata,
     port: u16,
+    calls: Option<Value>,
 ) {
+    let component = &*spec.component;
     // As in Docker, another entrypoint also replaces the command of the image. AWS's images take the
     // handler as their command.
     let handler = component.handler.iter().cloned().collect::<Vec<_>>();
@@ -190,8 +265,8 @@ pub(super) fn add_supervisor(
         .or_else(|| Some(handler).filter(|words| !words.is_empty()));
     let own_entrypoint = body.entrypoint.take();
     let command = match &own_entrypoint {
-        Some(_) => own_command.unwrap_or_default(),
-        None => own_command.unwrap_or(facts.command),
+        Some(words) if !words.is_empty() => own_command.unwrap_or_default(),
+        Some(_) | None => own_command.unwrap_or(facts.command),
     };
     let entrypoint = own_entrypoint.unwrap_or(facts.entrypoint);
     body.entrypoint = Some(vec![SUPERVISOR.to_owned()]);
@@ -203,22 +278,41 @@ pub(super) fn add_supervisor(
         own_tmp: None,
         extensions: Some(EXTENSIONS),
     };
-    let config = supervisor::config(component, place);
+    let host_config = body.host_config.get_or_insert_default();
+    let config = match &calls {
+        Some(calls) if !supervisor::is_needed(component) || spec.is_temporary() => {
+            supervisor::exec_config(calls, None)
+        }
+        calls => {
+            // It passes signals on and reaps children itself.
+            host_config.init = None;
+            supervisor::config(component, place, calls.as_ref())
+        }
+    };
     body.env
         .get_or_insert_default()
         .push(format!("{}={config}", supervisor::VARIABLE));
-    let host_config = body.host_config.get_or_insert_default();
-    // It passes signals on and reaps children itself.
-    host_config.init = None;
     if component.kind == Kind::Function {
         // Extensions listen for telemetry under these names.
-        let names = ["sandbox", "sandbox.localdomain"];
-        host_config.extra_hosts = Some(names.map(|name| format!("{name}:127.0.0.1")).into());
+        let names = ["sandbox", "sandbox.localdomain"].map(|name| format!("{name}:127.0.0.1"));
+        host_config
+            .extra_hosts
+            .get_or_insert_default()
+            .extend(names);
     }
-    host_config
-        .mounts
-        .get_or_insert_default()
-        .push(read_only(program, SUPERVISOR));
+    mount_supervisor(body, program);
+}
+
+/// Mounts the supervisor, unless it is mounted already.
+pub(super) fn mount_supervisor(body: &mut ContainerCreateBody, program: &Path) {
+    let host_config = body.host_config.get_or_insert_default();
+    let mounts = host_config.mounts.get_or_insert_default();
+    if mounts
+        .iter()
+        .all(|one| one.target.as_deref() != Some(SUPERVISOR))
+    {
+        mounts.push(read_only(program, SUPERVISOR));
+    }
 }
 
 /// Mounts the files with the settings of an instance: each one that has a path at that path, the
@@ -246,7 +340,7 @@ pub(super) fn add_settings(body: &mut ContainerCreateBody, placed: &SettingsFile
     );
 }
 
-fn read_only(source: &Path, target: &str) -> Mount {
+pub(super) fn read_only(source: &Path, target: &str) -> Mount {
     Mount {
         target: Some(target.to_owned()),
         source: Some(source.to_string_lossy().into_owned()),
@@ -268,7 +362,7 @@ fn env(spec: &InstanceSpec, owner: &Owner, port: u16) -> Vec<String> {
         .into_iter()
         .map(|(name, value)| format!("{name}={value}"))
         .collect();
-    if !component.env.contains_key(PORT_VARIABLE) {
+    if component.port_variable && !component.env.contains_key(PORT_VARIABLE) {
         env.push(format!("{PORT_VARIABLE}={port}"));
     }
     env.push(format!("MAELSTROM_COMPONENT={}", component.name));
@@ -306,19 +400,37 @@ fn labels<'a>(
     )
 }
 
-fn mount(volume: &Volume) -> Mount {
+/// Docker takes the options of a tmpfs, and creates a missing path, only in its older forms of a mount.
+fn mount(volume: &Volume, host_config: &mut HostConfig) {
+    let Volume {
+        source,
+        target,
+        options,
+        ..
+    } = volume;
+    let mode = if volume.read_only { "ro" } else { "rw" };
     let (typ, source) = match volume.kind {
-        VolumeKind::Bind => (MountType::BIND, Some(volume.source.clone())),
-        VolumeKind::Volume => (MountType::VOLUME, Some(volume.source.clone())),
+        VolumeKind::Bind if !options.is_empty() => {
+            let binds = host_config.binds.get_or_insert_default();
+            return binds.push(format!("{source}:{target}:{mode}"));
+        }
+        VolumeKind::Tmpfs if !options.is_empty() => {
+            let all = host_config.tmpfs.get_or_insert_default();
+            return drop(all.insert(target.clone(), format!("{mode},{options}")));
+        }
+        VolumeKind::Bind => (MountType::BIND, Some(source.clone())),
+        VolumeKind::Volume => (MountType::VOLUME, Some(source.clone())),
         VolumeKind::Tmpfs => (MountType::TMPFS, None),
+        // Their path is known when they have been fetched.
+        VolumeKind::Files => return,
     };
-    Mount {
-        target: Some(volume.target.clone()),
+    host_config.mounts.get_or_insert_default().push(Mount {
+        target: Some(target.clone()),
         source,
         typ: Some(typ),
         read_only: Some(volume.read_only),
         ..Mount::default()
-    }
+    });
 }
 
 fn log_config(component: &Component, default_driver: &str) -> Option<HostConfigLogConfig> {

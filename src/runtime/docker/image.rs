@@ -23,8 +23,8 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 /// What an image declares about its instances.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct ImageMetadata {
-    /// The port of `EXPOSE`, if there is exactly one.
-    pub(super) port: Option<u16>,
+    /// The TCP ports of `EXPOSE`.
+    pub(super) ports: Vec<u16>,
     /// The command of `HEALTHCHECK` and its timeout.
     pub(super) check: Option<(Vec<String>, Duration)>,
     /// The paths of `VOLUME`.
@@ -33,6 +33,16 @@ pub(super) struct ImageMetadata {
     pub(super) command: Vec<String>,
     /// The processor that it is made for, in Docker's words, such as `arm64`.
     pub(super) processor: Option<String>,
+}
+
+impl ImageMetadata {
+    /// The port of `EXPOSE`, if there is exactly one.
+    pub(super) fn port(&self) -> Option<u16> {
+        self.ports
+            .first()
+            .copied()
+            .filter(|_| self.ports.len() == 1)
+    }
 }
 
 /// A cache of inspected images.
@@ -95,14 +105,7 @@ fn read(found: &ImageInspect) -> ImageMetadata {
         return ImageMetadata::default();
     };
     let ports = config.exposed_ports.iter().flatten();
-    let mut ports = ports.filter_map(|port| {
-        port.split_once('/')
-            .filter(|(_, protocol)| *protocol == "tcp")
-    });
-    let port = match (ports.next(), ports.next()) {
-        (Some((port, _)), None) => port.parse().ok(),
-        _ => None,
-    };
+    let ports = ports.filter_map(|port| port.strip_suffix("/tcp")?.parse().ok());
     let check = config.healthcheck.as_ref().and_then(|check| {
         let (kind, words) = check.test.as_deref()?.split_first()?;
         let command = match kind.as_str() {
@@ -121,7 +124,7 @@ fn read(found: &ImageInspect) -> ImageMetadata {
         Some((command, timeout.map_or(TIMEOUT, Duration::from_nanos)))
     });
     ImageMetadata {
-        port,
+        ports: ports.collect(),
         check: check.filter(|(command, _)| !command.is_empty()),
         volumes: config.volumes.clone().unwrap_or_default(),
         entrypoint: config.entrypoint.clone().unwrap_or_default(),
@@ -165,7 +168,7 @@ mod tests {
             (&["80/tcp", "443/tcp"], None),
             (&[], None),
         ] {
-            assert_eq!(facts(ports, &[]).port, port, "{ports:?}");
+            assert_eq!(facts(ports, &[]).port(), port, "{ports:?}");
         }
     }
 

@@ -39,6 +39,8 @@ pub(super) struct Instance {
     pub(super) check: OnceLock<(Vec<String>, Duration)>,
     /// The processor that its image is made for, and that of this machine, if they differ.
     pub(super) processors: OnceLock<(String, String)>,
+    /// The path of the supervisor of sessions in it, from the first session on.
+    pub(super) supervisor: tokio::sync::OnceCell<String>,
     state: Mutex<State>,
     /// Cancelled once the process has ended.
     pub(super) ended: CancellationToken,
@@ -70,6 +72,7 @@ impl Instance {
             host_port: OnceLock::new(),
             check: OnceLock::new(),
             processors: OnceLock::new(),
+            supervisor: tokio::sync::OnceCell::new(),
             state: Mutex::default(),
             ended: CancellationToken::new(),
             captured: CancellationToken::new(),

@@ -52,7 +52,7 @@ pub(super) async fn keep(client: &Client, image: &Image, digest: &str, found: &s
     }
 }
 
-fn kept(image: &Image, digest: &str) -> Option<ImageRef> {
+pub(super) fn kept(image: &Image, digest: &str) -> Option<ImageRef> {
     let named = ImageRef::parse(&image.reference).ok()?;
     let digest = Some(digest.to_owned());
     ImageRef { digest, ..named }.kept()

@@ -4,7 +4,7 @@
 //! Knows nothing of containers.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 
 use bollard::errors::Error;
@@ -13,12 +13,13 @@ use bollard::query_parameters::CreateImageOptionsBuilder;
 use futures_util::StreamExt as _;
 use tokio::sync::watch;
 
-use super::super::{OnProgress, Progress, RuntimeError};
+use super::super::{Blobs, OnProgress, Progress, RuntimeError};
 use super::client::Client;
 use super::login::{self, Login};
 use super::own_image;
+use super::stored;
 use crate::failure::Phase;
-use crate::model::component::Image;
+use crate::model::component::{Image, PullPolicy};
 use crate::model::image::ImageRef;
 
 /// A pull is given up if Docker reports nothing for this long. Docker reports several times a
@@ -38,7 +39,10 @@ struct State {
 
 /// The pulls in progress.
 #[derive(Debug, Default)]
-pub(super) struct Pulls(Arc<Mutex<BTreeMap<Key, watch::Receiver<State>>>>);
+pub(super) struct Pulls {
+    running: Arc<Mutex<BTreeMap<Key, watch::Receiver<State>>>>,
+    pub(super) blobs: OnceLock<Weak<dyn Blobs>>,
+}
 
 impl Pulls {
     /// Pulls an image, or joins a pull in progress. If the caller goes away, the pull continues,
@@ -69,8 +73,15 @@ impl Pulls {
         }
     }
 
+    /// # Errors
+    /// The daemon has given this runtime no blob store, or is stopping.
+    pub(super) fn blobs(&self) -> Result<Arc<dyn Blobs>, RuntimeError> {
+        let missing = || RuntimeError::new(Phase::Pull, "this node has no blob store".to_owned());
+        self.blobs.get().and_then(Weak::upgrade).ok_or_else(missing)
+    }
+
     fn join(&self, client: &Arc<Client>, image: &Image, key: Key) -> watch::Receiver<State> {
-        let mut pulls = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut pulls = self.running.lock().unwrap_or_else(PoisonError::into_inner);
         // A pull whose task died without a result is not joined.
         if let Some(state) = pulls.get(&key)
             && state.has_changed().is_ok()
@@ -80,9 +91,22 @@ impl Pulls {
         let (sender, state) = watch::channel(State::default());
         pulls.insert(key.clone(), state.clone());
         drop(pulls);
-        let (all, client, image) = (Arc::clone(&self.0), Arc::clone(client), image.clone());
+        let (all, client, image) = (Arc::clone(&self.running), Arc::clone(client), image.clone());
+        let blobs = self.blobs();
         crate::telemetry::spawn("docker-pull", async move {
-            let result = fetch(&client, &image, &sender).await;
+            let result = match (image.pull, blobs) {
+                (PullPolicy::Cluster, Ok(blobs)) => {
+                    let state = sender.clone();
+                    let progress = move |progress| {
+                        if let Progress::Pulling(done, _) = progress {
+                            state.send_modify(|state| state.done = done);
+                        }
+                    };
+                    stored::load(&client, &*blobs, &image, Arc::new(progress)).await
+                }
+                (PullPolicy::Cluster, Err(error)) => Err(error),
+                _ => fetch(&client, &image, &sender).await,
+            };
             // Removed first, so that a caller that comes after the result starts a new pull.
             all.lock()
                 .unwrap_or_else(PoisonError::into_inner)

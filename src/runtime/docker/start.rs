@@ -15,8 +15,11 @@ use super::ending::{find_own, remove, remove_with_retries, report};
 use super::instance::Instance;
 use super::{Shared, capture, create, own_image, pull, volumes};
 use crate::failure::Phase;
-use crate::model::component::{Image, PullPolicy, Workload};
+use crate::model::blob::{Artifact, Digest};
+use crate::model::component::{Image, Kind, PullPolicy, VolumeKind, Workload};
+use crate::runtime::disk::on_disk;
 use crate::runtime::files::{Reader, SettingsFiles};
+use crate::runtime::names::CALL_PORT;
 use crate::runtime::{InstanceSpec, OnProgress, Progress, RuntimeError, Started, supervisor};
 use crate::time::Wall;
 
@@ -74,9 +77,13 @@ pub(super) async fn start(
     shared.table.remove(&instance);
 }
 
-/// Writes the settings that the instance gets as files.
-fn place(shared: &Shared, spec: &InstanceSpec) -> Result<SettingsFiles, RuntimeError> {
-    let placed = shared.files.write_files(spec, Reader::Anyone)?;
+/// Writes the files of an instance that listens on these ports.
+fn place(
+    shared: &Shared,
+    spec: &InstanceSpec,
+    ports: &[u16],
+) -> Result<SettingsFiles, RuntimeError> {
+    let placed = shared.files.write_files(spec, Reader::Anyone, ports)?;
     let has_files = placed.dir.is_some() || !placed.files.is_empty();
     if has_files && !shared.client.is_local() {
         let reason = format!(
@@ -89,7 +96,7 @@ fn place(shared: &Shared, spec: &InstanceSpec) -> Result<SettingsFiles, RuntimeE
     Ok(placed)
 }
 
-/// The program that is mounted into the container of a job.
+/// The program that is mounted into the container of a job, or of a component that calls others.
 fn find_supervisor(shared: &Shared, spec: &InstanceSpec) -> Result<PathBuf, RuntimeError> {
     let reason = if !shared.client.is_local() {
         "Docker runs on another machine"
@@ -98,7 +105,7 @@ fn find_supervisor(shared: &Shared, spec: &InstanceSpec) -> Result<PathBuf, Runt
     } else {
         "the program maelstrom-supervisor is not installed beside maelstromd"
     };
-    let reason = format!("job {} cannot start: {reason}", spec.component.name);
+    let reason = format!("component {} cannot start: {reason}", spec.component.name);
     Err(RuntimeError::new(Phase::Start, reason))
 }
 
@@ -152,7 +159,48 @@ async fn find_or_fetch(
         return Ok(own);
     }
     fetch(shared, spec, image, progress, reply).await?;
-    Ok(image.clone())
+    let own = match image.pull {
+        PullPolicy::Cluster => own_image::find(&shared.client, image).await,
+        PullPolicy::Always | PullPolicy::Missing | PullPolicy::Never => None,
+    };
+    Ok(own.unwrap_or_else(|| image.clone()))
+}
+
+/// Mounts what the instance gets from the blob store.
+async fn add_files(
+    shared: &Shared,
+    spec: &InstanceSpec,
+    body: &mut ContainerCreateBody,
+    progress: &OnProgress,
+) -> Result<(), RuntimeError> {
+    let volumes = spec.component.volumes.iter();
+    for volume in volumes.filter(|volume| volume.kind == VolumeKind::Files) {
+        let failed = |why: String| {
+            RuntimeError::new(
+                Phase::Pull,
+                format!("the files for {}: {why}", volume.target),
+            )
+        };
+        if !shared.client.is_local() {
+            return Err(failed("Docker runs on another machine".to_owned()));
+        }
+        let digest = volume.source.parse::<Digest>();
+        let digest = digest.map_err(|refusal| failed(refusal.problem))?;
+        let blobs = shared.pulls.blobs()?;
+        let fetched = blobs.fetch(Artifact::Archive(digest), Arc::clone(progress));
+        fetched.await.map_err(|error| failed(error.reason))?;
+        let path = on_disk(move || blobs.store().unpacked(digest)).await;
+        let path = path.ok_or_else(super::panicked)?;
+        let path =
+            path.map_err(|error| failed(format!("this node cannot unpack them: {error}")))?;
+        let mounts = body
+            .host_config
+            .get_or_insert_default()
+            .mounts
+            .get_or_insert_default();
+        mounts.push(create::read_only(&path, &volume.target));
+    }
+    Ok(())
 }
 
 async fn run(
@@ -198,9 +246,16 @@ async fn run(
             ..RuntimeError::new(Phase::Start, reason)
         });
     }
-    let is_supervised = supervisor::is_needed(&spec.component);
+    let is_supervised = supervisor::is_needed(&spec.component) && !spec.is_temporary();
     // The port of the image may need privileges that its user does not have.
-    let port = create::port(&spec.component, facts.port.filter(|_| !is_supervised));
+    let usual = match is_supervised {
+        // Port 8080 may be that of a callee.
+        true => (!spec.component.uses.is_empty()).then_some(CALL_PORT + 1),
+        // It is not told a port, and a server opens one of those that its image exposes.
+        false if !spec.component.port_variable => facts.ports.iter().min().copied(),
+        false => facts.port(),
+    };
+    let port = create::port(&spec.component, usual);
     if let Some(check) = facts.check.clone().filter(|_| !is_supervised) {
         // Set once, here.
         _ = instance.check.set(check);
@@ -214,13 +269,31 @@ async fn run(
             .set((processor.clone(), shared.processor.to_owned()));
     }
     let mut body = create::body(spec, &image, &shared.owner, &shared.log_driver, port)?;
-    if spec.component.network.as_deref() == Some(create::HOST) {
+    add_files(shared, spec, &mut body, progress).await?;
+    if spec.component.network.as_deref() == Some(create::HOST) && !spec.is_temporary() {
         claim_port(shared, instance, port)?;
     }
-    create::add_settings(&mut body, &place(shared, spec)?);
-    if is_supervised {
+    if spec.component.network.is_none() {
+        let network = shared.network.name(&shared.client).await;
+        let network = network.map_err(|error| error.at(Phase::Start))?;
+        body.host_config.get_or_insert_default().network_mode = network;
+    }
+    let own_ports = match spec.component.kind {
+        Kind::Service => [&facts.ports[..], &[port]].concat(),
+        Kind::Job | Kind::Function => vec![port],
+        Kind::Worker => Vec::new(),
+    };
+    let placed = place(shared, spec, &own_ports)?;
+    create::add_settings(&mut body, &placed);
+    let calls = create::add_names(&mut body, spec, &placed, port);
+    if is_supervised || calls.is_some() {
         let program = find_supervisor(shared, spec)?;
-        create::add_supervisor(&mut body, &program, &spec.component, facts, port);
+        create::add_supervisor(&mut body, &program, spec, facts, port, calls);
+    } else if image.container.read_only
+        && let Ok(program) = find_supervisor(shared, spec)
+    {
+        // For `maelctl exec`, which cannot copy it there.
+        create::mount_supervisor(&mut body, &program);
     }
     progress(Progress::Creating);
     let container = loop {
@@ -242,11 +315,20 @@ async fn run(
     if reply.is_closed() {
         return Err(cancelled(spec));
     }
+    Ok((start_container(shared, instance, &container).await?, port))
+}
+
+/// Starts a container that exists, and begins to read its output.
+async fn start_container(
+    shared: &Arc<Shared>,
+    instance: &Arc<Instance>,
+    container: &str,
+) -> Result<ContainerInspectResponse, RuntimeError> {
     let call = shared.client.call("start", SLOW, async |docker| {
-        docker.start_container(&container, None).await
+        docker.start_container(container, None).await
     });
     call.await.map_err(|error| error.at(Phase::Start))?;
-    let inspected = shared.client.inspect(&container).await;
+    let inspected = shared.client.inspect(container).await;
     let inspected = inspected.map_err(|error| error.at(Phase::Start))?;
     let state = inspected.state.as_ref();
     if let Some(pid) = state.and_then(|state| state.pid) {
@@ -256,7 +338,7 @@ async fn run(
         .and_then(|state| Wall::parse(state.started_at.as_deref()?))
         .unwrap_or(Wall(0));
     shared.capture(instance, true, at);
-    Ok((inspected, port))
+    Ok(inspected)
 }
 
 impl Shared {

@@ -1,215 +1,246 @@
-//! The two files of one log, and the format of a line in them:
-//! `<ms since 1970> <o|e|s> <instance> <text>`. They can be read with `less`, and a torn last line
-//! damages nothing but itself.
+//! The files of one log, and the format of a line in them: `<ms since 1970> <o|e|s> <instance> <text>`.
 //!
-//! Knows nothing of followers.
+//! New lines go to `NAME.log`, which `less` can read, and in which a torn last line damages nothing but
+//! itself. When that file is full, its lines are *sealed*: they become a file in the folder `NAME`, which
+//! `zstdcat` can read and which never changes. The name of that file has its range of times, so a search
+//! opens only the files that it needs. Knows nothing of followers.
 
-use std::fs::{File, OpenOptions};
+use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::time::UNIX_EPOCH;
+use std::time::Duration;
 
-use super::{Line, Stream};
-use crate::id::ComponentName;
+use super::{Line, LogName, Stream};
 use crate::time::Wall;
 
-/// The largest size of each of the two files in bytes. 4 MiB is about 40,000 lines: an hour at ten
-/// lines a second. The full logs of a thousand components then take 8 GiB, and reading one whole
-/// log takes about 10 ms.
-pub(super) const SEGMENT_MAX: u64 = 4 * 1024 * 1024;
+/// The current file is sealed at this size in bytes: some 8,000 lines, which zstd compresses in 2 ms to a
+/// sixth. A larger file would compress no better, and a search reads each file as a whole.
+pub(super) const SEGMENT_MAX: u64 = 1 << 20;
 
-/// Bytes read at once from the end of a file. They hold about 600 lines, and most requests are for
-/// fewer.
-const BLOCK: u64 = 64 * 1024;
+/// With lines of logs, level 3 is slower and not smaller.
+const LEVEL: i32 = 1;
 
-/// The current and the previous file. The current one is opened by the first write.
+/// A sealed file that claims more bytes than this is damaged.
+const UNPACKED_MAX: usize = 64 << 20;
+
+/// The files of a log. The current one is opened by the first write.
 #[derive(Debug)]
 pub(super) struct Segments {
     current: PathBuf,
-    previous: PathBuf,
-    open: Option<(File, u64)>,
+    folder: PathBuf,
+    open: Option<File>,
 }
 
-/// A log found on disk.
-#[derive(Debug)]
-pub(super) struct Found {
-    pub(super) component: ComponentName,
+/// A compressed file.
+#[derive(Debug, Clone)]
+pub(super) struct Sealed {
+    pub(super) path: PathBuf,
+    /// Counts from 1.
+    number: u64,
+    /// The smallest and the largest time. After a jump of the clock they are not those of the first and
+    /// the last line.
+    pub(super) times: (Wall, Wall),
+    /// The running time of the node when it sealed the file.
+    pub(super) sealed_at: Duration,
     pub(super) bytes: u64,
-    pub(super) written: Wall,
 }
 
-/// All logs in a directory.
-pub(super) fn list(dir: &Path) -> io::Result<Vec<Found>> {
-    let mut all: Vec<Found> = Vec::new();
-    for entry in std::fs::read_dir(dir)? {
-        let entry = entry?;
-        let name = entry.file_name();
-        let Some(name) = name.to_str().and_then(|name| name.split('.').next()) else {
-            continue;
-        };
-        // Only names that we could have written; anything else in the directory is left alone.
-        let (Ok(component), Ok(about)) = (name.parse::<ComponentName>(), entry.metadata()) else {
-            continue;
-        };
-        let modified = about
-            .modified()?
-            .duration_since(UNIX_EPOCH)
-            .unwrap_or_default();
-        let written = Wall(u64::try_from(modified.as_millis()).unwrap_or(u64::MAX));
-        match all.iter_mut().find(|found| found.component == component) {
-            Some(found) => {
-                found.bytes += about.len();
-                found.written = found.written.max(written);
-            }
-            None => all.push(Found {
-                component,
-                bytes: about.len(),
-                written,
-            }),
-        }
-    }
+/// A line in the text of a file.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct RawLine<'a> {
+    pub(super) at: Wall,
+    pub(super) stream: Stream,
+    pub(super) instance: &'a str,
+    pub(super) text: &'a str,
+}
+
+/// The names of all logs in a directory. Files that we cannot have written are left out.
+pub(super) fn list(dir: &Path) -> io::Result<Vec<LogName>> {
+    let name =
+        |entry: fs::DirEntry| LogName::parse(entry.file_name().to_str()?.strip_suffix(".log")?);
+    let mut all: Vec<LogName> = fs::read_dir(dir)?.flatten().filter_map(name).collect();
+    all.sort();
     Ok(all)
 }
 
 impl Segments {
-    pub(super) fn new(dir: &Path, component: &ComponentName) -> Self {
-        let current = dir.join(format!("{component}.log"));
+    pub(super) fn new(dir: &Path, name: &LogName) -> Self {
         Self {
-            previous: dir.join(format!("{component}.log.1")),
-            current,
+            current: dir.join(format!("{name}.log")),
+            folder: dir.join(name.to_string()),
             open: None,
         }
     }
 
-    /// Writes all lines or none.
-    pub(super) fn write(&mut self, lines: &[Line]) -> io::Result<()> {
+    /// The size of the current file in bytes.
+    pub(super) fn current_bytes(&self) -> u64 {
+        fs::metadata(&self.current).map_or(0, |about| about.len())
+    }
+
+    /// Writes all lines or none. If the current file is full, it is sealed first, and the oldest files
+    /// beyond `max_bytes` are removed.
+    pub(super) fn write(
+        &mut self,
+        lines: &[Line],
+        running: Duration,
+        max_bytes: u64,
+    ) -> io::Result<()> {
         let mut bytes = Vec::with_capacity(lines.iter().map(|line| line.text.len() + 96).sum());
         for line in lines {
             encode(line, &mut bytes);
         }
-        let (mut file, mut size) = match self.open.take() {
+        let mut file = match self.open.take() {
             Some(open) => open,
             None => self.open_current()?,
         };
+        let mut size = file.metadata()?.len();
         if size > 0 && size + bytes.len() as u64 > SEGMENT_MAX {
-            drop(file);
-            std::fs::rename(&self.current, &self.previous)?;
-            (file, size) = self.open_current()?;
+            self.seal(running)?;
+            self.trim(max_bytes, |_| false);
+            size = 0;
         }
-        if let Err(error) = file.write_all(&bytes) {
-            // A partial line in the middle of the file would swallow the next one. If truncating
-            // fails too, the file is repaired when it is opened next.
-            if file.set_len(size).is_ok() {
-                self.open = Some((file, size));
-            }
-            return Err(error);
+        let written = file.write_all(&bytes);
+        // A partial line in the middle of the file would swallow the next one. If truncating fails too,
+        // the file is repaired when it is opened next.
+        if written.is_ok() || file.set_len(size).is_ok() {
+            self.open = Some(file);
         }
-        self.open = Some((file, size + bytes.len() as u64));
-        Ok(())
+        written
     }
 
     /// Opens the current file. Cuts off a last line that was torn by a crash.
-    fn open_current(&self) -> io::Result<(File, u64)> {
-        let file = OpenOptions::new()
-            .read(true)
-            .append(true)
-            .create(true)
-            .mode(0o600)
-            .open(&self.current)?;
-        let mut size = file.metadata()?.len();
-        let whole = end_of_whole_lines(&file, size)?;
-        if whole < size {
-            file.set_len(whole)?;
-            size = whole;
+    fn open_current(&self) -> io::Result<File> {
+        let mut options = OpenOptions::new();
+        options.read(true).append(true).create(true).mode(0o600);
+        let file = options.open(&self.current)?;
+        let mut last = [b'\n'];
+        if let Some(at) = file.metadata()?.len().checked_sub(1) {
+            file.read_exact_at(&mut last, at)?;
         }
-        Ok((file, size))
+        if last != [b'\n'] {
+            file.set_len(whole_lines(&fs::read(&self.current)?).len() as u64)?;
+        }
+        Ok(file)
     }
 
-    /// The last `count` lines, oldest first.
-    pub(super) fn tail(&mut self, count: usize, is_wanted: impl Fn(&Line) -> bool) -> Vec<Line> {
-        let mut lines = Vec::new();
-        for path in [&self.current, &self.previous] {
-            // A missing file has no lines.
-            let Ok(file) = File::open(path) else { continue };
-            // Lines that were read before an error are still worth showing.
-            _ = read_back(&file, |bytes| {
-                lines.extend(decode(bytes).filter(|line| is_wanted(line)));
-                lines.len() < count
-            });
-            if lines.len() >= count {
-                break;
-            }
-        }
-        lines.truncate(count);
-        lines.reverse();
-        lines
+    /// Compresses the lines of the current file, and empties it. The file itself stays, because during an
+    /// upgrade two daemons have it open.
+    pub(super) fn seal(&self, running: Duration) -> io::Result<()> {
+        self.compress(&self.current, running)?;
+        OpenOptions::new()
+            .write(true)
+            .open(&self.current)?
+            .set_len(0)
     }
 
-    /// Removes both files.
+    /// Compresses the second file of text that earlier versions kept.
+    pub(super) fn convert_previous(&self, running: Duration) -> io::Result<()> {
+        let previous = self.current.with_added_extension("1");
+        self.compress(&previous, running)?;
+        fs::remove_file(previous)
+    }
+
+    fn compress(&self, from: &Path, running: Duration) -> io::Result<()> {
+        let text = fs::read(from)?;
+        let times = decode(&text).map(|line| (line.at, line.at));
+        let Some((first, last)) = times.reduce(|a, b| (a.0.min(b.0), a.1.max(b.1))) else {
+            return Ok(());
+        };
+        // Without a file number 1, readers know that lines were removed.
+        let before = u64::from(self.folder.exists());
+        let number = 1 + self.sealed().last().map_or(before, |last| last.number);
+        let name = format!(
+            "{number:010}-{}-{}-{}.zst",
+            first.0,
+            last.0,
+            running.as_millis()
+        );
+        let unfinished = self.current.with_extension("tmp");
+        let write = || {
+            let mut options = OpenOptions::new();
+            options.write(true).create(true).truncate(true).mode(0o600);
+            let mut file = options.open(&unfinished)?;
+            file.write_all(&zstd::bulk::compress(whole_lines(&text), LEVEL)?)?;
+            // Otherwise a loss of power could take lines that were on the disk for days.
+            file.sync_data()?;
+            fs::DirBuilder::new()
+                .recursive(true)
+                .mode(0o700)
+                .create(&self.folder)?;
+            fs::rename(&unfinished, self.folder.join(name))
+        };
+        write().inspect_err(|_| drop(fs::remove_file(&unfinished)))
+    }
+
+    /// The text of the current file. Empty if it cannot be read.
+    pub(super) fn current(&self) -> Vec<u8> {
+        fs::read(&self.current).unwrap_or_default()
+    }
+
+    /// The sealed files, oldest first.
+    pub(super) fn sealed(&self) -> Vec<Sealed> {
+        let entries = fs::read_dir(&self.folder).into_iter().flatten().flatten();
+        let mut all: Vec<Sealed> = entries.filter_map(|entry| Sealed::of(&entry)).collect();
+        all.sort_by_key(|sealed| sealed.number);
+        all
+    }
+
+    /// Whether the log once had older lines than those in `sealed`.
+    pub(super) fn has_lost_its_beginning(&self, sealed: &[Sealed]) -> bool {
+        (sealed.first()).map_or_else(|| self.folder.exists(), |oldest| oldest.number > 1)
+    }
+
+    /// Removes the oldest files while they are too old, or leave no room within `max_bytes` for a full
+    /// current file. Returns the others.
+    pub(super) fn trim(&self, max_bytes: u64, is_old: impl Fn(&Sealed) -> bool) -> Vec<Sealed> {
+        let mut all = self.sealed();
+        let mut bytes = SEGMENT_MAX + all.iter().map(|sealed| sealed.bytes).sum::<u64>();
+        all.retain(|sealed| {
+            let is_removed =
+                (bytes > max_bytes || is_old(sealed)) && fs::remove_file(&sealed.path).is_ok();
+            bytes -= if is_removed { sealed.bytes } else { 0 };
+            !is_removed
+        });
+        all
+    }
+
+    /// Removes what is left of a log without lines. After an error the next sweep tries again.
     pub(super) fn delete(&mut self) {
         self.open = None;
-        for path in [&self.current, &self.previous] {
-            // A missing file is what was wanted; after any other error the next sweep tries again.
-            _ = std::fs::remove_file(path);
-        }
+        _ = fs::remove_dir(&self.folder);
+        _ = fs::remove_file(&self.current);
     }
 }
 
-fn end_of_whole_lines(file: &File, size: u64) -> io::Result<u64> {
-    let mut end = size;
-    let mut block = Vec::new();
-    while end > 0 {
-        let start = end.saturating_sub(BLOCK);
-        block.resize((end - start) as usize, 0);
-        file.read_exact_at(&mut block, start)?;
-        if let Some(at) = block.iter().rposition(|byte| *byte == b'\n') {
-            return Ok(start + at as u64 + 1);
-        }
-        end = start;
+impl Sealed {
+    fn of(entry: &fs::DirEntry) -> Option<Self> {
+        let name = entry.file_name();
+        let mut parts = name.to_str()?.strip_suffix(".zst")?.split('-');
+        let mut next = || parts.next()?.parse::<u64>().ok();
+        Some(Self {
+            number: next()?,
+            times: (Wall(next()?), Wall(next()?)),
+            sealed_at: Duration::from_millis(next()?),
+            bytes: entry.metadata().ok()?.len(),
+            path: entry.path(),
+        })
     }
-    Ok(0)
+
+    /// The text of the file.
+    pub(super) fn read(&self) -> io::Result<Vec<u8>> {
+        let packed = fs::read(&self.path)?;
+        let size = zstd::zstd_safe::get_frame_content_size(&packed)
+            .ok()
+            .flatten();
+        let size = size.and_then(|size| usize::try_from(size).ok());
+        zstd::bulk::decompress(&packed, size.unwrap_or(0).min(UNPACKED_MAX))
+    }
 }
 
-/// Passes each complete line to `more`, from the last to the first, until it returns false.
-fn read_back(file: &File, mut more: impl FnMut(&[u8]) -> bool) -> io::Result<()> {
-    let mut end = file.metadata()?.len();
-    // The end of a line whose beginning is in the next block to be read. `None` until the first
-    // line feed, because the text after the last line feed is torn.
-    let mut rest: Option<Vec<u8>> = None;
-    while end > 0 {
-        let start = end.saturating_sub(BLOCK);
-        let mut block = vec![0; (end - start) as usize];
-        file.read_exact_at(&mut block, start)?;
-        let mut parts = block.rsplit(|byte| *byte == b'\n').peekable();
-        while let Some(part) = parts.next() {
-            let first_of_block = parts.peek().is_none();
-            let line = match rest.take() {
-                Some(tail) if tail.is_empty() => Some(part.to_vec()),
-                Some(tail) => Some([part, &tail].concat()),
-                None => None,
-            };
-            if first_of_block {
-                rest = match line {
-                    Some(line) => Some(line),
-                    None if block.contains(&b'\n') => Some(part.to_vec()),
-                    None => None,
-                };
-                break;
-            }
-            if let Some(line) = line
-                && !more(&line)
-            {
-                return Ok(());
-            }
-            rest = Some(Vec::new());
-        }
-        end = start;
-    }
-    if let Some(line) = rest {
-        more(&line);
-    }
-    Ok(())
+/// The text up to its last line feed. What follows was torn by a crash.
+fn whole_lines(text: &[u8]) -> &[u8] {
+    &text[..memchr::memrchr(b'\n', text).map_or(0, |at| at + 1)]
 }
 
 fn encode(line: &Line, into: &mut Vec<u8>) {
@@ -223,20 +254,22 @@ fn encode(line: &Line, into: &mut Vec<u8>) {
     into.push(b'\n');
 }
 
-/// `None` for anything that `encode` did not write.
-fn decode(bytes: &[u8]) -> Option<Line> {
-    let mut parts = std::str::from_utf8(bytes).ok()?.splitn(4, ' ');
-    let at = Wall(parts.next()?.parse().ok()?);
-    let stream = match parts.next()? {
-        "o" => Stream::Stdout,
-        "e" => Stream::Stderr,
-        "s" => Stream::System,
-        _ => return None,
-    };
-    Some(Line {
-        at,
-        stream,
-        instance: parts.next()?.parse().ok()?,
-        text: parts.next()?.to_owned(),
+/// The lines of a file, without anything that `encode` did not write.
+pub(super) fn decode(text: &[u8]) -> impl Iterator<Item = RawLine<'_>> {
+    let mut start = 0;
+    memchr::memchr_iter(b'\n', text).filter_map(move |end| {
+        let line = &text[std::mem::replace(&mut start, end + 1)..end];
+        let mut parts = std::str::from_utf8(line).ok()?.splitn(4, ' ');
+        Some(RawLine {
+            at: Wall(parts.next()?.parse().ok()?),
+            stream: match parts.next()? {
+                "o" => Stream::Stdout,
+                "e" => Stream::Stderr,
+                "s" => Stream::System,
+                _ => return None,
+            },
+            instance: parts.next()?,
+            text: parts.next()?,
+        })
     })
 }

@@ -1,7 +1,9 @@
 //! Tests of what the log book stores, how it is bounded, and how it is followed.
 
+use std::collections::BTreeSet;
 use std::os::unix::fs::PermissionsExt;
 
+use super::search::FOLLOW_LAG;
 use super::*;
 
 #[test]
@@ -52,28 +54,118 @@ fn a_torn_last_line_is_dropped_and_the_next_one_is_whole() {
 }
 
 #[test]
-fn a_log_never_grows_beyond_its_two_segments() {
+fn a_log_stays_within_its_size_and_a_range_before_its_beginning_is_told() {
     let (dir, component) = bench();
-    let logs = LogBook::open(dir.path()).expect("a log book");
-    let text = "x".repeat(LINE_MAX);
-    for n in 0..800 {
-        logs.append(
-            &component,
-            [Line {
-                text: text.clone(),
-                ..line(1, n, "")
-            }],
-        );
-    }
-    let found = segments::list(&dir.path().join("logs")).expect("a list");
-    assert_eq!(found.len(), 1);
-    assert!(found[0].bytes <= 2 * segments::SEGMENT_MAX, "{found:?}");
-    let lines = logs.tail(&component, usize::MAX, None);
-    assert!(
-        lines.len() > 250 && lines.last().is_some_and(|line| line.at == Wall(799)),
-        "{}",
-        lines.len()
+    let retention = Retention {
+        bytes: 2 << 20,
+        ..Retention::default()
+    };
+    let logs = LogBook::open_with(dir.path(), retention).expect("a log book");
+    flood(&logs, &component, 0..100);
+    let all = Selection {
+        since: Some(Wall(0)),
+        tail: usize::MAX,
+        ..Selection::default()
+    };
+    let found = find(&logs, all.clone());
+    assert_eq!((found.lines.len(), found.begins), (100, None));
+    flood(&logs, &component, 100..400);
+    assert!(bytes_in(&dir.path().join("logs")) <= retention.bytes);
+    let found = find(&logs, all.clone());
+    let times: Vec<u64> = found.lines.iter().map(|line| line.at.0).collect();
+    assert!(times.len() > 64 && times[0] > 0, "{times:?}");
+    assert_eq!(times, (times[0]..400).collect::<Vec<_>>());
+    assert_eq!(found.begins, Some((Wall(times[0]), component)));
+    let found = find(
+        &logs,
+        Selection {
+            bytes: Some(40_000),
+            ..all
+        },
     );
+    assert!(found.is_too_large && found.lines.len() == 2 && found.lines[1].at == Wall(399));
+}
+
+#[test]
+fn a_search_selects_by_time_and_text_over_components_and_takes_a_stack_trace_whole() {
+    let (dir, api) = bench();
+    let db: ComponentName = "db".parse().expect("a name");
+    let logs = LogBook::open(dir.path()).expect("a log book");
+    logs.append(
+        &api,
+        [
+            line(1, 10, "fine"),
+            line(1, 30, "Error:"),
+            line(1, 31, "  at main"),
+        ],
+    );
+    logs.append(
+        &db,
+        [Line {
+            instance: InstanceId::new(&db, 1),
+            ..line(1, 20, "error")
+        }],
+    );
+    logs.record(LogKind::Access, &api, Wall(25), "GET /error".into());
+    logs.sweep(DAY, None, &BTreeSet::new()).expect("a sweep");
+    // The clock was set back.
+    logs.append(&api, [line(2, 15, "late")]);
+    let check = |change: &dyn Fn(&mut Selection), expected: &[&str]| {
+        let mut selection = Selection {
+            tail: 9,
+            ..Selection::default()
+        };
+        change(&mut selection);
+        assert_eq!(texts(&find(&logs, selection).lines), expected);
+    };
+    check(
+        &|s| s.grep = Some("(?i)error".into()),
+        &["error 20", "Error: 30", "  at main 31"],
+    );
+    check(
+        &|s| s.grep = Some("at main".into()),
+        &["Error: 30", "  at main 31"],
+    );
+    check(
+        &|s| (s.since, s.until) = (Some(Wall(15)), Some(Wall(20))),
+        &["late 15", "error 20"],
+    );
+    check(&|s| (s.until, s.tail) = (Some(Wall(29)), 1), &["error 20"]);
+    check(&|s| s.names = [db.clone()].into(), &["error 20"]);
+    check(&|s| s.kind = LogKind::Access, &["GET /error"]);
+    let span = Span {
+        instance: Some(instance(1)),
+        since: Wall(0),
+        until: Wall(29),
+    };
+    check(&|s| s.spans = vec![span.clone()], &["fine 10"]);
+}
+
+#[test]
+fn a_full_disk_takes_the_oldest_lines_of_the_largest_log() {
+    let (dir, loud) = bench();
+    let quiet: ComponentName = "quiet".parse().expect("a name");
+    let logs = LogBook::open(dir.path()).expect("a log book");
+    flood(&logs, &quiet, 0..140);
+    flood(&logs, &loud, 1000..1330);
+    let sweep = |free| {
+        let room = Room {
+            total: 1 << 40,
+            free,
+        };
+        logs.sweep(Duration::ZERO, Some(room), &BTreeSet::new())
+            .expect("a sweep")
+    };
+    assert_eq!(sweep(2 << 30), None);
+    let pruned = sweep((2 << 30) - 1).expect("a file is removed");
+    let oldest = |name| logs.tail(name, usize::MAX, None)[0].at;
+    assert!(pruned.complete_since > Wall(1000));
+    assert_eq!(
+        (oldest(&loud), oldest(&quiet)),
+        (pruned.complete_since, Wall(0))
+    );
+    assert!(sweep(0).is_some() && sweep(0).is_none());
+    assert!(logs.tail(&loud, usize::MAX, None).len() > 60);
 }
 
 #[test]
@@ -191,31 +283,56 @@ fn more_logs_than_may_be_open_keep_their_lines() {
 }
 
 #[test]
-fn the_log_of_a_removed_component_is_deleted_after_a_week() {
+fn lines_go_after_a_week_of_running_time_whatever_the_clock_says() {
     let (dir, component) = bench();
-    let other: ComponentName = "old".parse().expect("a name");
-    let logs = LogBook::open(dir.path()).expect("a log book");
-    logs.append(&component, [line(1, 0, "kept")]);
-    logs.append(
-        &other,
-        [Line {
-            instance: InstanceId::new(&other, 1),
-            ..line(1, 0, "removed")
-        }],
-    );
-    let known = BTreeSet::from([component.clone()]);
-    let written = segments::list(&dir.path().join("logs")).expect("a list")[0].written;
-    logs.sweep(written, &known).expect("a sweep");
-    assert_eq!(logs.tail(&other, 9, None).len(), 1);
-    let later = Wall(written.0 + u64::try_from(REMOVED_AGE.as_millis()).expect("small") + 60_000);
-    logs.sweep(later, &known).expect("a sweep");
+    let open = || LogBook::open(dir.path()).expect("a log book");
+    // One line is of 1970, and one of the far future.
+    open().append(&component, [line(1, 0, "old"), line(1, 1 << 46, "old")]);
+    let a_day_passes = || open().sweep(DAY, None, &BTreeSet::new()).expect("a sweep");
+    for _ in 0..7 {
+        a_day_passes();
+    }
+    open().append(&component, [line(1, 5, "new")]);
+    assert_eq!(open().tail(&component, 9, None).len(), 3);
+    a_day_passes();
+    a_day_passes();
+    assert_eq!(texts(&open().tail(&component, 9, None)), ["new 5"]);
+    for _ in 0..7 {
+        a_day_passes();
+    }
     assert_eq!(
-        (
-            logs.tail(&other, 9, None).len(),
-            logs.tail(&component, 9, None).len()
-        ),
-        (0, 1)
+        segments::list(&dir.path().join("logs")).expect("a list"),
+        []
     );
+}
+
+const DAY: Duration = Duration::from_secs(24 * 3600);
+
+fn find(logs: &LogBook, selection: Selection) -> Found {
+    logs.search(&Search::new(selection).expect("a search"), || true)
+}
+
+/// Writes the longest lines, which zstd can only halve.
+fn flood(logs: &LogBook, component: &ComponentName, times: std::ops::Range<u64>) {
+    for n in times {
+        let mut rng = crate::rng::Rng::from_seed(n);
+        let parts = (0..LINE_MAX / 16).map(|_| format!("{:016x}", rng.next_u64()));
+        let text = parts.collect::<Vec<_>>().concat();
+        logs.append(
+            component,
+            [Line {
+                text,
+                ..line(1, n, "")
+            }],
+        );
+    }
+}
+
+fn bytes_in(path: &Path) -> u64 {
+    match std::fs::read_dir(path) {
+        Ok(entries) => entries.flatten().map(|entry| bytes_in(&entry.path())).sum(),
+        Err(_) => std::fs::metadata(path).expect("a file").len(),
+    }
 }
 
 fn bench() -> (tempfile::TempDir, ComponentName) {
@@ -247,7 +364,7 @@ fn a_message_about_an_instance_does_not_wait_for_a_disk_that_hangs_and_lost_ones
     let (dir, component) = bench();
     let logs = LogBook::open(dir.path()).expect("a log book");
     logs.append(&component, [line(1, 0, "before")]);
-    let log = logs.component_log(&component);
+    let log = logs.log(&LogName::output(&component));
     // As while a write hangs. If a message waited for it, this test would never end.
     let hanging = log.stored();
     for n in 0..WAITING_MAX + 3 {

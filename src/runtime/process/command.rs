@@ -20,6 +20,7 @@ use crate::model::Component;
 use crate::model::cfg::DIRECTORY;
 use crate::model::component::{Command as CommandSpec, Kind, PORT_VARIABLE, Workload};
 use crate::runtime::files::SettingsFiles;
+use crate::runtime::names::HOSTS;
 use crate::runtime::{InstanceSpec, Owner, RuntimeError, supervisor};
 
 /// The variables that an instance inherits from the daemon. Others may hold secrets of the daemon
@@ -88,12 +89,23 @@ pub(super) fn listen(
     ))
 }
 
+/// What a command is for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Role {
+    /// It is the first process of an instance.
+    Instance,
+    /// It runs beside an instance, with the names and sockets of that instance.
+    Beside,
+}
+
 /// The command, complete except for its output.
 pub(super) fn build(
     spec: &InstanceSpec,
     owner: &Owner,
     address: SocketAddr,
     home: &InstanceDir,
+    placed: &SettingsFiles,
+    role: Role,
 ) -> Result<Command, RuntimeError> {
     let component = &spec.component;
     let wanted = command_of(component)?;
@@ -122,7 +134,13 @@ pub(super) fn build(
         .unwrap_or_default();
     let program = program(name, &path, &cwd)?;
     let is_supervised = supervisor::is_needed(component);
-    let mut command = if is_supervised {
+    let calls = placed.calls.as_ref().map(|(names, folder)| {
+        let has_hosts = !component.uses.is_empty() && supervisor::may_mount().is_ok();
+        let hosts = has_hosts.then(|| folder.join(HOSTS));
+        let folder = (role == Role::Instance).then_some(folder.as_path());
+        supervisor::calls(names, folder, hosts.as_deref())
+    });
+    let mut command = if is_supervised || calls.is_some() {
         let mut command = Command::new(supervisor::of_this_machine());
         command.arg0("maelstrom-supervisor").arg(program);
         command
@@ -143,7 +161,7 @@ pub(super) fn build(
             command.env(name, value);
         }
     }
-    let own_tmp = supervisor::tmp_size(component).filter(|_| supervisor::may_own_tmp().is_ok());
+    let own_tmp = supervisor::tmp_size(component).filter(|_| supervisor::may_mount().is_ok());
     if own_tmp.is_some() {
         // It may name a folder that only the /tmp of the machine has.
         command.env_remove("TMPDIR");
@@ -161,10 +179,19 @@ pub(super) fn build(
             // Those in the folders of this machine do not belong to the function.
             extensions: None,
         };
-        command.env(supervisor::VARIABLE, supervisor::config(component, place));
-    } else if !component.env.contains_key(PORT_VARIABLE) {
+        let config = supervisor::config(component, place, calls.as_ref());
+        command.env(supervisor::VARIABLE, config);
+    } else if let Some(calls) = &calls {
+        let config = supervisor::exec_config(calls, Some(name));
+        command.env(supervisor::VARIABLE, config);
+    }
+    if !is_supervised && !component.env.contains_key(PORT_VARIABLE) {
         command.env(PORT_VARIABLE, address.port().to_string());
     }
+    if let Some((names, _)) = &placed.calls {
+        command.envs(names.variables(spec, address.port()));
+    }
+    add_settings(&mut command, placed);
     command
         .env("MAELSTROM_COMPONENT", component.name.as_str())
         .env("MAELSTROM_INSTANCE_ID", spec.id.as_str())
@@ -175,7 +202,7 @@ pub(super) fn build(
 }
 
 /// Sets the variables that tell the program where its settings files are.
-pub(super) fn add_settings(command: &mut Command, placed: &SettingsFiles) {
+fn add_settings(command: &mut Command, placed: &SettingsFiles) {
     let Some(dir) = &placed.dir else { return };
     command.env(DIRECTORY, dir);
     for (variable, name) in &placed.variables {

@@ -1,5 +1,6 @@
-//! A `/tmp` that only this instance sees, as a function has on AWS: several instances may write to the
-//! same file there. It is in memory and ends with the last process of the instance.
+//! Files that only this instance sees: its hosts file, and a `/tmp` as a function has on AWS, where
+//! several instances may write to the same file. That `/tmp` is in memory and ends with the last process
+//! of the instance.
 //!
 //! What the instance is made of stays where it is, also below `/tmp`: somebody tries a function there.
 
@@ -23,15 +24,12 @@ const TMP: &str = "/tmp";
 ///
 /// # Errors
 /// This machine forbids it. The process must end then: half of it may have been done.
-pub(super) fn set_up(bytes: u64, parts: &[PathBuf]) -> io::Result<()> {
+pub(super) fn replace_tmp(bytes: u64, parts: &[PathBuf]) -> io::Result<()> {
     let folder = std::env::current_dir()?;
     if folder == Path::new(TMP) {
         return Ok(());
     }
     separate_mounts()?;
-    // What is mounted on the machine later still comes here, and nothing of ours goes there.
-    let changes = MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC;
-    mount_change("/", changes)?;
     let kept: Vec<(OsString, File)> = entries(parts.iter().chain([&folder]))
         .into_iter()
         .filter_map(|name| {
@@ -55,6 +53,16 @@ pub(super) fn set_up(bytes: u64, parts: &[PathBuf]) -> io::Result<()> {
     std::env::set_current_dir(folder)
 }
 
+/// Gives this process and all that it will start another `/etc/hosts`. Must be called before there is a
+/// second thread.
+///
+/// # Errors
+/// As [`replace_tmp`].
+pub(super) fn replace_hosts(file: &Path) -> io::Result<()> {
+    separate_mounts()?;
+    Ok(mount_bind_recursive(file, "/etc/hosts")?)
+}
+
 /// The entries of `/tmp` through which these paths lead.
 fn entries<'a>(paths: impl Iterator<Item = &'a PathBuf>) -> BTreeSet<OsString> {
     let with_targets = paths.flat_map(|path| [Some(path.clone()), path.canonicalize().ok()]);
@@ -65,17 +73,21 @@ fn entries<'a>(paths: impl Iterator<Item = &'a PathBuf>) -> BTreeSet<OsString> {
     below.collect()
 }
 
-/// Without the permission to mount, a user may do it in a namespace in which he is the only user.
 fn separate_mounts() -> io::Result<()> {
     let (user, group) = (getuid().as_raw(), getgid().as_raw());
     match unshare(UnshareFlags::NEWNS) {
-        Err(Errno::PERM) => {}
-        result => return Ok(result?),
+        // Without the permission to mount, a user may do it in a namespace that has no other user.
+        Err(Errno::PERM) => {
+            unshare(UnshareFlags::NEWUSER | UnshareFlags::NEWNS)?;
+            std::fs::write("/proc/self/setgroups", "deny")?;
+            std::fs::write("/proc/self/uid_map", format!("{user} {user} 1"))?;
+            std::fs::write("/proc/self/gid_map", format!("{group} {group} 1"))?;
+        }
+        result => result?,
     }
-    unshare(UnshareFlags::NEWUSER | UnshareFlags::NEWNS)?;
-    std::fs::write("/proc/self/setgroups", "deny")?;
-    std::fs::write("/proc/self/uid_map", format!("{user} {user} 1"))?;
-    std::fs::write("/proc/self/gid_map", format!("{group} {group} 1"))
+    // What is mounted on the machine later still comes here, and nothing of ours goes there.
+    let changes = MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC;
+    Ok(mount_change("/", changes)?)
 }
 
 fn unshare(flags: UnshareFlags) -> Result<(), Errno> {

@@ -1,0 +1,294 @@
+//! Copies volumes out of a Docker engine and into one, as a tar archive. Docker reads and writes the
+//! files itself, as for `docker cp`, so the daemon needs no access to them. For that, a helper container
+//! mounts the volumes. It never runs, and so its image is empty.
+//!
+//! As long as the helper of an import exists, its volumes are incomplete, and [`Copier::clear`] removes
+//! them. Knows nothing of other nodes.
+
+use std::fs::{self, File};
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bollard::models::{ContainerCreateBody, HostConfig, Mount, MountType};
+use bollard::query_parameters::{
+    CreateContainerOptions, CreateImageOptionsBuilder, DownloadFromContainerOptionsBuilder,
+    RemoveContainerOptions, UploadToContainerOptionsBuilder,
+};
+use bytes::Bytes;
+use futures_util::{Stream, TryStreamExt as _};
+
+use super::client::{CallError, QUICK, SLOW};
+use super::{Shared, events, own_image, pull, volumes};
+use crate::model::blob::VOLUMES;
+use crate::model::component::{Image, PullPolicy};
+use crate::runtime::OnProgress;
+use crate::runtime::disk::on_disk;
+
+/// The image of helpers.
+const EMPTY: &str = "maelstrom-empty:1";
+
+/// The labels of helpers. Their value is the ID of the node.
+const EXPORT: &str = "maelstrom.export";
+const IMPORT: &str = "maelstrom.import";
+
+/// The longest import: some terabytes on a slow network. The caller notices one that stands still.
+const IMPORT_TIMEOUT: Duration = Duration::from_secs(7 * 24 * 3600);
+
+/// Copies the volumes of one engine. Only one copy may be under way at a time. Errors are sentences.
+#[derive(Debug)]
+pub struct Copier(pub(super) Arc<Shared>);
+
+/// Volumes that were imported, and are not durable yet.
+#[derive(Debug)]
+pub struct Imported {
+    helper: String,
+}
+
+impl Copier {
+    /// Whether the engine has a volume of this name.
+    ///
+    /// # Errors
+    /// Docker does not answer, or the volume is no plain folder of its machine.
+    pub async fn has(&self, name: &str) -> Result<bool, String> {
+        let call = self.0.client.call("inspect volume", SLOW, async |docker| {
+            docker.inspect_volume(name).await
+        });
+        match call.await {
+            Ok(volume) if volume.driver == "local" && volume.options.is_empty() => Ok(true),
+            Ok(_) => Err(format!(
+                "volume {name} has a driver or options of its own, which a copy would lose"
+            )),
+            Err(error) if error.is_missing() => Ok(false),
+            Err(error) => Err(error.message),
+        }
+    }
+
+    /// Makes sure that the engine has an image, and pulls it if necessary.
+    ///
+    /// # Errors
+    /// An instance could not start, for lack of the image.
+    pub async fn fetch(&self, image: &Image) -> Result<(), String> {
+        let client = &self.0.client;
+        match self.0.images.facts(client, image).await {
+            Ok(_) => Ok(()),
+            Err(error) if !error.is_missing() => Err(error.message),
+            Err(_) if image.pull == PullPolicy::Never => {
+                Err(pull::missing_image_error(image).reason)
+            }
+            Err(_) if own_image::find(client, image).await.is_some() => Ok(()),
+            Err(_) => {
+                let progress: OnProgress = Arc::new(|_| {});
+                let pulled = self.0.pulls.pull(client, image, &progress).await;
+                pulled.map_err(|error| error.reason)
+            }
+        }
+    }
+
+    /// The archive of these volumes. Call [`Self::clear`] afterwards.
+    ///
+    /// # Errors
+    /// Docker does not create the helper, or a folder of a volume cannot be read.
+    pub async fn export(
+        &self,
+        names: &[String],
+    ) -> Result<impl Stream<Item = Result<Bytes, String>> + use<>, String> {
+        let helper = self.create_helper(EXPORT, names).await;
+        let helper = helper.map_err(|error| error.message)?;
+        let folders = self.folders(&helper).await?;
+        // Only root may look into them.
+        let walk = move || {
+            folders
+                .iter()
+                .filter(|folder| fs::read_dir(folder).is_ok())
+                .try_for_each(|folder| walk(folder.into()))
+        };
+        on_disk(walk).await.unwrap_or(Ok(()))?;
+        let options = DownloadFromContainerOptionsBuilder::new().path(&format!("/{VOLUMES}"));
+        let client = Arc::clone(&self.0.client);
+        let archive = (client.docker()).download_from_container(&helper, Some(options.build()));
+        Ok(archive.map_err(move |error| client.explain("read volumes", &error).message))
+    }
+
+    /// Creates these volumes from the archive of [`Self::export`]. Call [`Self::keep`] afterwards, or
+    /// [`Self::clear`].
+    ///
+    /// # Errors
+    /// The archive is damaged, or the disk is full.
+    pub async fn import(
+        &self,
+        names: &[String],
+        archive: impl Stream<Item = Bytes> + Send + 'static,
+    ) -> Result<Imported, String> {
+        let client = &self.0.client;
+        if !client.is_local() {
+            return Err("its Docker runs on another machine, whose disk it cannot flush".into());
+        }
+        let helper = self.create_helper(IMPORT, names).await;
+        let helper = helper.map_err(|error| error.message)?;
+        let options = UploadToContainerOptionsBuilder::new().path("/").build();
+        let call = client.call("write volumes", IMPORT_TIMEOUT, async |docker| {
+            let docker = bollard::Docker::clone(&docker).with_timeout(IMPORT_TIMEOUT);
+            let archive = bollard::body_stream(archive);
+            (docker.upload_to_container(&helper, Some(options), archive)).await
+        });
+        call.await.map_err(|error| error.message)?;
+        Ok(Imported { helper })
+    }
+
+    /// Makes imported volumes durable and complete.
+    ///
+    /// # Errors
+    /// The disk has not taken them.
+    pub async fn keep(&self, Imported { helper }: Imported) -> Result<(), String> {
+        flush(self.folders(&helper).await?).await?;
+        let removed = self.remove_helper(&helper).await;
+        removed.map_err(|error| error.message)?;
+        // A helper that came back after a power failure would take the volumes with it.
+        on_disk(rustix::fs::sync).await;
+        Ok(())
+    }
+
+    /// The folders on the engine's machine that a helper mounts.
+    async fn folders(&self, helper: &str) -> Result<Vec<String>, String> {
+        let found = self.0.client.inspect(helper).await;
+        let mounts = found.map_err(|error| error.message)?.mounts;
+        let mounts = mounts.into_iter().flatten();
+        Ok(mounts.filter_map(|mount| mount.source).collect())
+    }
+
+    /// Removes the helpers of this node, and the volumes of an import that was not kept.
+    ///
+    /// # Errors
+    /// Docker does not remove them.
+    pub async fn clear(&self) -> Result<(), String> {
+        let clear = async {
+            for label in [EXPORT, IMPORT] {
+                let filter = vec![format!("{label}={}", self.0.owner.node)];
+                for helper in events::list_labelled(&self.0, filter).await? {
+                    // This fails if `keep` was faster.
+                    self.remove_helper(&helper.id.unwrap_or_default()).await?;
+                    let mounts = helper.mounts.into_iter().flatten();
+                    let names = mounts.filter_map(|mount| mount.name);
+                    for name in names.filter(|_| label == IMPORT) {
+                        volumes::remove(&self.0.client, &name).await?;
+                    }
+                }
+            }
+            Ok(())
+        };
+        clear.await.map_err(|error: CallError| error.message)
+    }
+
+    /// Also creates the volumes that are missing.
+    async fn create_helper(&self, label: &str, names: &[String]) -> Result<String, CallError> {
+        self.create_image().await?;
+        let mount = |name: &String| Mount {
+            target: Some(format!("/{VOLUMES}/{name}")),
+            source: Some(name.clone()),
+            typ: Some(MountType::VOLUME),
+            read_only: Some(label == EXPORT),
+            ..Mount::default()
+        };
+        let body = ContainerCreateBody {
+            image: Some(EMPTY.to_owned()),
+            cmd: Some(vec!["never-started".to_owned()]),
+            labels: Some([(label.to_owned(), self.0.owner.node.to_string())].into()),
+            host_config: Some(HostConfig {
+                mounts: Some(names.iter().map(mount).collect()),
+                ..HostConfig::default()
+            }),
+            ..ContainerCreateBody::default()
+        };
+        let options: Option<CreateContainerOptions> = None;
+        let call = self.0.client.call("create", SLOW, async |docker| {
+            docker.create_container(options, body).await
+        });
+        Ok(call.await?.id)
+    }
+
+    async fn create_image(&self) -> Result<(), CallError> {
+        /// A tar archive without files.
+        const NOTHING: Bytes = Bytes::from_static(&[0; 1024]);
+        let client = &self.0.client;
+        let found = client.call("inspect", QUICK, async |docker| {
+            docker.inspect_image(EMPTY).await
+        });
+        if found.await.is_ok() {
+            return Ok(());
+        }
+        let options = CreateImageOptionsBuilder::new().from_src("-").repo(EMPTY);
+        let call = client.call("import", SLOW, async |docker| {
+            let files = Some(bollard::body_full(NOTHING));
+            let steps = docker.create_image(Some(options.build()), files, None);
+            steps.try_collect::<Vec<_>>().await
+        });
+        call.await.map(drop)
+    }
+
+    async fn remove_helper(&self, helper: &str) -> Result<(), CallError> {
+        let options: Option<RemoveContainerOptions> = None;
+        let call = self.0.client.call("remove", SLOW, async |docker| {
+            docker.remove_container(helper, options).await
+        });
+        call.await
+    }
+}
+
+/// Looks at every entry below a folder. Docker leaves those that it cannot read out of its archive, and
+/// reports no error.
+fn walk(root: PathBuf) -> Result<(), String> {
+    let mut folders = vec![root];
+    while let Some(folder) = folders.pop() {
+        let failed = |error| {
+            format!(
+                "a copy would lack files in {:.200}: {error}",
+                folder.to_string_lossy()
+            )
+        };
+        for entry in fs::read_dir(&folder).map_err(failed)? {
+            let path = entry.map_err(failed)?.path();
+            if path.symlink_metadata().map_err(failed)?.is_dir() {
+                folders.push(path);
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Writes the file systems of these folders to their disks.
+async fn flush(folders: Vec<String>) -> Result<(), String> {
+    let flush = |folder: &String| match File::open(folder) {
+        Ok(folder) => rustix::fs::syncfs(folder).map_err(io::Error::from),
+        // Only root may open it. All file systems can be flushed by everybody, but without a result.
+        Err(_) => {
+            rustix::fs::sync();
+            Ok(())
+        }
+    };
+    let flushed = on_disk(move || folders.iter().try_for_each(flush)).await;
+    let flushed = flushed.unwrap_or_else(|| Err(io::Error::other("see the log of maelstromd")));
+    flushed.map_err(|error| format!("its disk has not taken the copy: {error}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_path_that_is_too_long_for_the_archive_is_found() {
+        let root = tempfile::tempdir().expect("a folder");
+        // Each step moves what there is into a new folder, so no call needs the whole path.
+        let (top, new) = (root.path().join("top"), root.path().join("new"));
+        fs::create_dir(&top).expect("a folder");
+        for depth in 0..22 {
+            assert!(depth > 10 || walk(root.path().into()).is_ok());
+            fs::create_dir(&new).expect("a folder");
+            fs::rename(&top, new.join("x".repeat(200))).expect("a move");
+            fs::rename(&new, &top).expect("a move");
+        }
+        let error = walk(root.path().into()).expect_err("an error");
+        assert!(error.contains("too long"), "{error}");
+    }
+}

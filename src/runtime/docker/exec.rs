@@ -1,0 +1,87 @@
+//! Starts the supervisor of a session in a container. It is copied there first, so that this works in
+//! every container, also in one that an earlier release has started. A read-only container takes no copy,
+//! and has the supervisor mounted.
+//!
+//! Docker's own terminals are not used: Docker lets a process run on when its client is gone.
+
+use std::io;
+
+use bollard::container::LogOutput;
+use bollard::exec::StartExecResults;
+use bollard::models::ExecConfig;
+use bollard::query_parameters::UploadToContainerOptionsBuilder;
+use futures_util::TryStreamExt as _;
+use tokio_util::io::StreamReader;
+
+use super::Shared;
+use super::client::{QUICK, SLOW};
+use super::create::SUPERVISOR;
+use crate::id::InstanceId;
+use crate::runtime::disk::on_disk;
+use crate::runtime::exec::{Pipes, arguments, static_supervisor};
+use crate::session::Exec;
+
+/// The name of the supervisor in the root folder of a container. Every other folder may be a mount.
+const PROGRAM: &str = ".maelstrom-exec";
+
+pub(super) async fn start(shared: &Shared, id: &InstanceId, exec: &Exec) -> Result<Pipes, String> {
+    let instance = shared.table.get(id).ok_or("its container is gone")?;
+    let container = instance.container().ok_or("its container is gone")?;
+    let copied = instance
+        .supervisor
+        .get_or_try_init(|| copy_supervisor(shared, container));
+    let config = ExecConfig {
+        cmd: Some(arguments(copied.await?, exec)),
+        attach_stdin: Some(true),
+        attach_stdout: Some(true),
+        // Only Docker and the loader write there: why the supervisor does not run.
+        attach_stderr: Some(true),
+        ..ExecConfig::default()
+    };
+    let started = shared.client.call("exec", QUICK, async |docker| {
+        let created = docker.create_exec(container, config).await?;
+        docker.start_exec(&created.id, None).await
+    });
+    match started.await.map_err(|error| error.message)? {
+        StartExecResults::Attached { output, input } => {
+            let output = output.map_ok(LogOutput::into_bytes);
+            Ok(Pipes {
+                send: Box::new(input),
+                receive: Box::new(StreamReader::new(output.map_err(io::Error::other))),
+            })
+        }
+        StartExecResults::Detached => Err("Docker did not attach to the command".to_owned()),
+    }
+}
+
+/// Returns the path of the supervisor in the container.
+async fn copy_supervisor(shared: &Shared, container: &str) -> Result<String, String> {
+    let read = on_disk(|| {
+        let path = static_supervisor()?;
+        std::fs::read(&path).map_err(|error| format!("cannot read {}: {error}", path.display()))
+    });
+    let archive =
+        archive(&read.await.ok_or("the start panicked")??).map_err(|error| error.to_string())?;
+    let options = UploadToContainerOptionsBuilder::new().path("/").build();
+    let copied = shared.client.call("copy", SLOW, async |docker| {
+        let body = bollard::body_full(archive.into());
+        (docker.upload_to_container(container, Some(options), body)).await
+    });
+    match copied.await {
+        Ok(()) => Ok(format!("/{PROGRAM}")),
+        Err(error) if error.message.contains("marked read-only") => Ok(SUPERVISOR.to_owned()),
+        Err(error) => Err(error.message),
+    }
+}
+
+/// A tar archive with this program, which everybody may run.
+fn archive(program: &[u8]) -> io::Result<Vec<u8>> {
+    let (mut archive, mut header) = (tar::Builder::new(Vec::new()), tar::Header::new_ustar());
+    header.set_mode(0o755);
+    header.set_uid(0);
+    header.set_gid(0);
+    header.set_mtime(0);
+    header.set_size(program.len() as u64);
+    archive.append_data(&mut header, PROGRAM, program)?;
+    archive.into_inner()
+}

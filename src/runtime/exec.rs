@@ -1,0 +1,93 @@
+//! What both runtimes need for `maelctl exec`: the arguments of the supervisor that runs the command
+//! (`src/supervisor/exec.rs`), and temporary instances.
+//!
+//! Starts nothing itself.
+
+use std::fmt;
+use std::sync::Arc;
+
+use tokio::io::{AsyncRead, AsyncWrite};
+
+use super::{Found, InstanceSpec, supervisor};
+use crate::model::Component;
+use crate::model::component::{Kind, Volume, VolumeKind, Workload};
+use crate::session::Exec;
+use crate::supervisor::exec::{IDLE, SESSION};
+
+/// The version of temporary instances, by which the next daemon knows them. No fingerprint is a word.
+const TEMPORARY: &str = "temporary";
+
+/// Where a temporary container has its first process.
+const IDLE_PROGRAM: &str = "/run/maelstrom/idle";
+
+/// Both directions of a session: to and from the supervisor of a command, or a client.
+pub struct Pipes {
+    pub send: Box<dyn AsyncWrite + Send + Unpin>,
+    pub receive: Box<dyn AsyncRead + Send + Unpin>,
+}
+
+impl fmt::Debug for Pipes {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Pipes").finish_non_exhaustive()
+    }
+}
+
+/// The command line of the supervisor of a session.
+pub(super) fn arguments(program: &str, exec: &Exec) -> Vec<String> {
+    let exec = serde_json::json!(exec).to_string();
+    vec![program.to_owned(), SESSION.to_owned(), exec]
+}
+
+/// The supervisor that runs in containers.
+pub(super) fn static_supervisor() -> Result<std::path::PathBuf, String> {
+    let missing = "the program maelstrom-supervisor is not installed beside maelstromd";
+    supervisor::installed().ok_or_else(|| missing.to_owned())
+}
+
+impl InstanceSpec {
+    /// An instance with all that this one has, in which nothing runs but the commands of
+    /// [`Runtime::exec`](super::Runtime::exec).
+    ///
+    /// # Errors
+    /// The supervisor for containers is missing.
+    pub fn into_temporary(self) -> Result<Self, String> {
+        let mut component = Component::clone(&self.component);
+        match &mut component.workload {
+            Workload::Command(command) => {
+                let program = supervisor::of_this_machine().display().to_string();
+                command.argv = vec![program, IDLE.to_owned()];
+                // Another instance may have the port.
+                (component.kind, component.port) = (Kind::Worker, None);
+            }
+            Workload::Image(image) => {
+                image.entrypoint = vec![IDLE_PROGRAM.to_owned(), IDLE.to_owned()];
+                image.command.clear();
+                component.volumes.push(Volume {
+                    kind: VolumeKind::Bind,
+                    source: static_supervisor()?.display().to_string(),
+                    target: IDLE_PROGRAM.to_owned(),
+                    read_only: true,
+                    options: String::new(),
+                });
+                // A proxy that finds containers by their labels would send it requests.
+                component.labels.clear();
+            }
+        }
+        Ok(Self {
+            component: Arc::new(component),
+            version: TEMPORARY.to_owned(),
+            ..self
+        })
+    }
+
+    pub(super) fn is_temporary(&self) -> bool {
+        self.version == TEMPORARY
+    }
+}
+
+impl Found {
+    /// Whether it was started for a session, which has ended with its daemon.
+    pub fn is_temporary(&self) -> bool {
+        self.version == TEMPORARY
+    }
+}

@@ -1,0 +1,174 @@
+//! Removes old lines: those beyond the age and the size that the operator has set, and those for which the
+//! disk has no room.
+//!
+//! Age is measured in *running time*: the time for which daemons have run with this data directory, by
+//! their monotonic clocks. So a wall clock that jumps, or is wrong after a boot, removes nothing.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::fs::{self, OpenOptions};
+use std::io;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::path::Path;
+use std::time::Duration;
+
+use super::segments::{self, Sealed};
+use super::{LogBook, LogKind, lock};
+use crate::id::ComponentName;
+use crate::time::Wall;
+
+/// The file with the running time in milliseconds.
+const RUNNING_TIME: &str = "running-time.ms";
+
+/// A log with few lines is sealed this often within its age, so a line stays at most a seventh too long.
+const PARTS: u32 = 7;
+
+/// Logs leave this share of the disk free, in percent. At the same mark Kubernetes removes images.
+const FREE_PERCENT: u64 = 15;
+
+/// On a large disk, this many free bytes are enough: logs cannot free much more.
+const FREE_ENOUGH: u64 = 2 << 30;
+
+/// All logs together take at most this share of the disk, in percent, as the journal of systemd does.
+const LOGS_PERCENT: u64 = 10;
+
+/// How much each log keeps.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Retention {
+    pub age: Duration,
+    pub bytes: u64,
+}
+
+impl Default for Retention {
+    /// An ordinary application writes 55 MB a day, so a compressed week takes some 60 MB.
+    fn default() -> Self {
+        Self {
+            age: Duration::from_secs(7 * 24 * 3600),
+            bytes: 64 << 20,
+        }
+    }
+}
+
+impl Retention {
+    /// The longest time between two sweeps that keeps to the age.
+    pub fn period(&self) -> Duration {
+        (self.age / PARTS).max(Duration::from_millis(1))
+    }
+}
+
+/// The size of a disk and its free part, in bytes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Room {
+    pub total: u64,
+    pub free: u64,
+}
+
+impl Room {
+    /// How many more bytes should be free.
+    pub fn lack(&self) -> u64 {
+        let wanted = (self.total / 100 * FREE_PERCENT).min(FREE_ENOUGH);
+        wanted.saturating_sub(self.free)
+    }
+}
+
+/// What was removed before its time, because the disk has no room.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Pruned {
+    pub bytes: u64,
+    /// From this time on all logs are complete.
+    pub complete_since: Wall,
+}
+
+/// The running time that the last sweep has stored. Without it, lines stay longer.
+pub(super) fn stored_running_time(dir: &Path) -> Duration {
+    let text = fs::read_to_string(dir.join(RUNNING_TIME)).unwrap_or_default();
+    Duration::from_millis(text.trim().parse().unwrap_or(0))
+}
+
+impl LogBook {
+    /// The disk of the logs, if it tells its size.
+    pub fn room(&self) -> Option<Room> {
+        let disk = rustix::fs::statvfs(&self.shared.dir).ok()?;
+        let total = disk.f_blocks.saturating_mul(disk.f_frsize);
+        let free = disk.f_bavail.saturating_mul(disk.f_frsize);
+        (total > 0).then_some(Room { total, free })
+    }
+
+    /// Removes old lines, and the empty logs of components that are not `known`. `passed` is the running
+    /// time since the last sweep.
+    ///
+    /// # Errors
+    /// The directory cannot be listed.
+    pub fn sweep(
+        &self,
+        passed: Duration,
+        room: Option<Room>,
+        known: &BTreeSet<ComponentName>,
+    ) -> io::Result<Option<Pruned>> {
+        let (shared, retention) = (&self.shared, self.shared.retention);
+        let before = *lock(&shared.running);
+        let running = before.saturating_add(passed);
+        *lock(&shared.running) = running;
+        // In place, which works on a full disk too.
+        let mut options = OpenOptions::new();
+        options.write(true).create(true).truncate(false).mode(0o600);
+        let text = format!("{:020}\n", running.as_millis());
+        _ = (options.open(shared.dir.join(RUNNING_TIME)))
+            .and_then(|file| file.write_all_at(text.as_bytes(), 0));
+
+        let part = |time: Duration| time.as_millis() / retention.period().as_millis();
+        // A file gets the running time of the sweep before it, which is up to one period too early.
+        let is_old = |sealed: &Sealed| before.saturating_sub(sealed.sealed_at) >= retention.age;
+        let (mut logs, mut current) = (Vec::new(), 0);
+        for name in segments::list(&shared.dir)? {
+            let log = self.log(&name);
+            let segments = &mut log.stored().segments;
+            if part(before) != part(running) {
+                // On a full disk the lines stay where they are.
+                _ = segments.seal(running);
+            }
+            let (sealed, bytes) = (
+                segments.trim(retention.bytes, is_old),
+                segments.current_bytes(),
+            );
+            let is_removed = name.kind != LogKind::Events && !known.contains(&name.name);
+            if is_removed && sealed.is_empty() && bytes == 0 {
+                segments.delete();
+            }
+            current += bytes;
+            logs.push((
+                sealed.iter().map(|file| file.bytes).sum(),
+                VecDeque::from(sealed),
+            ));
+        }
+        let all = current + logs.iter().map(|(bytes, _)| *bytes).sum::<u64>();
+        let excess = |room: Room| {
+            room.lack()
+                .max(all.saturating_sub(room.total / 100 * LOGS_PERCENT))
+        };
+        Ok(prune(logs, room.map_or(0, excess)))
+    }
+}
+
+/// Frees `wanted` bytes. The largest log gives its oldest file, again and again, so a component that floods
+/// its log does not take the lines of the others. Each log keeps its newest file.
+fn prune(mut logs: Vec<(u64, VecDeque<Sealed>)>, wanted: u64) -> Option<Pruned> {
+    let mut pruned = Pruned {
+        bytes: 0,
+        complete_since: Wall(0),
+    };
+    while pruned.bytes < wanted {
+        let givers = logs.iter_mut().filter(|(_, files)| files.len() > 1);
+        let Some((bytes, files)) = givers.max_by_key(|(bytes, _)| *bytes) else {
+            break;
+        };
+        let Some(oldest) = files.pop_front() else {
+            break;
+        };
+        *bytes -= oldest.bytes;
+        if fs::remove_file(&oldest.path).is_ok() {
+            pruned.bytes += oldest.bytes;
+            pruned.complete_since = pruned.complete_since.max(files[0].times.0);
+        }
+    }
+    (pruned.bytes > 0).then_some(pruned)
+}

@@ -1,0 +1,380 @@
+//! Finds lines in the logs of this node, the newest first, and follows new ones.
+//!
+//! Knows nothing of other nodes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::ErrorKind;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use memchr::memmem::Finder;
+use regex_lite::Regex;
+use serde::{Deserialize, Serialize};
+use tokio::sync::broadcast;
+
+use super::segments::{self, RawLine};
+use super::{Line, LogBook, LogKind, LogName, Stream, lock};
+use crate::id::{ComponentName, InstanceId};
+use crate::time::Wall;
+
+/// How many lines a follower may lag behind. At 100 bytes a line this is 100 KiB for each follower. A
+/// terminal over ssh prints about 10,000 lines a second, so 1024 lines cover a stall of 100 ms.
+pub(super) const FOLLOW_LAG: usize = 1024;
+
+/// What a line takes beside its text, in bytes.
+const OVERHEAD: u64 = 200;
+
+/// Selects lines. All conditions that are set must be met.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Selection {
+    pub kind: LogKind,
+    /// Empty stands for all.
+    pub names: BTreeSet<ComponentName>,
+    pub instance: Option<InstanceId>,
+    pub stream: Option<Stream>,
+    /// Both times belong to the range.
+    pub since: Option<Wall>,
+    pub until: Option<Wall>,
+    /// A regular expression. It selects a stack trace as a whole.
+    pub grep: Option<String>,
+    /// Unless this is empty, a line must be in one of them.
+    pub spans: Vec<Span>,
+    /// The maximum number of lines; the newest ones are taken.
+    pub tail: usize,
+    /// Their maximum size in bytes.
+    pub bytes: Option<u64>,
+}
+
+/// What one instance, or any, wrote in a range of time.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Span {
+    pub instance: Option<InstanceId>,
+    pub since: Wall,
+    pub until: Wall,
+}
+
+/// A selection that is ready for use.
+#[derive(Debug, Clone)]
+pub struct Search {
+    selection: Selection,
+    /// A text that a file must contain if it has a selected line. It is found at gigabytes a second.
+    needle: Option<Finder<'static>>,
+    /// `None` if `grep` is plain text, and so the needle.
+    regex: Option<Regex>,
+}
+
+/// The result of a search.
+#[derive(Debug, Default)]
+pub struct Found {
+    /// Oldest first.
+    pub lines: Vec<Line>,
+    /// A log whose oldest lines were removed although the range asks for them, and the time from which it
+    /// is complete. Of several logs, the one that begins last.
+    pub begins: Option<(Wall, ComponentName)>,
+    /// Older lines were left out, because of `bytes`.
+    pub is_too_large: bool,
+    /// The search was stopped before its end.
+    pub is_stopped: bool,
+    /// A file that cannot be read.
+    pub damaged: Option<String>,
+    /// For each log, the number of the last write that the search has seen.
+    seen: BTreeMap<ComponentName, u64>,
+}
+
+/// What a follower receives.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Followed {
+    Line(Arc<Line>),
+    /// The follower was too slow and missed this many lines. They are still in the log.
+    Gap(u64),
+}
+
+/// New lines. The buffer is bounded: a reader that is too slow gets [`Followed::Gap`].
+#[derive(Debug)]
+pub struct Follow {
+    lines: broadcast::Receiver<(u64, Arc<Line>)>,
+    search: Search,
+    seen: BTreeMap<ComponentName, u64>,
+    /// The line before, if it was selected.
+    previous: Option<Arc<Line>>,
+}
+
+/// The end of a [`Follow`] that writers have.
+#[derive(Debug)]
+pub(super) struct Follower {
+    selection: Selection,
+    lines: broadcast::Sender<(u64, Arc<Line>)>,
+}
+
+impl Follower {
+    /// Hands on the lines of the write with this number. False if nobody follows any more.
+    pub(super) fn send(&self, log: &LogName, write: u64, lines: &[Line]) -> bool {
+        if self.selection.takes_log(log) {
+            for line in lines.iter().filter(|line| self.selection.takes(&raw(line))) {
+                _ = self.lines.send((write, Arc::new(line.clone())));
+            }
+        }
+        self.lines.receiver_count() > 0
+    }
+}
+
+impl Follow {
+    /// Waits for the next line. `None` once the log book is gone. Cancel safe.
+    pub async fn next(&mut self) -> Option<Followed> {
+        loop {
+            let (write, line) = match self.lines.recv().await {
+                Ok(next) => next,
+                Err(broadcast::error::RecvError::Lagged(count)) => {
+                    return Some(Followed::Gap(count));
+                }
+                Err(broadcast::error::RecvError::Closed) => return None,
+            };
+            let seen = self.seen.get(&line.instance.component());
+            let previous = self.previous.take();
+            let goes_on = previous.is_some_and(|previous| continues(&raw(&previous), &raw(&line)));
+            if seen.is_none_or(|seen| write > *seen) && (goes_on || self.search.matches(&line.text))
+            {
+                self.previous = Some(Arc::clone(&line));
+                return Some(Followed::Line(line));
+            }
+        }
+    }
+}
+
+impl Selection {
+    fn takes_log(&self, log: &LogName) -> bool {
+        log.kind == self.kind && (self.names.is_empty() || self.names.contains(&log.name))
+    }
+
+    /// Whether a line between these times can be selected.
+    fn overlaps(&self, (first, last): (Wall, Wall)) -> bool {
+        let overlaps = |span: &Span| span.since <= last && first <= span.until;
+        self.since.is_none_or(|since| since <= last)
+            && self.until.is_none_or(|until| first <= until)
+            && (self.spans.is_empty() || self.spans.iter().any(overlaps))
+    }
+
+    /// Whether a line meets all conditions but `grep`.
+    fn takes(&self, line: &RawLine<'_>) -> bool {
+        let is_of =
+            |one: &Option<InstanceId>| one.as_ref().is_none_or(|one| one.as_str() == line.instance);
+        let is_in =
+            |span: &Span| is_of(&span.instance) && (span.since..=span.until).contains(&line.at);
+        is_of(&self.instance)
+            && self.stream.is_none_or(|stream| stream == line.stream)
+            && self.overlaps((line.at, line.at))
+            && (self.spans.is_empty() || self.spans.iter().any(is_in))
+    }
+}
+
+impl Search {
+    /// # Errors
+    /// `grep` is no regular expression.
+    pub fn new(selection: Selection) -> Result<Self, regex_lite::Error> {
+        let is_plain = |grep: &&str| !grep.contains(|sign| r"\.+*?()|[]{}^$".contains(sign));
+        let grep = selection.grep.as_deref();
+        let regex = grep
+            .filter(|grep| !is_plain(grep))
+            .map(Regex::new)
+            .transpose()?;
+        let one = match selection.spans.as_slice() {
+            [span] => span.instance.as_ref(),
+            _ => selection.instance.as_ref(),
+        };
+        let needle = grep
+            .filter(is_plain)
+            .or_else(|| one.map(InstanceId::as_str));
+        let needle = needle.map(|needle| Finder::new(needle).into_owned());
+        Ok(Self {
+            selection,
+            needle,
+            regex,
+        })
+    }
+
+    /// The last lines of a component, or of one of its instances.
+    pub(super) fn of(
+        component: &ComponentName,
+        tail: usize,
+        instance: Option<&InstanceId>,
+    ) -> Self {
+        let selection = Selection {
+            names: [component.clone()].into(),
+            instance: instance.cloned(),
+            tail,
+            ..Selection::default()
+        };
+        Self {
+            selection,
+            needle: None,
+            regex: None,
+        }
+    }
+
+    fn matches(&self, text: &str) -> bool {
+        match (&self.selection.grep, &self.regex) {
+            (_, Some(regex)) => regex.is_match(text),
+            (Some(plain), None) => text.contains(plain.as_str()),
+            (None, None) => true,
+        }
+    }
+
+    /// Adds the selected lines of a file from `floor` on to `into`, the newest first, up to `tail` in all.
+    fn scan(&self, text: &[u8], floor: Wall, into: &mut Vec<Line>) {
+        if (self.needle.as_ref()).is_some_and(|needle| needle.find(text).is_none()) {
+            return;
+        }
+        let is_taken = |line: &RawLine<'_>| line.at >= floor && self.selection.takes(line);
+        let lines: Vec<RawLine<'_>> = segments::decode(text).filter(is_taken).collect();
+        let groups = lines.chunk_by(continues).rev();
+        let groups = groups.filter(|group| group.iter().any(|line| self.matches(line.text)));
+        let lines = groups
+            .flat_map(|group| group.iter().rev())
+            .filter_map(|line| {
+                Some(Line {
+                    at: line.at,
+                    instance: line.instance.parse().ok()?,
+                    stream: line.stream,
+                    text: line.text.to_owned(),
+                })
+            });
+        let room = self.selection.tail.saturating_sub(into.len());
+        into.extend(lines.take(room));
+    }
+
+    /// How many of these lines, the newest first, fit into `bytes`.
+    fn fitting<'a>(&self, lines: impl Iterator<Item = &'a Line>) -> usize {
+        let mut held = 0;
+        let fits = |line: &&Line| {
+            held += line.text.len() as u64 + OVERHEAD;
+            self.selection.bytes.is_none_or(|bytes| held <= bytes)
+        };
+        lines.take_while(fits).count()
+    }
+}
+
+impl LogBook {
+    /// The newest lines that are selected. `go_on` is asked before each compressed file.
+    pub fn search(&self, search: &Search, mut go_on: impl FnMut() -> bool) -> Found {
+        let (selection, mut found) = (&search.selection, Found::default());
+        let kind = selection.kind;
+        let mut logs: Vec<LogName> = match selection.names.is_empty() {
+            true => segments::list(&self.shared.dir).unwrap_or_default(),
+            false => (selection.names.iter().cloned())
+                .map(|name| LogName { kind, name })
+                .collect(),
+        };
+        // The first lines of a log may still wait for the disk.
+        logs.extend(lock(&self.logs).logs.keys().cloned());
+        logs.retain(|log| selection.takes_log(log));
+        logs.sort();
+        logs.dedup();
+        for log in logs {
+            let is_full = found.is_too_large || found.lines.len() >= selection.tail;
+            let oldest = found.lines.first().filter(|_| is_full);
+            let floor = oldest.map_or(Wall(0), |oldest| oldest.at);
+            let lines = self.search_log(&log, search, floor, &mut go_on, &mut found);
+            // The lines of a single log keep their order, whatever the clock did.
+            let is_mixed = !found.lines.is_empty() && !lines.is_empty();
+            found.lines.extend(lines.into_iter().rev());
+            if is_mixed {
+                found.lines.sort_by_key(|line| line.at);
+            }
+            let wanted = found.lines.len().min(selection.tail);
+            let kept = search.fitting(found.lines.iter().rev().take(wanted));
+            found.is_too_large |= kept < wanted;
+            found.lines.drain(..found.lines.len() - kept);
+        }
+        found
+    }
+
+    /// The selected lines of one log, the newest first.
+    fn search_log(
+        &self,
+        log: &LogName,
+        search: &Search,
+        floor: Wall,
+        go_on: &mut impl FnMut() -> bool,
+        found: &mut Found,
+    ) -> Vec<Line> {
+        let (selection, open) = (&search.selection, self.log(log));
+        // Writers wait only for this look. Sealed files do not change.
+        let stored = open.stored();
+        let (current, sealed) = (stored.segments.current(), stored.segments.sealed());
+        let is_cut = stored.segments.has_lost_its_beginning(&sealed);
+        (found.seen).insert(log.name.clone(), self.shared.writes.load(Ordering::SeqCst));
+        drop(stored);
+
+        let mut lines = Vec::new();
+        search.scan(&current, floor, &mut lines);
+        let files = sealed.iter().rev();
+        for file in files.filter(|file| file.times.1 >= floor && selection.overlaps(file.times)) {
+            if lines.len() >= selection.tail || search.fitting(lines.iter()) < lines.len() {
+                break;
+            }
+            if !go_on() {
+                found.is_stopped = true;
+                break;
+            }
+            match file.read() {
+                Ok(text) => search.scan(&text, floor, &mut lines),
+                // It has just become too old.
+                Err(error) if error.kind() == ErrorKind::NotFound => {}
+                Err(error) => found.damaged = Some(format!("{}: {error}", file.path.display())),
+            }
+        }
+        let oldest = sealed.first().map(|oldest| oldest.times.0);
+        let oldest = oldest.or_else(|| segments::decode(&current).next().map(|line| line.at));
+        let oldest = oldest.unwrap_or_else(Self::stamp);
+        let asks_for_more = match selection.since {
+            Some(since) => since < oldest,
+            None => selection.until.is_some() && floor < oldest && lines.len() < selection.tail,
+        };
+        if is_cut && asks_for_more {
+            found.begins = found.begins.take().max(Some((oldest, log.name.clone())));
+        }
+        lines
+    }
+
+    /// As [`LogBook::search`], with a receiver for all later lines, without gap or duplicate.
+    pub fn search_and_follow(
+        &self,
+        search: &Search,
+        go_on: impl FnMut() -> bool,
+    ) -> (Found, Follow) {
+        let (sender, lines) = broadcast::channel(FOLLOW_LAG);
+        let mut followers = lock(&self.shared.followers);
+        followers.retain(|follower| follower.lines.receiver_count() > 0);
+        followers.push(Follower {
+            selection: search.selection.clone(),
+            lines: sender,
+        });
+        drop(followers);
+        let mut found = self.search(search, go_on);
+        let (search, seen) = (search.clone(), std::mem::take(&mut found.seen));
+        (
+            found,
+            Follow {
+                lines,
+                search,
+                seen,
+                previous: None,
+            },
+        )
+    }
+}
+
+fn raw(line: &Line) -> RawLine<'_> {
+    RawLine {
+        at: line.at,
+        stream: line.stream,
+        instance: line.instance.as_str(),
+        text: &line.text,
+    }
+}
+
+/// Whether a line belongs to the one before it, as the lines of a stack trace do.
+fn continues(before: &RawLine<'_>, line: &RawLine<'_>) -> bool {
+    (line.text.starts_with([' ', '\t', '}']) || line.text.starts_with("Caused by"))
+        && (before.instance, before.stream) == (line.instance, line.stream)
+}

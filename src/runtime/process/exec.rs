@@ -1,0 +1,62 @@
+//! Starts the supervisor of a session beside a program: as the same user, with the same variables, folder
+//! and limits.
+
+use std::net::SocketAddr;
+use std::os::fd::{AsRawFd as _, OwnedFd};
+use std::os::unix::net::UnixStream;
+use std::process::Stdio;
+use std::sync::Arc;
+
+use super::{Inner, command, file_limit, tree};
+use crate::runtime::disk::on_disk;
+use crate::runtime::exec::{Pipes, arguments};
+use crate::runtime::{InstanceSpec, supervisor};
+use crate::session::Exec;
+
+pub(super) async fn start(
+    inner: &Arc<Inner>,
+    spec: &InstanceSpec,
+    address: SocketAddr,
+    exec: &Exec,
+) -> Result<Pipes, String> {
+    let program = supervisor::of_this_machine().display().to_string();
+    let (inner, spec, argv) = (Arc::clone(inner), spec.clone(), arguments(&program, exec));
+    let spawned = on_disk(move || spawn(&inner, &spec, address, argv)).await;
+    let ours = spawned.ok_or("the start panicked")??;
+    let ours = ours
+        .set_nonblocking(true)
+        .and_then(|()| tokio::net::UnixStream::from_std(ours));
+    let (receive, send) = ours.map_err(|error| error.to_string())?.into_split();
+    Ok(Pipes {
+        send: Box::new(send),
+        receive: Box::new(receive),
+    })
+}
+
+/// Returns our end of the socket that is its standard input and output. Blocks.
+fn spawn(
+    inner: &Inner,
+    spec: &InstanceSpec,
+    address: SocketAddr,
+    argv: Vec<String>,
+) -> Result<UnixStream, String> {
+    let running = inner.get(&spec.id).ok_or("its process is gone")?;
+    let mut command = inner.beside(spec, address, argv)?;
+    let pair = UnixStream::pair().and_then(|(ours, one)| Ok((ours, one.try_clone()?, one)));
+    let (ours, output, input) = pair.map_err(|error| error.to_string())?;
+    let newest = u64::try_from(output.as_raw_fd()).unwrap_or(u64::MAX);
+    command.stdin(OwnedFd::from(input));
+    command.stdout(OwnedFd::from(output)).stderr(Stdio::null());
+    let mut child = file_limit::spawn(&mut command, newest)
+        .map_err(|error| command::explain(&command, &error).reason)?;
+    let pid = rustix::process::Pid::from_child(&child);
+    tree::set_mark(pid, &spec.id);
+    // The daemon may be protected from the OOM killer; the command must not be.
+    _ = std::fs::write(format!("/proc/{}/oom_score_adj", child.id()), "0");
+    // Not a thread of tokio, for which the end of the daemon would wait.
+    let reap = std::thread::Builder::new().spawn(move || {
+        _ = running.group.add_tree(pid.as_raw_pid());
+        child.wait()
+    });
+    reap.map(|_| ours).map_err(|error| error.to_string())
+}

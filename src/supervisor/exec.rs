@@ -1,0 +1,296 @@
+//! The parent of a command of `maelctl exec`. It speaks the frames of `session` on its standard input and
+//! output, and gives the command pipes or a terminal. When its own input ends, for whatever reason, it ends
+//! the command and all that the command has started.
+//!
+//! Knows nothing of nodes, and is the same in a container and beside a program.
+
+use std::ffi::OsString;
+use std::fs::File;
+use std::io::{self, IsTerminal as _, Read, Write as _};
+use std::os::fd::OwnedFd;
+use std::os::unix::process::CommandExt as _;
+use std::process::Command;
+use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
+use std::thread;
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use rustix::process::{Pid, Signal, WaitOptions};
+use rustix::pty::OpenptFlags;
+use rustix::termios::Winsize;
+
+use super::process::exit_code;
+use super::{FAULT, VARIABLE, start_failure};
+use crate::session::{CHUNK, Exec, Frame, HEARTBEAT, TerminalSize, WINDOW};
+
+/// The first argument of a supervisor that serves a session. The second one is an [`Exec`] as JSON.
+pub const SESSION: &str = "--exec-session";
+
+/// The first argument of a supervisor that only keeps a temporary instance running.
+pub const IDLE: &str = "--exec-idle";
+
+/// The first argument of the process that becomes the command. Only `unsafe` code could give a child its
+/// terminal without this step.
+const BECOME: &str = "--exec-become";
+
+/// How long a command has after SIGHUP. A shell saves its history, and a client of a database says goodbye.
+const HANGUP_GRACE: Duration = Duration::from_secs(2);
+
+/// How often the processes that are left are killed, and the pause after each time. Each round finds the
+/// children of the one before.
+const KILL_ROUNDS: u32 = 100;
+const KILL_PAUSE: Duration = Duration::from_millis(5);
+
+/// Whether the first argument of a supervisor is one of this module.
+pub fn is_role(argument: &OsString) -> bool {
+    [SESSION, IDLE, BECOME].iter().any(|role| argument == role)
+}
+
+/// Returns the exit code of this process.
+pub(super) fn run(arguments: &[OsString]) -> u8 {
+    match arguments {
+        [role, command @ ..] if role == BECOME => become_command(command),
+        [role, exec] if role == SESSION => {
+            let exec = serde_json::from_slice(exec.as_encoded_bytes()).map_err(io::Error::from);
+            let Err(error) = exec.and_then(|exec| serve(&exec)) else {
+                return 0;
+            };
+            // The node shows it to the user in place of the first frame.
+            _ = write!(io::stdout(), "{error}");
+            FAULT
+        }
+        _ => loop {
+            thread::park();
+        },
+    }
+}
+
+/// What the other threads tell the first one.
+enum Event {
+    Exited(u8),
+    /// All output of the command was sent.
+    Drained,
+    ClientGone,
+}
+
+/// Our ends of the pipes or the terminal of the command.
+struct Ends {
+    input: File,
+    stdout: File,
+    stderr: Option<File>,
+    terminal: Option<OwnedFd>,
+}
+
+/// Only fails before the first frame.
+fn serve(exec: &Exec) -> io::Result<()> {
+    rustix::process::set_child_subreaper(Some(rustix::process::getpid()))?;
+    let (child, ends) = start(exec)?;
+    send(&Frame::Started);
+    // There is room for each event, as each comes once.
+    let (events, happened) = sync_channel(3);
+    let tell = |work: Box<dyn FnOnce() -> Event + Send>| {
+        let events = events.clone();
+        thread::spawn(move || events.send(work()));
+    };
+    // One more for the end of the input.
+    let (input, waiting) = sync_channel(WINDOW + 1);
+    let is_terminal = ends.terminal.is_some();
+    thread::spawn(move || write_input(&waiting, ends.input, is_terminal));
+    thread::spawn(|| {
+        loop {
+            thread::sleep(HEARTBEAT);
+            send(&Frame::Alive);
+        }
+    });
+    tell(Box::new(move || {
+        read_client(&input, ends.terminal.as_ref());
+        Event::ClientGone
+    }));
+    tell(Box::new(move || {
+        thread::scope(|scope| {
+            if let Some(stderr) = ends.stderr {
+                scope.spawn(|| send_output(stderr, Frame::Stderr));
+            }
+            send_output(ends.stdout, Frame::Stdout);
+        });
+        Event::Drained
+    }));
+    tell(Box::new(move || Event::Exited(wait_for(child))));
+
+    let (mut code, mut is_drained) = (None, false);
+    loop {
+        match happened.recv() {
+            Ok(Event::Exited(exited)) => {
+                code = Some(exited);
+                // They would keep its outputs open.
+                kill_children();
+            }
+            Ok(Event::Drained) => is_drained = true,
+            Ok(Event::ClientGone) | Err(_) => break,
+        }
+        // This process stays until the client has the frame: Docker drops the output of a process soon
+        // after its end.
+        if let (Some(code), true) = (code, is_drained) {
+            thread::spawn(move || send(&Frame::Exit(code)));
+        }
+    }
+    if code.is_none() {
+        for signal in [Signal::HUP, Signal::CONT] {
+            _ = rustix::process::kill_process_group(child, signal);
+        }
+        while let Ok(Event::Drained) = happened.recv_timeout(HANGUP_GRACE) {}
+        kill_children();
+    }
+    Ok(())
+}
+
+fn start(exec: &Exec) -> io::Result<(Pid, Ends)> {
+    let mut command = Command::new("/proc/self/exe");
+    command.arg(BECOME).args(&exec.command);
+    // The container of a job has it.
+    command.env_remove(VARIABLE);
+    command.envs(exec.term.iter().map(|term| ("TERM", term)));
+    let file = |end: OwnedFd| File::from(end);
+    let ends = if let Some(size) = exec.terminal {
+        let (ours, theirs) = open_terminal(size)
+            .map_err(|error| io::Error::other(format!("cannot open a terminal: {error}")))?;
+        command.stdin(theirs.try_clone()?);
+        command.stdout(theirs.try_clone()?).stderr(theirs);
+        Ends {
+            input: file(ours.try_clone()?),
+            stdout: file(ours.try_clone()?),
+            stderr: None,
+            terminal: Some(ours),
+        }
+    } else {
+        let (input, stdout, stderr) = (io::pipe()?, io::pipe()?, io::pipe()?);
+        command.stdin(input.0).stdout(stdout.1).stderr(stderr.1);
+        Ends {
+            input: file(input.1.into()),
+            stdout: file(stdout.0.into()),
+            stderr: Some(file(stderr.0.into())),
+            terminal: None,
+        }
+    };
+    Ok((Pid::from_child(&command.spawn()?), ends))
+}
+
+/// Both sides of a new pseudoterminal.
+fn open_terminal(size: TerminalSize) -> io::Result<(OwnedFd, OwnedFd)> {
+    let flags = OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC;
+    let ours = rustix::pty::openpt(flags)?;
+    rustix::pty::unlockpt(&ours)?;
+    resize(&ours, size);
+    let name = rustix::pty::ptsname(&ours, Vec::new())?;
+    let theirs = rustix::fs::open(name, flags.into(), rustix::fs::Mode::empty())?;
+    Ok((ours, theirs))
+}
+
+fn resize(terminal: &OwnedFd, size: TerminalSize) {
+    let size = Winsize {
+        ws_row: size.rows,
+        ws_col: size.columns,
+        ws_xpixel: 0,
+        ws_ypixel: 0,
+    };
+    _ = rustix::termios::tcsetwinsize(terminal, size);
+}
+
+/// Replaces this process with the command, as the leader of a session. Returns only if that fails.
+fn become_command(command: &[OsString]) -> u8 {
+    _ = rustix::process::setsid();
+    if io::stdin().is_terminal() {
+        _ = rustix::process::ioctl_tiocsctty(io::stdin());
+    }
+    let (name, error) = match command.split_first() {
+        Some((program, arguments)) => {
+            let error = Command::new(program).args(arguments).exec();
+            (program.to_string_lossy(), error)
+        }
+        None => {
+            _ = Command::new("bash").exec();
+            ("a shell".into(), Command::new("/bin/sh").exec())
+        }
+    };
+    _ = writeln!(io::stderr(), "cannot run {name}: {error}");
+    start_failure(&error)
+}
+
+/// A failure means that the client is gone, which [`read_client`] notices.
+fn send(frame: &Frame) {
+    let _one_at_a_time = io::stdout().lock();
+    super::log::write(super::log::Stream::Stdout, &frame.encode());
+}
+
+/// Returns when the client is gone.
+fn read_client(input: &SyncSender<Bytes>, terminal: Option<&OwnedFd>) {
+    let (mut received, mut buffer) = (BytesMut::new(), vec![0; CHUNK]);
+    loop {
+        match Frame::take(&mut received) {
+            // A client that ignores the window loses its session, and not a part of its input.
+            Ok(Some(Frame::Input(bytes))) => match input.try_send(bytes) {
+                Ok(()) => {}
+                Err(_) => return,
+            },
+            Ok(Some(Frame::Resize(size))) => terminal.into_iter().for_each(|one| resize(one, size)),
+            Ok(Some(_)) => {}
+            Ok(None) => match io::stdin().read(&mut buffer) {
+                Ok(count @ 1..) => received.extend_from_slice(&buffer[..count]),
+                Ok(0) | Err(_) => return,
+            },
+            Err(_) => return,
+        }
+    }
+}
+
+fn write_input(waiting: &Receiver<Bytes>, input: File, is_terminal: bool) {
+    let mut input = Some(input);
+    for bytes in waiting {
+        // The input of a terminal has no end. A command that has closed its input gets no more.
+        let is_over = bytes.is_empty() && !is_terminal;
+        input.take_if(|input| is_over || input.write_all(&bytes).is_err());
+        if input.is_some() {
+            send(&Frame::Taken);
+        }
+    }
+}
+
+/// Returns when no process has the other end any more. A terminal reports that as an error.
+fn send_output(mut output: File, frame: fn(Bytes) -> Frame) {
+    let mut buffer = vec![0; CHUNK];
+    while let Ok(count @ 1..) = output.read(&mut buffer) {
+        send(&frame(Bytes::copy_from_slice(&buffer[..count])));
+    }
+}
+
+/// The exit code of the child. Meanwhile reaps the orphans that end.
+fn wait_for(child: Pid) -> u8 {
+    loop {
+        match rustix::process::wait(WaitOptions::empty()) {
+            Ok(Some((pid, status))) if pid == child => return exit_code(status),
+            Ok(_) | Err(rustix::io::Errno::INTR) => {}
+            Err(_) => return FAULT,
+        }
+    }
+}
+
+/// Kills all descendants, whatever session they have moved to. Orphans become children of the first
+/// thread, which must be the caller.
+fn kill_children() {
+    for _ in 0..KILL_ROUNDS {
+        let children = std::fs::read_to_string("/proc/thread-self/children").unwrap_or_default();
+        let ids = children.split_whitespace().filter_map(|id| id.parse().ok());
+        for child in ids.filter_map(Pid::from_raw) {
+            _ = rustix::process::kill_process(child, Signal::KILL);
+        }
+        loop {
+            match rustix::process::wait(WaitOptions::NOHANG) {
+                Ok(Some(_)) => {}
+                Ok(None) => break,
+                // No child is left.
+                Err(_) => return,
+            }
+        }
+        thread::sleep(KILL_PAUSE);
+    }
+}
