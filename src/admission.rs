@@ -198,6 +198,19 @@ impl Permit {
         Some(Self::new(admission, endpoints, endpoint, is_connection))
     }
 
+    /// Acquires a permit of the standby, for a request that a revision on trial has failed.
+    pub fn try_standby(
+        admission: &Arc<dyn Admission>,
+        endpoints: &Arc<EndpointSet>,
+    ) -> Option<Self> {
+        Some(Self::new(
+            admission,
+            endpoints,
+            endpoints.try_standby()?,
+            false,
+        ))
+    }
+
     /// For a WebSocket or an event stream, of which an instance may have `limit` beside its
     /// requests: opens it at the instance that has the fewest.
     pub fn try_connect(

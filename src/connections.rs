@@ -21,7 +21,7 @@ use crate::telemetry;
 
 /// The pause after the system refused a connection (no file descriptors, no memory): long enough not
 /// to spin, short enough to go unnoticed once the cause is gone.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+pub const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
 /// How a server treats its connections.
 #[derive(Debug, Clone, Copy)]

@@ -35,6 +35,12 @@ impl EndpointSets {
         endpoints
     }
 
+    /// Calls `each` with the set of every component.
+    pub fn for_each(&self, each: impl FnMut(&Arc<EndpointSet>)) {
+        let endpoint_sets = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        endpoint_sets.values().for_each(each);
+    }
+
     /// How many events wait for an instance, over all components.
     pub fn waiting(&self) -> u32 {
         let endpoint_sets = self.0.lock().unwrap_or_else(PoisonError::into_inner);

@@ -16,13 +16,14 @@ mod long_lived;
 pub mod origin;
 pub mod pool;
 mod retry;
+pub mod tcp;
 mod upgrade;
 mod upstream;
 
-pub use body::{Body, Payload};
-pub use forward::{Forwarder, Options, Timing};
+pub use body::{Body, ByteCount, Payload};
+pub use forward::{Callee, Forwarder, Options, Timing, Unfinished};
 pub use headers::{DELIVERY, DELIVERY_ID, EVENT, ExitCode, RUN_ID};
-pub(crate) use hop::wire::put_question;
+pub(crate) use hop::wire::{QUESTION_MAX, put_question};
 pub use hop::{Opening, PeerStream, Peers, Question, Silence};
 pub use kept_files::KeptFiles;
 pub use origin::{Ends, Origin, Scheme, TrustedProxies};

@@ -9,6 +9,7 @@ mod dead_letter;
 pub mod delivery;
 pub mod event_sender;
 pub mod http;
+pub mod log_sink;
 pub mod once;
 pub mod respond;
 pub mod sqs;

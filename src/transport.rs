@@ -86,7 +86,7 @@ struct Inner {
     hello: Mutex<Hello>,
     clock: Arc<dyn Fn() -> Wall + Send + Sync>,
     /// When this process started.
-    began: Wall,
+    began: tokio::time::Instant,
     events: mpsc::Sender<Incoming>,
     /// How many nodes this one is asking whether they let it in. Until they have answered, it must not
     /// send away another process with its ID.
@@ -225,7 +225,11 @@ impl Transport {
             configs: Mutex::new(configs),
             table: Mutex::new(Table::new(hello.node)),
             hello: Mutex::new(hello),
-            began: (clock)(),
+            #[expect(
+                clippy::disallowed_methods,
+                reason = "like its timers, the transport measures time that has passed"
+            )]
+            began: tokio::time::Instant::now(),
             clock,
             events,
             asking: AtomicUsize::new(0),

@@ -5,12 +5,13 @@
 //! write of the other. `tests/threads.rs` runs this file with the atomics of loom.
 
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 
-use arc_swap::ArcSwap;
+use arc_swap::{ArcSwap, ArcSwapOption};
 
 use super::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering, fence};
 use crate::id::{ComponentName, InstanceId};
+use crate::metrics::{Meter, Sums};
 use crate::planted::{self, Bug};
 use crate::time::Mono;
 
@@ -35,15 +36,20 @@ const RETIRING: u32 = 1 << 30;
 
 const LIMIT_MAX: u32 = RETIRING - 1;
 
+/// How many requests the standby gets at once. To repeat all errors would double the load in an outage.
+const STANDBY_MAX: u32 = 5;
+
 /// The permits of one live instance.
 ///
 /// Invariant: at most `limit` permits are held at any moment, and none is given while the instance
-/// is closed.
+/// is closed, except by [`EndpointSet::try_standby`].
 #[derive(Debug)]
 pub struct Endpoint {
     pub instance: InstanceId,
     pub address: SocketAddr,
     pub timings: StartTimings,
+    /// The meter of its revision.
+    pub meter: Arc<Meter>,
     /// The hard concurrency limit.
     limit: AtomicU32,
     /// The number of permits held, [`CLOSED`] and [`RETIRING`].
@@ -88,6 +94,7 @@ impl Endpoint {
             instance,
             address,
             timings,
+            meter: Arc::default(),
             limit: AtomicU32::new(limit.clamp(1, LIMIT_MAX)),
             state: AtomicU32::new(0),
             connections: AtomicU32::new(0),
@@ -100,6 +107,12 @@ impl Endpoint {
             is_taken: AtomicBool::new(false),
             is_ended: AtomicBool::new(false),
         }
+    }
+
+    /// The same endpoint, which counts in this meter.
+    #[must_use]
+    pub fn with_meter(self, meter: Arc<Meter>) -> Self {
+        Self { meter, ..self }
     }
 
     /// The endpoint of a job that was running before this daemon started.
@@ -330,6 +343,9 @@ pub struct EndpointSet {
     pub component: ComponentName,
     live: ArcSwap<Vec<Arc<Endpoint>>>,
     waiting: AtomicU32,
+    /// The closed instance of the revision before, for requests that a revision on trial has failed.
+    standby: ArcSwapOption<Endpoint>,
+    meters: Mutex<Vec<Arc<Meter>>>,
 }
 
 impl EndpointSet {
@@ -339,7 +355,45 @@ impl EndpointSet {
             component,
             live: ArcSwap::from_pointee(Vec::new()),
             waiting: AtomicU32::new(0),
+            standby: ArcSwapOption::empty(),
+            meters: Mutex::default(),
         }
+    }
+
+    /// The meter of the revision with this fingerprint.
+    pub fn meter(&self, fingerprint: &str) -> Arc<Meter> {
+        let mut meters = self.meters.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(known) = meters.iter().find(|one| one.fingerprint == fingerprint) {
+            return Arc::clone(known);
+        }
+        let meter = Arc::new(Meter::new(fingerprint.to_owned()));
+        meters.push(Arc::clone(&meter));
+        meter
+    }
+
+    /// Empties all meters, and forgets those that nobody else holds. `each` gets the fingerprint and the sums.
+    pub fn take_sums(&self, mut each: impl FnMut(&str, Sums)) {
+        let mut meters = self.meters.lock().unwrap_or_else(PoisonError::into_inner);
+        meters.retain(|meter| {
+            let is_held = Arc::strong_count(meter) > 1;
+            each(&meter.fingerprint, meter.take());
+            is_held
+        });
+    }
+
+    pub fn set_standby(&self, standby: Option<&Arc<Endpoint>>) {
+        if self.standby.load().as_ref().map(Arc::as_ptr) != standby.map(Arc::as_ptr) {
+            self.standby.store(standby.cloned());
+        }
+    }
+
+    /// Acquires a permit of the standby, if there is one with room. It may stop at any moment.
+    pub fn try_standby(&self) -> Option<Arc<Endpoint>> {
+        let standby = self.standby.load_full()?;
+        let limit = standby.limit().min(STANDBY_MAX);
+        let acquire = |state: u32| (state & LIMIT_MAX < limit).then_some(state + 1);
+        let acquired = (standby.state).fetch_update(Ordering::AcqRel, Ordering::Relaxed, acquire);
+        acquired.is_ok().then_some(standby)
     }
 
     /// Replaces the list of live instances. Only for the core that owns them.

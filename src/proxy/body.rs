@@ -396,6 +396,12 @@ pub struct Body {
     copy: Option<Box<FileCopy>>,
     /// Dropped together with the body.
     guard: Option<Box<dyn Send>>,
+    count: Option<Box<dyn ByteCount>>,
+}
+
+/// Counts the bytes of a [`Body`], and is dropped together with it.
+pub trait ByteCount: Send {
+    fn sent(&mut self, bytes: usize);
 }
 
 struct Watch {
@@ -431,6 +437,10 @@ impl Body {
     pub fn keep(mut self, guard: Box<dyn Send>) -> Self {
         self.guard = Some(guard);
         self
+    }
+
+    pub fn count_bytes(&mut self, count: Box<dyn ByteCount>) {
+        self.count = Some(count);
     }
 
     #[must_use]
@@ -513,6 +523,9 @@ impl HttpBody for Body {
             Some(Ok(mut frame)) => {
                 if let Some(trailers) = frame.trailers_mut() {
                     headers::strip_response(trailers);
+                }
+                if let Some(count) = &mut this.count {
+                    count.sent(frame.data_ref().map_or(0, Bytes::len));
                 }
                 let copied = frame.data_ref().zip(this.copy.as_mut());
                 if copied.is_some_and(|(data, copy)| !copy.push(data)) {

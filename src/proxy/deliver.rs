@@ -6,6 +6,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::sync::Mutex;
+
 use crate::admission::{Admission, Admitted, ForwardGuard, Permit, PermitRequest};
 use crate::endpoints::EndpointSet;
 use crate::failure::{Failure, Phase};
@@ -44,11 +46,11 @@ pub(super) trait Carrier {
 /// The result of one attempt. The event is returned if another attempt is allowed.
 pub(super) enum Attempt<C: Carrier + ?Sized> {
     Answered(C::Answer),
-    /// The peer believes that other nodes have the instances.
-    Elsewhere(C::Event),
-    /// The instance or the peer did not take the event.
+    /// The peer did not take the event, or was lost with it.
+    NotTaken(C::Event, NotTaken),
+    /// The instance did not take the event.
     Refused(C::Event),
-    /// The event may have crashed an instance, or the peer was unreachable.
+    /// The event may have crashed the instance.
     Failed(C::Event),
 }
 
@@ -74,6 +76,9 @@ pub(super) struct Delivery<'a> {
     pub(super) held: u64,
     /// The event opens a long-lived connection, which needs no permit.
     pub(super) is_connection: bool,
+    /// Held while the event waits for a permit. TCP connections wait one after the other: a thousand of them
+    /// need one instance, and a thousand waiting events would start many.
+    pub(super) turn: Option<Arc<Mutex<()>>>,
     /// The instances that failed with the event.
     pub(super) failed: Vec<InstanceId>,
     /// Why the last peer did not take the event, as a sentence.
@@ -98,6 +103,7 @@ impl<'a> Delivery<'a> {
             deadline: admission.now().after(limit),
             held: 0,
             is_connection: false,
+            turn: None,
             failed: Vec::new(),
             not_taken: None,
             waited: Duration::ZERO,
@@ -124,7 +130,7 @@ impl<'a> Delivery<'a> {
                         let why;
                         (event, why) = match attempt {
                             Attempt::Answered(answer) => return Ok(Outcome::Answered(answer)),
-                            Attempt::Elsewhere(event) => (event, NotTaken::Elsewhere),
+                            Attempt::NotTaken(event, why) => (event, why),
                             Attempt::Refused(event) => (event, NotTaken::Refused),
                             Attempt::Failed(event) => (event, NotTaken::Unreachable),
                         };
@@ -148,7 +154,14 @@ impl<'a> Delivery<'a> {
                                 .map_err(|failure| self.explain(failure))?,
                         }
                     }
-                    Some(Step::Pause) => tokio::time::sleep(self.backoff).await,
+                    Some(Step::Pause) => {
+                        let pause = dispatch.long_pause(|| self.admission.random());
+                        let pause = pause.unwrap_or(self.backoff);
+                        if self.remaining() <= pause {
+                            dispatch.stop_waiting();
+                        }
+                        tokio::time::sleep(pause).await;
+                    }
                     Some(Step::Fail(failure)) => return Err(self.explain(failure)),
                     None => {}
                 }
@@ -159,7 +172,7 @@ impl<'a> Delivery<'a> {
             let is_sent = matches!(attempt, Attempt::Failed(_));
             event = match attempt {
                 Attempt::Answered(answer) => return Ok(Outcome::Answered(answer)),
-                Attempt::Elsewhere(event) | Attempt::Refused(event) | Attempt::Failed(event) => {
+                Attempt::NotTaken(event, _) | Attempt::Refused(event) | Attempt::Failed(event) => {
                     event
                 }
             };
@@ -167,6 +180,10 @@ impl<'a> Delivery<'a> {
             dispatch.instance_failed(is_sent);
         }
         Ok(Outcome::Elsewhere(forwarding))
+    }
+
+    pub(super) fn try_standby(&self) -> Option<Permit> {
+        Permit::try_standby(self.admission, self.endpoints)
     }
 
     /// The time until the deadline.
@@ -228,6 +245,10 @@ impl<'a> Delivery<'a> {
             if !self.failed.is_empty() {
                 tokio::time::sleep(self.backoff).await;
             }
+            let _turn = match &self.turn {
+                Some(turn) => Some(turn.lock().await),
+                None => None,
+            };
             Permit::acquire(self.admission, request).await
         };
         let limit = self.deadline.since(started) + REASON_TIME;

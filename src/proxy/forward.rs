@@ -4,12 +4,15 @@
 //! Knows nothing of listeners or of how failures are shown to a client.
 
 mod carrier;
+mod connect;
 mod exchange;
 mod missing;
 mod response;
 mod serve;
+mod trial;
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use http::header::HeaderValue;
@@ -21,6 +24,7 @@ use tokio_util::sync::CancellationToken;
 use crate::admission::Admission;
 use crate::failure::Failure;
 use crate::id::InstanceId;
+use crate::metrics::Class;
 use crate::model::component::Kind;
 use crate::placement::dispatch::{Dispatch, Scope};
 use crate::proxy::affinity::Visitor;
@@ -31,10 +35,13 @@ use crate::proxy::hop::Peers;
 use crate::proxy::kept_files::{FileRequest, KeptFiles};
 use crate::proxy::origin::Origin;
 use crate::proxy::pool::Pool;
+use crate::proxy::tcp::TcpConnections;
 use crate::proxy::upgrade::Tunnels;
 use crate::router::{Target, pattern};
 use crate::time::Mono;
+pub use connect::{Accepted, Callee};
 use response::Delivered;
+pub use serve::Unfinished;
 
 /// The shortest time between two sweeps, so that no setting makes the timer spin.
 const SWEEP_MIN: Duration = Duration::from_millis(10);
@@ -94,6 +101,9 @@ pub struct Forwarder {
     options: Options,
     pool: Pool,
     tunnels: Arc<Tunnels>,
+    tcp: TcpConnections,
+    /// Other nodes get no more answers from this process.
+    is_leaving: AtomicBool,
     peers: Arc<dyn Peers>,
     files: Option<Arc<KeptFiles>>,
 }
@@ -108,6 +118,8 @@ impl Forwarder {
             options,
             pool,
             tunnels: Arc::default(),
+            tcp: TcpConnections::default(),
+            is_leaving: AtomicBool::new(false),
             peers,
             files: None,
         }
@@ -128,6 +140,16 @@ impl Forwarder {
     /// The connections to instances; call [`Pool::forget`] when an instance is gone.
     pub fn pool(&self) -> &Pool {
         &self.pool
+    }
+
+    /// The open TCP connections.
+    pub fn tcp(&self) -> &TcpConnections {
+        &self.tcp
+    }
+
+    /// Refuses what other nodes forward from now on, so that nothing begins that cannot be finished.
+    pub fn refuse_peers(&self) {
+        self.is_leaving.store(true, Ordering::Relaxed);
     }
 
     /// The number of open upgraded connections, such as WebSockets.
@@ -228,7 +250,7 @@ impl Forwarder {
         let (mut parts, payload) = request.into_parts();
         let protocol = headers::upgrade(&parts);
         let upgrade = protocol.is_some().then_some(on_upgrade);
-        let request_id = request_id(self.admission.random());
+        let (request_id, trace) = headers::ids(self.admission.random());
         let info = ForwardingInfo {
             origin,
             component: &component.name,
@@ -236,6 +258,7 @@ impl Forwarder {
             upgrade: protocol,
         };
         headers::to_instance(&mut parts, &info);
+        headers::trace(&mut parts.headers, trace);
         let visitor = Visitor::of(&mut parts, component);
         address(&mut parts, target.strip.as_deref(), is_grpc);
         if !is_grpc && !payload.is_end_stream() && payload.size_hint().exact().is_none() {
@@ -247,8 +270,11 @@ impl Forwarder {
         }
         let request = Request::from_parts(parts, payload);
         let limit = limit.unwrap_or(component.request_timeout);
-        let (mut delivery, mut carrier) = self.prepare(live, limit, &request);
-        let dispatch = &mut Dispatch::new(Scope::Cluster, visitor.instance.clone());
+        let (mut delivery, mut carrier) = self.prepare(live, target.port, limit, &request);
+        let dispatch = &mut match origin.is_call() {
+            true => Dispatch::call(component).returning_to(visitor.instance.clone()),
+            false => Dispatch::new(Scope::Cluster, visitor.instance.clone()),
+        };
         let is_visit = component.kind == Kind::Service && !is_grpc && !origin.is_internal();
         let mut outcome = delivery.run(&mut carrier, dispatch, request).await;
         if let Ok(Outcome::Answered(first)) = &mut outcome
@@ -275,7 +301,21 @@ impl Forwarder {
                 _ => failure,
             }),
         };
-        let (mut response, timing) = answered?;
+        let (mut response, timing) = answered.inspect_err(|failure| {
+            // An answer is counted on the node of its instance, and the lack of one where the request arrived.
+            let is_clients = matches!(
+                failure,
+                Failure::BodyTooLarge { .. } | Failure::BrokenBody(_)
+            );
+            let class = if is_clients {
+                Class::ClientError
+            } else {
+                Class::Unanswered
+            };
+            live.1
+                .meter("")
+                .count(class, limit.saturating_sub(delivery.remaining()));
+        })?;
         if is_visit {
             let head = carrier.retries.head();
             let file = || FileRequest::of(head?, &component.name);
@@ -284,16 +324,6 @@ impl Forwarder {
         }
         Ok((response, timing))
     }
-}
-
-fn request_id(random: u64) -> HeaderValue {
-    const DIGITS: &[u8; 16] = b"0123456789abcdef";
-    let mut text = [0; 16];
-    for (at, digit) in text.iter_mut().enumerate() {
-        *digit = DIGITS[(random >> (60 - 4 * at)) as usize & 15];
-    }
-    // Hexadecimal digits are always a valid header value.
-    HeaderValue::from_bytes(&text).unwrap_or_else(|_| HeaderValue::from_static("0"))
 }
 
 /// Rewrites the URI for the instance: origin form over HTTP/1.1, with scheme and authority over

@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use http::{Method, Version, request, response};
 
@@ -31,6 +32,8 @@ pub const RUN_ID: HeaderName = HeaderName::from_static("maelstrom-run-id");
 
 /// Identifies one delivery of an event to a job, for whoever waits for its result later.
 pub const DELIVERY_ID: HeaderName = HeaderName::from_static("maelstrom-delivery-id");
+
+const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
 
 /// The exit code of the job that answers.
 const EXIT_CODE: HeaderName = HeaderName::from_static("maelstrom-exit-code");
@@ -133,6 +136,57 @@ pub(crate) fn to_instance(parts: &mut request::Parts, info: &ForwardingInfo<'_>)
         headers.insert(COMPONENT, component);
     }
     headers.insert(REQUEST_ID, info.request_id.clone());
+}
+
+/// The id of a request, and a `traceparent` whose trace id ends with it. Both are parts of one buffer.
+///
+/// The trace is marked as sampled: OpenTelemetry by default records a request without the header, and would
+/// record none whose parent is not sampled.
+pub(crate) fn ids(random: u64) -> (HeaderValue, HeaderValue) {
+    let hex = |number: u64| -> [u8; 16] {
+        let digit = |at: usize| b"0123456789abcdef"[(number >> (60 - 4 * at)) as usize & 15];
+        std::array::from_fn(digit)
+    };
+    // An id must not be all zeros.
+    let (id, mut text) = (hex(random.max(1)), [b'-'; 55]);
+    text[..2].copy_from_slice(b"00");
+    for at in [3, 19, 36] {
+        text[at..at + 16].copy_from_slice(&id);
+    }
+    text[53..].copy_from_slice(b"01");
+    let text = Bytes::copy_from_slice(&text);
+    // Digits and hyphens are always a valid header value.
+    let value = |bytes| {
+        HeaderValue::from_maybe_shared(bytes).unwrap_or_else(|_| HeaderValue::from_static("0"))
+    };
+    (value(text.slice(19..35)), value(text))
+}
+
+/// Sets `traceparent` (<https://www.w3.org/TR/trace-context/>), unless the client has sent a valid one.
+pub(crate) fn trace(headers: &mut HeaderMap, made: HeaderValue) {
+    match headers.entry(TRACEPARENT) {
+        header::Entry::Vacant(place) => drop(place.insert(made)),
+        header::Entry::Occupied(sent) if is_traceparent(sent.get().as_bytes()) => {}
+        header::Entry::Occupied(mut sent) => {
+            sent.insert(made);
+            headers.remove("tracestate");
+        }
+    }
+}
+
+/// A later version may have more parts.
+fn is_traceparent(value: &[u8]) -> bool {
+    let mut parts = value.split(|byte| *byte == b'-');
+    [2, 32, 16, 2].into_iter().all(|length| {
+        parts.next().is_some_and(|part| {
+            let is_hex = part
+                .iter()
+                .all(|digit| matches!(digit, b'0'..=b'9' | b'a'..=b'f'));
+            part.len() == length
+                && is_hex
+                && (length == 2 || part.iter().any(|digit| *digit != b'0'))
+        })
+    })
 }
 
 /// Sets the time that is left; called for each attempt.

@@ -45,8 +45,8 @@ impl fmt::Debug for PeerStream {
 pub struct Question<A> {
     /// The encoded question.
     pub bytes: bytes::Bytes,
-    /// Where the reply is written.
-    pub send: Box<dyn AsyncWrite + Send + Unpin>,
+    /// Where the reply is written, and what follows the question.
+    pub stream: PeerStream,
     /// Completes when the peer no longer wants the reply.
     pub abandoned: A,
 }

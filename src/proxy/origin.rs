@@ -12,7 +12,11 @@ use std::str::FromStr;
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use ipnet::IpNet;
 
+use crate::id::ComponentName;
 use crate::model::Refusal;
+
+/// The component that has sent a request. The node removes this header from all requests of clients.
+const CALLER: HeaderName = HeaderName::from_static("maelstrom-caller");
 
 const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
@@ -144,6 +148,13 @@ pub struct Ends {
     pub scheme: Scheme,
 }
 
+impl Ends {
+    fn local_host(&self) -> HeaderValue {
+        HeaderValue::try_from(self.local.to_string())
+            .unwrap_or(HeaderValue::from_static("localhost"))
+    }
+}
+
 /// Where a request came from; created once per connection.
 #[derive(Debug, Clone)]
 pub struct Origin(Kind);
@@ -151,6 +162,11 @@ pub struct Origin(Kind);
 #[derive(Debug, Clone)]
 enum Kind {
     Connection(Connection),
+    /// A component, with its name and the address that it called.
+    Call {
+        caller: HeaderValue,
+        host: HeaderValue,
+    },
     /// This node itself, with the headers that describe the event.
     Internal(HeaderMap),
 }
@@ -180,12 +196,35 @@ impl Origin {
             // An address is always a header value.
             address: HeaderValue::try_from(client.to_string())
                 .unwrap_or(HeaderValue::from_static("unknown")),
-            host: HeaderValue::try_from(ends.local.to_string())
-                .unwrap_or(HeaderValue::from_static("localhost")),
+            host: ends.local_host(),
             forwarded: format!("for={node};proto={};host=", ends.scheme.name()),
             scheme: ends.scheme,
             is_trusted,
         }))
+    }
+
+    /// The connection of a component that calls another one. The callee gets the forwarding headers
+    /// as the caller sent them, like on a Docker network: an application that trusts one proxy takes
+    /// the last address of `X-Forwarded-For` for that of the client.
+    pub fn call(ends: Ends, caller: &ComponentName) -> Self {
+        Self(Kind::Call {
+            // A name is always a header value.
+            caller: HeaderValue::from_str(caller.as_str())
+                .unwrap_or(HeaderValue::from_static("unknown")),
+            host: ends.local_host(),
+        })
+    }
+
+    /// The address of the other end of a client's connection.
+    pub fn address(&self) -> Option<IpAddr> {
+        match &self.0 {
+            Kind::Connection(connection) => connection.address.to_str().ok()?.parse().ok(),
+            Kind::Call { .. } | Kind::Internal(_) => None,
+        }
+    }
+
+    pub(super) fn is_call(&self) -> bool {
+        matches!(&self.0, Kind::Call { .. })
     }
 
     /// This node itself: a schedule, a queue, an invocation. No forwarding headers are added.
@@ -199,7 +238,7 @@ impl Origin {
     /// requires it.
     pub(super) fn host(&self) -> Option<&HeaderValue> {
         match &self.0 {
-            Kind::Connection(connection) => Some(&connection.host),
+            Kind::Connection(Connection { host, .. }) | Kind::Call { host, .. } => Some(host),
             Kind::Internal(_) => None,
         }
     }
@@ -209,7 +248,7 @@ impl Origin {
     pub(super) fn is_trusted(&self) -> bool {
         match &self.0 {
             Kind::Connection(connection) => connection.is_trusted,
-            Kind::Internal(_) => true,
+            Kind::Call { .. } | Kind::Internal(_) => true,
         }
     }
 
@@ -222,6 +261,7 @@ impl Origin {
     /// except those of a trusted proxy.
     pub(super) fn mark(&self, headers: &mut HeaderMap, host: Option<&HeaderValue>) {
         match &self.0 {
+            Kind::Call { caller, .. } => drop(headers.insert(CALLER, caller.clone())),
             Kind::Internal(event_headers) => headers.extend(
                 event_headers
                     .iter()

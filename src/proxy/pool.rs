@@ -25,13 +25,16 @@ use crate::time::Mono;
 /// and nobody knows whether it was handled.
 const IDLE_MAX: Duration = Duration::from_secs(1);
 
+/// An instance and one of its ports; `None` is its main port.
+type Key = (InstanceId, Option<u16>);
+
 /// All connections to instances.
 ///
 /// The map of instances is immutable and copied when an instance is first used or removed. So a
 /// request only takes the lock of its own instance, for a push or a pop.
 #[derive(Debug)]
 pub struct Pool {
-    instances: ArcSwap<BTreeMap<InstanceId, Arc<InstancePool>>>,
+    instances: ArcSwap<BTreeMap<Key, Arc<InstancePool>>>,
     /// The most idle connections per instance.
     capacity: usize,
 }
@@ -76,7 +79,8 @@ impl Pool {
         }
     }
 
-    pub(crate) fn instance(&self, instance: &InstanceId) -> Arc<InstancePool> {
+    pub(crate) fn instance(&self, instance: &InstanceId, port: Option<u16>) -> Arc<InstancePool> {
+        let instance = &(instance.clone(), port);
         if let Some(pool) = self.instances.load().get(instance) {
             return Arc::clone(pool);
         }
@@ -104,21 +108,25 @@ impl Pool {
     /// Closes the idle connections of an instance that is gone. Connections in use are closed when
     /// their response ends.
     pub fn forget(&self, instance: &InstanceId) {
-        if let Some(pool) = self.instances.load().get(instance) {
-            pool.close();
-        }
-        self.instances.rcu(|instances| {
+        self.remove(|key| key.0 == *instance);
+    }
+
+    fn remove(&self, which: impl Fn(&Key) -> bool) {
+        let before = self.instances.rcu(|instances| {
             let mut instances = BTreeMap::clone(instances);
-            instances.remove(instance);
+            instances.retain(|key, _| !which(key));
             instances
         });
+        let removed = before.iter().filter(|(key, _)| which(key));
+        removed.for_each(|(_, pool)| pool.close());
     }
 
     /// Closes the idle connections of an instance, and keeps none until the guard is dropped. Some
     /// servers handle one connection after the other, so that an idle one would block all others.
     #[must_use]
     pub fn pause(&self, instance: &InstanceId) -> Option<PoolPause> {
-        self.instances.load().get(instance).map(InstancePool::pause)
+        let main = (instance.clone(), None);
+        self.instances.load().get(&main).map(InstancePool::pause)
     }
 
     /// Closes connections that have been idle since before the last sweep, and removes instances
@@ -126,13 +134,13 @@ impl Pool {
     /// two of them.
     pub fn sweep(&self) {
         let instances = self.instances.load_full();
-        let empty: Vec<&InstanceId> = instances
+        let empty: Vec<&Key> = instances
             .iter()
             .filter(|(_, pool)| pool.sweep())
             .map(|(id, _)| id)
             .collect();
-        for instance in empty {
-            self.forget(instance);
+        for key in empty {
+            self.remove(|other| other == key);
         }
     }
 

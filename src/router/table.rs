@@ -16,14 +16,16 @@ use crate::router::pattern::{self, HOST_MAX};
 
 #[derive(Debug)]
 pub struct Target {
-    /// The source that takes the request.
-    pub source: SourceName,
+    /// The source that takes the request; `None` for a call of another component.
+    pub source: Option<SourceName>,
     /// The component that the source names.
     pub component: ComponentName,
     /// The component and its live instances; `None` if the component does not exist.
     pub live: Option<(Arc<Component>, Arc<EndpointSet>)>,
     /// The path prefix to remove, in the form of [`pattern::normal_prefix`].
     pub strip: Option<String>,
+    /// The port of the instances; `None` for their main port.
+    pub port: Option<u16>,
 }
 
 /// Two enabled sources claim the same host and path. Both were accepted (at the same time, on
@@ -125,10 +127,11 @@ impl Table {
             };
             let prefix = pattern::normal_prefix(&http.path);
             let target = Target {
-                source: source.name.clone(),
+                source: Some(source.name.clone()),
                 component: source.component.clone(),
                 live,
                 strip: (http.strip_prefix && !prefix.is_empty()).then(|| prefix.to_owned()),
+                port: http.port.map(u16::from),
             };
             let key = (host, prefix);
             match routes.get_mut(&key) {
@@ -446,6 +449,7 @@ mod tests {
             component: "api".parse().expect("a name"),
             enabled: true,
             trigger: Trigger::Http(Http {
+                port: None,
                 host: host.map(str::to_owned),
                 path: path.to_owned(),
                 strip_prefix: true,
@@ -456,7 +460,7 @@ mod tests {
     fn found<'t>(table: &'t Table, host: &str, path: &str) -> Option<&'t str> {
         table
             .lookup(host, path)
-            .map(|target| target.source.as_str())
+            .and_then(|target| Some(target.source.as_ref()?.as_str()))
     }
 
     fn table(sources: &[Source]) -> Table {

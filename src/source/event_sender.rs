@@ -21,9 +21,10 @@ use crate::id::{ComponentName, SourceName};
 use crate::model::component::Kind;
 use crate::model::source::Trigger;
 use crate::model::{self, Component, Source};
-use crate::proxy::{Body, DELIVERY_ID, EVENT, ExitCode, Forwarder, Payload, Timing};
+use crate::proxy::{Body, DELIVERY_ID, EVENT, ExitCode, Forwarder, Payload, RUN_ID, Timing};
 use crate::router::Target;
 use crate::source::delivery::{self, Deliveries};
+use crate::source::log_sink::LogSink;
 use crate::time::Mono;
 
 /// How long to wait for a definition that another node knows, and how often to look. It usually
@@ -75,6 +76,7 @@ impl Event {
     ) -> Self {
         let cause = match source.trigger {
             Trigger::Http(_) => "http",
+            Trigger::Tcp(_) => "tcp",
             Trigger::Cron(_) => "schedule",
             Trigger::Sqs(_) => "queue",
             Trigger::Once(_) => "once",
@@ -154,6 +156,7 @@ pub struct EventSender {
     forwarder: Arc<Forwarder>,
     components: Arc<dyn Components>,
     deliveries: Arc<dyn Deliveries>,
+    logs: Arc<dyn LogSink>,
     /// Cancelled when this process can record no more results. Another process then waits for the
     /// results of jobs that still run.
     let_go: CancellationToken,
@@ -164,12 +167,14 @@ impl EventSender {
         forwarder: Arc<Forwarder>,
         components: Arc<dyn Components>,
         deliveries: Arc<dyn Deliveries>,
+        logs: Arc<dyn LogSink>,
         let_go: CancellationToken,
     ) -> Self {
         Self {
             forwarder,
             components,
             deliveries,
+            logs,
             let_go,
         }
     }
@@ -278,6 +283,37 @@ impl EventSender {
         }
     }
 
+    /// Runs a job without input, and waits for its end. If `may_have_begun`, a run with this `delivery` that
+    /// is under way counts instead.
+    ///
+    /// # Errors
+    /// A sentence that says how the job has failed, or why it has not run.
+    pub async fn run_job(
+        &self,
+        job: &ComponentName,
+        delivery: String,
+        may_have_begun: bool,
+    ) -> Result<(), String> {
+        let event_headers = [(EVENT, HeaderValue::from_static("call")), AT_MOST_ONCE];
+        let event = Event {
+            source: job.as_str().parse().map_err(|error| format!("{error}"))?,
+            component: job.clone(),
+            method: Method::POST,
+            path: "/".to_owned(),
+            headers: HeaderMap::new(),
+            event_headers: event_headers.into_iter().collect(),
+            body: Bytes::new(),
+            timeout: None,
+            delivery: Some(delivery),
+        };
+        let answer = match may_have_begun {
+            true => self.send_again(event, 0).await,
+            false => self.send(event, 0).await,
+        };
+        let answer = answer.map_err(|failure| failure.to_string())?;
+        answer.problem().map_or(Ok(()), Err)
+    }
+
     /// Sends an event that another process may have sent before. If a job has it, waits for the result
     /// of that one.
     ///
@@ -322,11 +358,19 @@ impl EventSender {
         let limit = event.timeout.or(default_limit);
         let end_grace = definition.map_or(Duration::ZERO, |found| found.kind.end_grace());
         let exchange = async {
+            let run = event.event_headers.get(RUN_ID).cloned();
+            let began = self.now();
             let response = self.open(event).await?;
             let timing = response.extensions().get::<Timing>().cloned();
             let exit_code = response.extensions().get().map(|ExitCode(code)| *code);
             let (head, body) = response.into_parts();
-            let (body, is_cut) = read(body, keep).await.map_err(|reason| Failure::Upstream {
+            let body = read(body, keep).await;
+            if let (Some(Ok(run)), Some(timing)) = (run.as_ref().map(HeaderValue::to_str), &timing)
+            {
+                let took = self.now().since(began).saturating_sub(timing.wait);
+                self.logs.run(run, &timing.instance, took);
+            }
+            let (body, is_cut) = body.map_err(|reason| Failure::Upstream {
                 component: component.clone(),
                 sent: true,
                 reason: format!("its response is incomplete: {reason}"),
@@ -380,10 +424,11 @@ impl EventSender {
             event_headers.insert(DELIVERY_ID, id);
         }
         let target = Target {
-            source,
+            source: Some(source),
             component: component.clone(),
             live,
             strip: None,
+            port: None,
         };
         let mut request = Request::builder()
             .method(method)

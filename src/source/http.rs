@@ -6,6 +6,7 @@
 //! that a load balancer's health check starts no instance: 200, or 503 once the node is draining.
 //! Knows nothing of instances; [`super::respond`] turns failures into responses.
 
+mod access;
 mod connection;
 mod request;
 mod stream;
@@ -19,8 +20,11 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
 
 use crate::connections::{self, Connections, Limits};
+use crate::id::ComponentName;
 use crate::proxy::{Ends, Forwarder, Scheme, TrustedProxies};
-use crate::router::Table;
+use crate::router::{Table, Target};
+use crate::source::event_sender::Components;
+use crate::source::log_sink::LogSink;
 pub use stream::Stream;
 
 /// The path of the health check, which the node itself answers.
@@ -59,6 +63,8 @@ pub struct Options {
     /// Whether connections of trusted proxies may begin with a PROXY protocol header, version 1 or
     /// 2.
     pub proxy_protocol: bool,
+    /// Takes the lines of components that have an access log.
+    pub logs: Option<Arc<dyn LogSink>>,
 }
 
 impl Default for Options {
@@ -73,6 +79,7 @@ impl Default for Options {
             linger: Duration::from_secs(1),
             trusted_proxies: TrustedProxies::default(),
             proxy_protocol: false,
+            logs: None,
         }
     }
 }
@@ -102,7 +109,7 @@ impl HttpSource {
         };
         let connections = Connections::new(limits, shutdown);
         let shared = Arc::new(Server {
-            table,
+            routes: Routes::Table(table),
             forwarder,
             options,
             connections: Arc::clone(&connections),
@@ -120,9 +127,60 @@ impl HttpSource {
     }
 }
 
+/// The requests that one component sends to another one.
+#[derive(Debug)]
+pub struct Call {
+    pub caller: ComponentName,
+    pub callee: ComponentName,
+    pub components: Arc<dyn Components>,
+}
+
+impl Call {
+    /// Serves a connection of the caller, which ends when `connections` must. All its requests go to the
+    /// callee, whatever host they name.
+    pub async fn serve(
+        self,
+        stream: TcpStream,
+        ends: Ends,
+        forwarder: Arc<Forwarder>,
+        options: Options,
+        connections: Arc<Connections>,
+    ) {
+        let server = Arc::new(Server {
+            routes: Routes::Call(self),
+            forwarder,
+            options,
+            connections,
+        });
+        connection::serve(&server, stream, ends).await;
+    }
+}
+
+/// What decides which component gets a request.
+#[derive(Debug)]
+enum Routes {
+    Table(Arc<ArcSwap<Table>>),
+    Call(Call),
+}
+
+impl Routes {
+    fn lookup(&self, host: &str, path: &str) -> Option<Arc<Target>> {
+        match self {
+            Self::Table(table) => table.load().lookup(host, path).map(Arc::clone),
+            Self::Call(call) => Some(Arc::new(Target {
+                component: call.callee.clone(),
+                live: call.components.live(&call.callee),
+                strip: None,
+                port: None,
+                source: None,
+            })),
+        }
+    }
+}
+
 #[derive(Debug)]
 struct Server {
-    table: Arc<ArcSwap<Table>>,
+    routes: Routes,
     forwarder: Arc<Forwarder>,
     options: Options,
     connections: Arc<Connections>,

@@ -270,10 +270,11 @@ pub(super) fn register(
     connection: Connection,
 ) -> Arc<Usage> {
     // The accepting side learns only now what the connection is for.
-    let streams = match kind {
+    let mut streams = match kind {
         Kind::Control | Kind::Data => settings::DATA_STREAMS_OPEN,
         Kind::Relay => settings::RELAYED_OPEN,
     };
+    let most = streams * settings::STREAMS_GROWTH;
     connection.set_max_concurrent_bi_streams(VarInt::from_u32(streams));
     connection.set_receive_window(VarInt::from_u32(settings::DATA_WINDOW));
     dials(inner, node, kind)
@@ -294,6 +295,11 @@ pub(super) fn register(
     telemetry::spawn("peer data", async move {
         while let Ok(halves) = connection.accept_bi().await {
             let stream = DataStream::new(halves, &own);
+            // Each open stream holds the usage once or twice.
+            if Arc::strong_count(&own) > streams as usize / 2 && streams < most {
+                streams *= 2;
+                connection.set_max_concurrent_bi_streams(VarInt::from_u32(streams));
+            }
             if kind == Kind::Relay {
                 relay::serve(&inner, node, stream);
             } else if inner.data_streams.send((node, stream)).await.is_err() {

@@ -88,7 +88,7 @@ fn read_head(mut head: &[u8]) -> Option<(Purpose, NodeId, SocketAddr)> {
 pub(super) fn is_in_use(inner: &Inner, node: NodeId) -> bool {
     let dials = data::dials(inner, node, Kind::Data);
     let detour = dials.detour.try_lock();
-    detour.is_ok_and(|detour| detour.is_in_use((inner.clock)()))
+    detour.is_ok_and(|detour| detour.is_in_use(inner.began.elapsed()))
 }
 
 /// Opens a stream to a node through another one, if any peer has a way to it.
@@ -126,7 +126,7 @@ async fn through(
     for _ in 0..2 {
         let relay = {
             let known = Arc::clone(detour).lock_owned().await;
-            match known.way(traffic, inner.began, (inner.clock)()) {
+            match known.way(traffic, inner.began.elapsed()) {
                 Way::Through(relay) => relay,
                 Way::None => return None,
                 Way::Search => {
@@ -170,7 +170,7 @@ async fn search(
     };
     let relay = tokio::time::timeout(SEARCH_TIME, first).await;
     let relay = relay.ok().flatten();
-    if detour.handle_search(relay, (inner.clock)()) {
+    if detour.handle_search(relay, inner.began.elapsed()) {
         tracing::warn!(
             %node, %address,
             "requests do not reach a node that is alive, neither directly nor through another one; \

@@ -21,7 +21,7 @@ use crate::time::Wall;
 /// How many streams of each kind a peer may have open. Each costs a task and at most one message.
 const STREAMS: u32 = 64;
 
-/// How many streams a peer may have open on a data connection, each for a request or a WebSocket:
+/// How many streams a peer may have open on a new data connection, each for a request or a WebSocket:
 /// twice the highest number measured between two nodes. quinn keeps some 50 bytes for each, used or
 /// not.
 pub(super) const DATA_STREAMS_OPEN: u32 = 4096;
@@ -29,6 +29,9 @@ pub(super) const DATA_STREAMS_OPEN: u32 = 4096;
 /// How many streams a peer may have relayed by this node at once. Each takes one of those that this node
 /// may open to the third node, so most are left for its own requests.
 pub(super) const RELAYED_OPEN: u32 = DATA_STREAMS_OPEN / 4;
+
+/// By how much both limits grow when a peer needs more: TCP connections between components stay open.
+pub(super) const STREAMS_GROWTH: u32 = 8;
 
 /// Flow control window of a stream in bytes: 256 KiB at a round trip of 1 ms allow 250 MB/s. Data
 /// that a client is slow to read is buffered here, for each of its requests.

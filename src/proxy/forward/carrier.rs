@@ -11,14 +11,14 @@ use tokio::io::AsyncWrite;
 use tokio::time::error::Elapsed;
 
 use super::response::{Delivered, LocalResponse};
-use super::{Forwarder, Timing};
+use super::{Forwarder, Timing, trial};
 use crate::admission::Permit;
 use crate::endpoints::{Endpoint, EndpointSet};
 use crate::failure::{Failure, Phase};
 use crate::id::{InstanceId, NodeId};
+use crate::metrics::Class;
 use crate::model::Component;
 use crate::model::component::Kind;
-use crate::placement::dispatch::NotTaken;
 use crate::proxy::body::{Payload, Progress};
 use crate::proxy::deliver::{Attempt, Carrier, Delivery};
 use crate::proxy::headers;
@@ -36,6 +36,8 @@ const LOOK: Duration = Duration::from_secs(1);
 /// What stays the same in all attempts of one request, and the retries that are left.
 pub(super) struct HttpCarrier<'a> {
     pub(super) forwarder: &'a Forwarder,
+    /// The port of the instances; `None` for their main port.
+    pub(super) port: Option<u16>,
     pub(super) is_grpc: bool,
     /// The client asks to switch the protocol.
     pub(super) is_upgrade: bool,
@@ -55,6 +57,7 @@ impl Forwarder {
     pub(super) fn prepare<'a>(
         &'a self,
         live: &'a (Arc<Component>, Arc<EndpointSet>),
+        port: Option<u16>,
         limit: Duration,
         request: &Request<Payload>,
     ) -> (Delivery<'a>, HttpCarrier<'a>) {
@@ -66,6 +69,7 @@ impl Forwarder {
             kind == Kind::Service && headers::opens_websocket(request.method(), request.headers());
         let carrier = HttpCarrier {
             forwarder: self,
+            port,
             is_grpc: request.version() == Version::HTTP_2,
             is_upgrade: request.headers().contains_key(http::header::UPGRADE),
             is_get: request.method() == Method::GET,
@@ -76,6 +80,24 @@ impl Forwarder {
             first_byte: Duration::ZERO,
         };
         (delivery, carrier)
+    }
+}
+
+impl HttpCarrier<'_> {
+    /// The time until the answer that has just come.
+    pub(super) fn took(&self, delivery: &Delivery<'_>) -> Duration {
+        delivery.waited + self.connect + self.first_byte
+    }
+
+    /// The phases of the attempt that has just got its answer.
+    pub(super) fn timing(&self, delivery: &Delivery<'_>, permit: &Permit) -> Timing {
+        Timing {
+            wait: delivery.waited,
+            connect: self.connect,
+            first_byte: self.first_byte,
+            tries: u32::try_from(delivery.failed.len() + 1).unwrap_or(u32::MAX),
+            instance: permit.endpoint().instance.clone(),
+        }
     }
 }
 
@@ -103,8 +125,11 @@ impl Carrier for HttpCarrier<'_> {
         }
         let limit = remaining.saturating_add(component.kind.end_grace());
         let may_repeat = self.retries.may_repeat();
-        let is_visit =
-            component.kind == Kind::Service && !request.headers().contains_key(headers::EVENT);
+        let is_event = request.headers().contains_key(headers::EVENT);
+        let is_visit = component.kind == Kind::Service && !is_event;
+        let sender = trial::sender(request.headers(), is_event, || {
+            self.forwarder.admission.random()
+        });
         let exchange = self.exchange(component, &permit, request);
         let answered = answer(permit.endpoint(), exchange, limit, may_repeat).await;
         let is_good = matches!(&answered, Ok(Ok((answer, _))) if answer.status().is_success());
@@ -115,6 +140,35 @@ impl Carrier for HttpCarrier<'_> {
         };
         if is_cut_off && permit.endpoint().is_ended() {
             return Err(Failure::Ended(component.name.clone()));
+        }
+        let meter = &permit.endpoint().meter;
+        if is_visit {
+            meter.note_visitor();
+        }
+        let has_failed = match &answered {
+            Ok(Ok((response, _))) => {
+                meter.count(Class::of(response.status().as_u16()), self.took(delivery));
+                Some(response.status().is_server_error())
+            }
+            // The instance is not to blame for a body that does not arrive.
+            _ if self.progress.as_deref().is_some_and(|body| !body.is_done()) => None,
+            Ok(Err(AttemptError::Lost(_))) | Err(_) => Some(true),
+            Ok(Err(AttemptError::Unsent(..) | AttemptError::GivenUp)) => None,
+        };
+        match sender.zip(has_failed) {
+            Some((_, false)) => meter.tally_good(),
+            Some((sender, true)) => {
+                meter.tally_failure(sender);
+                // Boxed, or it would enlarge the future of every request.
+                if is_visit && let Some(better) = Box::pin(self.ask_standby(delivery, meter)).await
+                {
+                    if !matches!(answered, Ok(Ok(_))) {
+                        meter.count(Class::Unanswered, self.took(delivery));
+                    }
+                    return Ok(Attempt::Answered(Delivered::Local(better)));
+                }
+            }
+            None => {}
         }
         let (response, link) = match answered {
             // It was told to end, and has ended.
@@ -134,13 +188,7 @@ impl Carrier for HttpCarrier<'_> {
             }
             Err(_) => return Err(delivery.deadline_passed(Phase::Handler)),
         };
-        let timing = Timing {
-            wait: delivery.waited,
-            connect: self.connect,
-            first_byte: self.first_byte,
-            tries: u32::try_from(delivery.failed.len() + 1).unwrap_or(u32::MAX),
-            instance: permit.endpoint().instance.clone(),
-        };
+        let timing = self.timing(delivery, &permit);
         let is_events = self.is_get && headers::is_event_stream(response.headers());
         if is_events || response.status() == StatusCode::SWITCHING_PROTOCOLS {
             _ = permit.become_connection(component.connections.get());
@@ -167,6 +215,8 @@ impl Carrier for HttpCarrier<'_> {
             node,
             component,
             instance,
+            port: self.port,
+            is_tcp: false,
             remaining: delivery.remaining(),
             end_grace: delivery.component.kind.end_grace(),
             is_grpc: self.is_grpc,
@@ -184,11 +234,7 @@ impl Carrier for HttpCarrier<'_> {
             } => {
                 tracing::debug!(%node, %component, reason, "a peer does not take a request");
                 delivery.not_taken = Some(reason);
-                match why {
-                    NotTaken::Elsewhere => Attempt::Elsewhere(*request),
-                    NotTaken::Refused => Attempt::Refused(*request),
-                    NotTaken::Unreachable => Attempt::Failed(*request),
-                }
+                Attempt::NotTaken(*request, why)
             }
             Outcome::Lost(reason) => Attempt::Failed(self.retries.next_node(component, &reason)?),
         })

@@ -3,6 +3,7 @@
 //!
 //! Knows nothing of deadlines and retries.
 
+use std::net::SocketAddr;
 use std::pin::pin;
 use std::time::Duration;
 
@@ -48,6 +49,11 @@ impl HttpCarrier<'_> {
         self.over_http1(permit, request, limit).await
     }
 
+    fn address(&self, permit: &Permit) -> SocketAddr {
+        let main = permit.endpoint().address;
+        self.port.map_or(main, |port| (main.ip(), port).into())
+    }
+
     /// `limit` is the time for a new connection.
     async fn over_http1(
         &mut self,
@@ -55,9 +61,9 @@ impl HttpCarrier<'_> {
         mut request: Request<Payload>,
         limit: Duration,
     ) -> Result<(Response<Incoming>, Link), AttemptError> {
-        let (admission, address) = (&*self.forwarder.admission, permit.endpoint().address);
+        let (admission, address) = (&*self.forwarder.admission, self.address(permit));
         let instance = &permit.endpoint().instance;
-        let pool = self.forwarder.pool.instance(instance);
+        let pool = self.forwarder.pool.instance(instance, self.port);
         // A connection that switches its protocol does not return to the pool, so a new one is
         // used: it cannot be stale.
         let mut started = admission.now();
@@ -143,8 +149,11 @@ impl HttpCarrier<'_> {
         permit: &Permit,
         request: Request<Payload>,
     ) -> Result<(Response<Incoming>, Link), AttemptError> {
-        let (admission, address) = (&*self.forwarder.admission, permit.endpoint().address);
-        let pool = self.forwarder.pool.instance(&permit.endpoint().instance);
+        let (admission, address) = (&*self.forwarder.admission, self.address(permit));
+        let pool = self
+            .forwarder
+            .pool
+            .instance(&permit.endpoint().instance, self.port);
         let started = admission.now();
         let mut sender = match pool
             .shared(address, self.forwarder.options.connect_timeout)

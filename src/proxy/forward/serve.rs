@@ -2,15 +2,16 @@
 
 use std::future::Future;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use bytes::BytesMut;
 use http::StatusCode;
 use hyper::upgrade::OnUpgrade;
 use tokio::io::AsyncWrite;
 
-use super::Forwarder;
 use super::response::{Delivered, LocalResponse};
-use crate::admission::Permit;
+use super::{Accepted, Forwarder};
+use crate::admission::{ForwardGuard, Permit};
 use crate::endpoints::EndpointSet;
 use crate::failure::Failure;
 use crate::id::ComponentName;
@@ -24,17 +25,26 @@ use crate::proxy::hop::{self, PeerStream, Question};
 use crate::proxy::upstream::Link;
 use crate::telemetry;
 
+/// What is left to do for a stream of a peer. A node that stops does not wait for these as it does for
+/// requests.
+#[derive(Debug)]
+pub enum Unfinished<A> {
+    /// The stream carries a question instead of a request.
+    Question(Question<A>),
+    /// A TCP connection, for [`Forwarder::join_peer`].
+    Connection(Accepted, PeerStream),
+}
+
 impl Forwarder {
     /// Serves a request that a peer forwarded, with an instance of this node. `find` looks up the
     /// component. `abandoned` completes when the peer no longer wants the response. Returns when
-    /// the response was sent or abandoned; at once, with the question, if the stream carries one
-    /// instead of a request.
+    /// the response was sent or abandoned, or with what is left to do.
     pub async fn serve_peer<F, A>(
         &self,
         find: F,
         stream: PeerStream,
         abandoned: A,
-    ) -> Option<Question<A>>
+    ) -> Option<Unfinished<A>>
     where
         F: FnOnce(&ComponentName) -> Option<(Arc<Component>, Arc<EndpointSet>)>,
         A: Future<Output = ()>,
@@ -42,19 +52,37 @@ impl Forwarder {
         let mut send = stream.send;
         let (head, frames) = match hop::serve::read_first(stream.receive).await {
             Ok(First::Request(head, frames)) => (head, frames),
-            Ok(First::Question(bytes)) => {
-                return Some(Question {
+            Ok(First::Question(bytes, frames)) => {
+                let receive = hop::serve::into_raw(frames);
+                return Some(Unfinished::Question(Question {
                     bytes,
-                    send,
+                    stream: PeerStream { send, receive },
                     abandoned,
-                });
+                }));
             }
             Err(error) => {
                 tracing::debug!(%error, "cannot read the request of another node");
                 return None;
             }
         };
-        let live = find(&head.component);
+        let live = match self.is_leaving.load(Ordering::Relaxed) {
+            true => Err(Failure::Draining),
+            false => {
+                find(&head.component).ok_or_else(|| Failure::NoComponent(head.component.clone()))
+            }
+        };
+        if head.is_tcp {
+            // Boxed, or it would enlarge the future of every request.
+            let accepted = tokio::select! {
+                accepted = Box::pin(self.connect_for_peer(live, &head, &mut send)) => accepted?,
+                () = abandoned => return None,
+            };
+            let receive = hop::serve::into_raw(frames);
+            return Some(Unfinished::Connection(
+                accepted,
+                PeerStream { send, receive },
+            ));
+        }
         let (mut body_reader, payload) = BodyReader::new(frames, &head);
         let switched = tokio::select! {
             biased;
@@ -76,19 +104,19 @@ impl Forwarder {
     /// Returns the instance's end of the connection if it switched the protocol.
     async fn serve_one(
         &self,
-        live: Option<(Arc<Component>, Arc<EndpointSet>)>,
+        live: Result<(Arc<Component>, Arc<EndpointSet>), Failure>,
         head: RequestHead,
         payload: Payload,
         send: &mut Box<dyn AsyncWrite + Send + Unpin>,
     ) -> Option<(OnUpgrade, Permit, Link)> {
         let mut buf = BytesMut::with_capacity(hop::ROOM);
         let served = match &live {
-            None => Err(Failure::NoComponent(head.component.clone())),
-            Some(live) => {
-                let (limit, has_body) = (head.remaining, head.has_body);
+            Err(failure) => Err(failure.clone()),
+            Ok(live) => {
+                let (port, limit, has_body) = (head.port, head.remaining, head.has_body);
                 let dispatch = &mut Dispatch::new(Scope::Node, head.instance.clone());
                 let request = head.into_request(payload);
-                let (mut delivery, mut carrier) = self.prepare(live, limit, &request);
+                let (mut delivery, mut carrier) = self.prepare(live, port, limit, &request);
                 carrier.body_owner = has_body.then_some(&mut *send);
                 delivery.run(&mut carrier, dispatch, request).await
             }
@@ -123,7 +151,21 @@ impl Forwarder {
             Ok(Outcome::Answered(Delivered::Remote(..))) => {
                 unreachable!("a request that a peer forwarded is not forwarded again")
             }
-            Ok(Outcome::Elsewhere(guard)) => {
+            Ok(Outcome::Elsewhere(guard)) => return self.refuse(Ok(guard), send).await,
+            Err(failure) => return self.refuse(Err(failure), send).await,
+        };
+        None
+    }
+
+    /// Tells a peer that other nodes should take its event, or why the event has failed. Returns `None`.
+    pub(super) async fn refuse<T>(
+        &self,
+        why: Result<Option<ForwardGuard>, Failure>,
+        send: &mut Box<dyn AsyncWrite + Send + Unpin>,
+    ) -> Option<T> {
+        let mut buf = BytesMut::new();
+        match why {
+            Ok(guard) => {
                 // Count it as forwarded until the node status of the others shows it.
                 let pause = self.options.backoff;
                 telemetry::spawn("sent back", async move {
@@ -131,13 +173,11 @@ impl Forwarder {
                     drop(guard);
                 });
                 hop::wire::put_elsewhere(&mut buf);
-                hop::call::write(send, &mut buf, true).await
             }
-            Err(failure) => {
-                hop::wire::put_failure(&mut buf, &failure);
-                hop::call::write(send, &mut buf, true).await
-            }
-        };
+            Err(failure) => hop::wire::put_failure(&mut buf, &failure),
+        }
+        // The peer notices if the answer is missing.
+        let _ = hop::call::write(send, &mut buf, true).await;
         None
     }
 }

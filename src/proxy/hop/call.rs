@@ -63,6 +63,9 @@ pub(crate) struct HopRequest<'a> {
     pub(crate) component: &'a ComponentName,
     /// The request is for this instance, or else for another node.
     pub(crate) instance: Option<InstanceId>,
+    /// As in [`RequestHead`].
+    pub(crate) port: Option<u16>,
+    pub(crate) is_tcp: bool,
     pub(crate) remaining: Duration,
     /// How much later an instance may end that is told to.
     pub(crate) end_grace: Duration,
@@ -106,6 +109,8 @@ impl HopRequest<'_> {
         let head = RequestHead {
             component: self.component.clone(),
             instance: self.instance,
+            port: self.port,
+            is_tcp: self.is_tcp,
             method: parts.method,
             uri: parts.uri,
             headers: parts.headers,
@@ -151,7 +156,12 @@ impl HopRequest<'_> {
                     Ok(Ok(response)) => return answer(response, frames, hold),
                     Ok(Err(failure)) => match payload {
                         Some(payload) if may_go_elsewhere(&failure) => {
-                            return back(head, payload, failure.to_string(), NotTaken::Refused);
+                            return back(
+                                head,
+                                payload,
+                                failure.to_string(),
+                                NotTaken::of(&failure),
+                            );
                         }
                         Some(_) | None => return Outcome::Failed(failure),
                     },
@@ -208,10 +218,7 @@ fn answer(response: ResponseHead, frames: Receiver, hold: Hold) -> Outcome {
     }
     match hold {
         Hold::Half(send) => {
-            let parts = frames.into_parts();
-            // Bytes that came together with the head belong to the new protocol.
-            let early = std::io::Cursor::new(parts.read_buf.freeze());
-            let receive = Box::new(tokio::io::AsyncReadExt::chain(early, parts.io));
+            let receive = super::serve::into_raw(frames);
             Outcome::Answer(response, Source::Switched(PeerStream { send, receive }))
         }
         Hold::Task(_) => {

@@ -28,7 +28,7 @@ const PIECES: usize = 4;
 pub(crate) enum First {
     /// The head of a request and the source of the rest.
     Request(RequestHead, Receiver),
-    Question(Bytes),
+    Question(Bytes, Receiver),
 }
 
 /// Reads the head of a request, or the question that stands in its place.
@@ -38,7 +38,7 @@ pub(crate) async fn read_first(
     let mut frames = FramedRead::with_capacity(receive, Frames, super::ROOM);
     match tokio::time::timeout(HEAD_TIME, frames.next()).await {
         Ok(Some(Ok(Frame::Head(bytes)))) => Ok(First::Request(RequestHead::get(bytes)?, frames)),
-        Ok(Some(Ok(Frame::Question(bytes)))) => Ok(First::Question(bytes)),
+        Ok(Some(Ok(Frame::Question(bytes)))) => Ok(First::Question(bytes, frames)),
         Ok(Some(Err(error))) => Err(error),
         Ok(Some(Ok(_)) | None) => Err(WireError::Malformed(
             "something else than the head of a request",
@@ -113,9 +113,14 @@ impl BodyReader {
 
     /// The rest of the stream as raw bytes, after the protocol was switched.
     pub(crate) fn into_raw(self) -> Box<dyn AsyncRead + Send + Unpin> {
-        let parts = self.frames.into_parts();
-        Box::new(std::io::Cursor::new(parts.read_buf.freeze()).chain(parts.io))
+        into_raw(self.frames)
     }
+}
+
+/// The rest of a stream as raw bytes, with those that were read together with the last frame.
+pub(crate) fn into_raw(frames: Receiver) -> Box<dyn AsyncRead + Send + Unpin> {
+    let parts = frames.into_parts();
+    Box::new(std::io::Cursor::new(parts.read_buf.freeze()).chain(parts.io))
 }
 
 /// Asks the peer for the body of its request, once there is a permit. If that fails the peer is gone,

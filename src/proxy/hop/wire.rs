@@ -34,8 +34,8 @@ const TRAILERS_MAX: usize = 64 * 1024;
 /// instance's log.
 const FAILURE_MAX: usize = 64 * 1024;
 
-/// The longest question in bytes: some names and numbers.
-const QUESTION_MAX: usize = 4 * 1024;
+/// The longest question in bytes: some names and numbers, or a command line.
+pub(crate) const QUESTION_MAX: usize = 256 * 1024;
 
 /// For how many headers to reserve room, whatever count the head claims: more than most requests
 /// have.
@@ -196,6 +196,10 @@ pub(crate) struct RequestHead {
     pub(crate) component: ComponentName,
     /// The instance that the client had before: if it is gone, another node takes the request.
     pub(crate) instance: Option<InstanceId>,
+    /// The port of the instance; `None` for its main port.
+    pub(crate) port: Option<u16>,
+    /// It is no request, but asks for a TCP connection. The answer is status 101, and then bytes follow.
+    pub(crate) is_tcp: bool,
     pub(crate) method: Method,
     pub(crate) uri: Uri,
     pub(crate) headers: HeaderMap,
@@ -237,8 +241,11 @@ impl RequestHead {
             buf.put_u8(
                 u8::from(self.is_grpc)
                     | u8::from(self.is_upgrade) << 1
-                    | u8::from(self.has_body) << 2,
+                    | u8::from(self.has_body) << 2
+                    | u8::from(self.is_tcp) << 3
+                    | u8::from(self.port.is_some()) << 4,
             );
+            self.port.into_iter().for_each(|port| buf.put_u16(port));
             buf.put_u64(u64::try_from(self.remaining.as_micros()).unwrap_or(u64::MAX));
             put_bytes(buf, self.component.as_str().as_bytes());
             let instance = self.instance.as_ref().map_or("", InstanceId::as_str);
@@ -259,13 +266,18 @@ impl RequestHead {
 
 fn get_request_head(buf: &mut Bytes) -> Option<RequestHead> {
     let flags = get_u8(buf)?;
-    if flags > 7 {
+    if flags > 31 {
         return None;
     }
     Some(RequestHead {
         is_grpc: flags & 1 != 0,
         is_upgrade: flags & 2 != 0,
         has_body: flags & 4 != 0,
+        is_tcp: flags & 8 != 0,
+        port: match flags & 16 {
+            0 => None,
+            _ => Some(get_u16(buf)?),
+        },
         remaining: Duration::from_micros(get_u64(buf)?),
         component: std::str::from_utf8(&get_bytes(buf)?).ok()?.parse().ok()?,
         instance: match std::str::from_utf8(&get_bytes(buf)?).ok()? {
@@ -408,6 +420,8 @@ mod tests {
         headers.append("x-a", HeaderValue::from_static("1"));
         headers.append("x-a", HeaderValue::from_bytes(b"\xff").expect("a value"));
         RequestHead {
+            port: Some(9090),
+            is_tcp: false,
             component: "api".parse().expect("a name"),
             instance: "api-abcdefgh".parse().ok(),
             method: Method::from_bytes(b"PURGE").expect("a method"),
@@ -516,7 +530,7 @@ mod tests {
             (&[2, 0, 1, 0, 1][..], "65537 bytes; the limit is 65536"),
             (&[0, 255, 255, 255, 255][..], "the limit is 163840"),
             (&[4, 0, 0, 0, 1][..], "the limit is 0"),
-            (&[6, 0, 0, 16, 1][..], "4097 bytes; the limit is 4096"),
+            (&[6, 0, 4, 0, 1][..], "the limit is 262144"),
         ] {
             let error = Frames
                 .decode(&mut BytesMut::from(bytes))

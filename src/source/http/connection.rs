@@ -15,7 +15,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::io::AsyncReadExt as _;
 
 use super::stream::{self, Activity, ClientStream, Stream};
-use super::{Server, request};
+use super::{Routes, Server, request};
 use crate::proxy::headers::FIELDS_MAX;
 use crate::proxy::{Body, Ends, Origin};
 use crate::telemetry;
@@ -67,7 +67,10 @@ pub(super) async fn serve(server: &Arc<Server>, mut stream: impl Stream, mut end
     let head = (!is_http2).then(|| Arc::clone(&activity));
     let io = TokioIo::new(ClientStream::new(stream, read, head.clone()));
     let is_trusted = options.trusted_proxies.contains(ends.client.ip());
-    let origin = Arc::new(Origin::connection(ends, is_trusted));
+    let origin = Arc::new(match &server.routes {
+        Routes::Table(_) => Origin::connection(ends, is_trusted),
+        Routes::Call(call) => Origin::call(ends, &call.caller),
+    });
     let service = service_fn(|request| {
         let (visit, head) = (activity.begin(), head.clone());
         let (server, origin) = (Arc::clone(server), Arc::clone(&origin));

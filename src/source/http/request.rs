@@ -8,6 +8,7 @@ use http::{Method, Request, Response, StatusCode, Version, header};
 use http_body::Body as _;
 use hyper::body::Incoming;
 
+use super::access::Access;
 use super::stream::{self, Activity};
 use super::{HEALTH, Server};
 use crate::failure::Failure;
@@ -41,13 +42,15 @@ pub(super) async fn answer(
                 || server.forwarder.admission().is_drained(),
         );
     }
-    let target = server
-        .table
-        .load()
-        .lookup(host(&request), path)
-        .map(Arc::clone);
+    let target = server.routes.lookup(host(&request), path);
+    // Boxed, so that it does not enlarge the future of every request.
+    let mut access = None;
     let result = match target {
         Some(target) => {
+            if let Some(format) = target.live.as_ref().and_then(|live| live.0.access_log) {
+                let log = (&target.component, format);
+                access = Access::begin(&server.options, log, origin, &request, host(&request));
+            }
             if let Some(activity) = head.filter(|_| version == Version::HTTP_11) {
                 let activity = Arc::clone(activity);
                 hyper::ext::on_informational(&mut request, move |hints| {
@@ -62,10 +65,14 @@ pub(super) async fn answer(
         }
         None => Err(Failure::NoRoute),
     };
-    result.unwrap_or_else(|failure| {
+    let mut response = result.unwrap_or_else(|failure| {
         tracing::debug!(%failure, "a request failed before a component answered it");
         respond::failed(&failure, &format)
-    })
+    });
+    if let Some(access) = access {
+        access.follow(&mut response);
+    }
+    response
 }
 
 /// The host as the client wrote it. The authority in the request target takes precedence over the

@@ -138,6 +138,9 @@ impl Task {
                 () = tokio::time::sleep(due.since(self.me.event_sender.now())) => {
                     self.poller.handle_tick(self.me.event_sender.now());
                 }
+                () = self.status_writer.is_watched() => {
+                    self.poller.read_backlogs(self.me.event_sender.now());
+                }
                 () = self.partition.stop.cancelled(), if !self.is_stopping => {
                     self.begin_stop("another node takes over");
                 }

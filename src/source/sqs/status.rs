@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use arc_swap::ArcSwap;
+use tokio::sync::Notify;
 
 use crate::consumer::Counters;
 use crate::id::SourceName;
@@ -32,6 +33,7 @@ pub struct QueueStatus {
 #[derive(Debug, Default)]
 pub struct QueueStatuses {
     pollers: Mutex<BTreeMap<(SourceName, u32), PollerStatus>>,
+    watched: Notify,
 }
 
 /// The status of one poller.
@@ -50,6 +52,25 @@ impl QueueStatuses {
             .range(range)
             .flat_map(|(_, lines)| Vec::clone(&lines.load()))
             .collect()
+    }
+
+    /// The status of all queues, each with its source.
+    pub fn all(&self) -> Vec<(SourceName, QueueStatus)> {
+        let mut all = Vec::new();
+        for ((source, _), lines) in self.pollers().iter() {
+            all.extend(
+                lines
+                    .load()
+                    .iter()
+                    .map(|status| (source.clone(), status.clone())),
+            );
+        }
+        all
+    }
+
+    /// Somebody looks at the backlogs, so the pollers should read them now.
+    pub fn ask_for_backlogs(&self) {
+        self.watched.notify_waiters();
     }
 
     /// The sources with a queue that cannot be polled, and the reason.
@@ -89,6 +110,11 @@ pub(super) struct StatusWriter {
 }
 
 impl StatusWriter {
+    /// Waits for [`QueueStatuses::ask_for_backlogs`].
+    pub(super) async fn is_watched(&self) {
+        self.statuses.watched.notified().await;
+    }
+
     pub(super) fn write(&self, lines: Vec<QueueStatus>) {
         self.lines.store(Arc::new(lines));
     }

@@ -1,0 +1,274 @@
+//! Connects a TCP client with an instance, on this node or another one. The connection travels as a
+//! request does, and keeps its instance in use until it ends.
+//!
+//! No byte of the client is read before an instance has accepted, so every attempt is safe to repeat.
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::BytesMut;
+use http::{HeaderMap, Request, StatusCode};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpStream;
+
+use super::{Forwarder, Timing};
+use crate::admission::Permit;
+use crate::endpoints::EndpointSet;
+use crate::failure::{Failure, Phase, with_causes};
+use crate::id::{InstanceId, NodeId};
+use crate::model::Component;
+use crate::model::component::Kind;
+use crate::placement::dispatch::{Dispatch, NotTaken, Scope};
+use crate::proxy::body::Payload;
+use crate::proxy::deliver::{Attempt, Carrier, Delivery, Outcome};
+use crate::proxy::hop::call::{self, HopRequest, Source};
+use crate::proxy::hop::wire::{RequestHead, ResponseHead};
+use crate::proxy::hop::{self, PeerStream};
+use crate::proxy::tcp::{self, Framed};
+use crate::proxy::upstream::dial;
+use crate::time::Backoff;
+
+/// Bytes of memory that a connection uses while it waits for an instance.
+const WAITING_MEMORY: u64 = 4 * 1024;
+
+/// For a connection to an instance. In a burst its backlog overflows, and the system repeats a lost SYN
+/// after 1, 3, 7, 15 and 31 s.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// How long after its main port an instance may open another one.
+const OTHER_PORT_TIME: Duration = Duration::from_secs(10);
+
+/// The pauses after an instance has refused a connection.
+const RETRY: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
+
+/// A connection that an instance has accepted.
+#[derive(Debug)]
+pub struct Callee<'a> {
+    forwarder: &'a Forwarder,
+    way: Way,
+}
+
+#[derive(Debug)]
+enum Way {
+    Local(TcpStream, Permit),
+    Remote(PeerStream),
+}
+
+impl Callee<'_> {
+    /// Copies until both directions have ended, the instance stops, or the node closes the connection.
+    ///
+    /// # Errors
+    /// The client or the instance has reset the connection, or a node has cut it or is gone. The client
+    /// should get a reset then.
+    pub async fn join(self, client: impl AsyncRead + AsyncWrite + Unpin) -> io::Result<()> {
+        self.join_from(client, false).await
+    }
+
+    async fn join_from(
+        self,
+        client: impl AsyncRead + AsyncWrite + Unpin,
+        is_from_peer: bool,
+    ) -> io::Result<()> {
+        let all = &self.forwarder.tcp;
+        match self.way {
+            Way::Remote(peer) => all.run(client, Framed::new(peer), true).await,
+            Way::Local(mut instance, permit) => {
+                let registered = self.forwarder.tunnels.endless.tunnel(permit.endpoint());
+                tcp::set_reset(&instance, true);
+                let copied = all.run(client, &mut instance, is_from_peer);
+                let copied = registered.end.run_until_cancelled(copied).await;
+                let copied = copied.unwrap_or_else(|| Err(io::ErrorKind::ConnectionAborted.into()));
+                copied.inspect(|()| tcp::set_reset(&instance, false))
+            }
+        }
+    }
+}
+
+impl Forwarder {
+    /// Connects to a port of a component; `None` is its main port. Waits while the component starts or
+    /// its node is away, for its `request_timeout` at most.
+    ///
+    /// # Errors
+    /// Any reason why no instance has accepted the connection.
+    pub async fn connect(
+        &self,
+        live: &(Arc<Component>, Arc<EndpointSet>),
+        port: Option<u16>,
+    ) -> Result<Callee<'_>, Failure> {
+        let component = &live.0;
+        if component.orders.is_stopped {
+            return Err(Failure::Stopped(component.name.clone()));
+        }
+        let (dispatch, limit) = (Dispatch::call(component), component.request_timeout);
+        match self.deliver_connection(live, port, dispatch, limit).await? {
+            Outcome::Answered(way) => Ok(self.callee(way)),
+            Outcome::Elsewhere(_) => unreachable!("no instance is outside of the cluster"),
+        }
+    }
+
+    /// Serves a connection that a peer has forwarded, with an instance of this node. Returns once the
+    /// peer has its answer, with the connection if an instance has accepted it.
+    pub(super) async fn connect_for_peer(
+        &self,
+        live: Result<(Arc<Component>, Arc<EndpointSet>), Failure>,
+        head: &RequestHead,
+        send: &mut Box<dyn AsyncWrite + Send + Unpin>,
+    ) -> Option<Accepted> {
+        let connected = async {
+            let dispatch = Dispatch::new(Scope::Node, None);
+            (self.deliver_connection(&live?, head.port, dispatch, head.remaining)).await
+        };
+        let (instance, permit) = match connected.await {
+            Ok(Outcome::Answered(Way::Local(instance, permit))) => (instance, permit),
+            Ok(Outcome::Answered(Way::Remote(_))) => {
+                unreachable!("a connection that a peer forwarded is not forwarded again")
+            }
+            Ok(Outcome::Elsewhere(guard)) => return self.refuse(Ok(guard), send).await,
+            Err(failure) => return self.refuse(Err(failure), send).await,
+        };
+        let response = ResponseHead {
+            status: StatusCode::SWITCHING_PROTOCOLS,
+            headers: HeaderMap::new(),
+            timing: Timing {
+                wait: Duration::ZERO,
+                connect: Duration::ZERO,
+                first_byte: Duration::ZERO,
+                tries: 1,
+                instance: permit.endpoint().instance.clone(),
+            },
+        };
+        let mut buf = BytesMut::with_capacity(hop::ROOM);
+        response.put(&mut buf);
+        call::write(send, &mut buf, false).await.ok()?;
+        Some(Accepted(Way::Local(instance, permit)))
+    }
+
+    /// Copies between a peer and the instance that has accepted its connection.
+    pub async fn join_peer(&self, accepted: Accepted, peer: PeerStream) {
+        let peer = Framed::new(peer);
+        if let Err(error) = self.callee(accepted.0).join_from(peer, true).await {
+            tracing::debug!(%error, "a connection of another node broke");
+        }
+    }
+
+    fn callee(&self, way: Way) -> Callee<'_> {
+        let forwarder = self;
+        Callee { forwarder, way }
+    }
+
+    async fn deliver_connection(
+        &self,
+        live: &(Arc<Component>, Arc<EndpointSet>),
+        port: Option<u16>,
+        mut dispatch: Dispatch,
+        limit: Duration,
+    ) -> Result<Outcome<Way>, Failure> {
+        if live.0.kind != Kind::Service {
+            let reason = "only a service accepts connections, and this component is none";
+            return Err(not_accepted(&live.0, reason.to_owned()));
+        }
+        let mut delivery = Delivery::new(&self.admission, live, limit, self.options.backoff);
+        (delivery.held, delivery.is_connection) = (WAITING_MEMORY, true);
+        delivery.turn = Some(self.tcp.turn(&live.0.name));
+        let forwarder = self;
+        let carrier = &mut TcpCarrier { forwarder, port };
+        // Boxed, or every open connection would keep the memory that its delivery has needed.
+        Box::pin(delivery.run(carrier, &mut dispatch, ())).await
+    }
+}
+
+/// The connection of a peer that an instance of this node has accepted.
+#[derive(Debug)]
+pub struct Accepted(Way);
+
+fn not_accepted(component: &Component, reason: String) -> Failure {
+    Failure::Upstream {
+        component: component.name.clone(),
+        sent: false,
+        reason,
+    }
+}
+
+struct TcpCarrier<'a> {
+    forwarder: &'a Forwarder,
+    port: Option<u16>,
+}
+
+impl Carrier for TcpCarrier<'_> {
+    type Event = ();
+    type Answer = Way;
+
+    async fn try_instance(
+        &mut self,
+        delivery: &Delivery<'_>,
+        mut permit: Permit,
+        (): (),
+    ) -> Result<Attempt<Self>, Failure> {
+        // Above the limit of connections, it keeps the permit of a request.
+        permit.become_connection(delivery.component.connections.get());
+        let (admission, endpoint) = (&self.forwarder.admission, permit.endpoint());
+        let port = self.port.unwrap_or_else(|| endpoint.address.port());
+        let address = SocketAddr::new(endpoint.address.ip(), port);
+        let reason = match dial(address, CONNECT_TIMEOUT.min(delivery.remaining())).await {
+            Ok(instance) => {
+                tcp::keep_alive(&instance);
+                return Ok(Attempt::Answered(Way::Local(instance, permit)));
+            }
+            Err(error) => with_causes(&error),
+        };
+        let is_main = address == endpoint.address;
+        if is_main {
+            admission.suspect(&endpoint.instance, &reason);
+        }
+        let is_new = admission.now().since(endpoint.timings.ready) < OTHER_PORT_TIME;
+        if delivery.remaining().is_zero() || !(is_main || is_new) {
+            return Err(not_accepted(delivery.component, reason));
+        }
+        drop(permit);
+        let failures = u32::try_from(delivery.failed.len()).unwrap_or(u32::MAX);
+        tokio::time::sleep(RETRY.pause(failures, admission.random())).await;
+        Ok(Attempt::Refused(()))
+    }
+
+    async fn ask_peer(
+        &mut self,
+        delivery: &mut Delivery<'_>,
+        node: NodeId,
+        instance: Option<InstanceId>,
+        (): (),
+    ) -> Result<Attempt<Self>, Failure> {
+        let hop = HopRequest {
+            peers: &*self.forwarder.peers,
+            node,
+            component: &delivery.component.name,
+            instance,
+            port: self.port,
+            remaining: delivery.remaining(),
+            end_grace: Duration::ZERO,
+            is_grpc: false,
+            is_upgrade: true,
+            is_tcp: true,
+            may_repeat: true,
+        };
+        let (reason, why) = match hop.send(Request::new(Payload::default())).await {
+            call::Outcome::Answer(_, Source::Switched(peer)) => {
+                return Ok(Attempt::Answered(Way::Remote(peer)));
+            }
+            call::Outcome::Answer(_, Source::Body(_)) => {
+                let reason = "its node has answered a connection with a response";
+                return Err(not_accepted(delivery.component, reason.to_owned()));
+            }
+            call::Outcome::Failed(full @ Failure::QueueFull { .. }) => {
+                (full.to_string(), NotTaken::Refused)
+            }
+            call::Outcome::Failed(failure) => return Err(failure),
+            call::Outcome::Deadline => return Err(delivery.deadline_passed(Phase::Queue)),
+            call::Outcome::Back { reason, why, .. } => (reason, why),
+            call::Outcome::Lost(reason) => (reason, NotTaken::Unreachable),
+        };
+        delivery.not_taken = Some(reason);
+        Ok(Attempt::NotTaken((), why))
+    }
+}

@@ -1,0 +1,192 @@
+//! Copies bytes between two streams in both directions. A silent connection has no buffer: bytes pass
+//! through one that belongs to the thread, and only what the reader is too slow for is kept.
+//!
+//! Knows nothing of what the bytes mean, nor of when a connection must end.
+
+use std::cell::RefCell;
+use std::future::poll_fn;
+use std::io;
+use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use bytes::{Buf as _, Bytes};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+/// The most bytes that are read at once, and so kept for a slow reader: one segment on loopback.
+const CHUNK: usize = 64 * 1024;
+
+/// How often a half-closed connection is checked. Nothing is read from the side that has closed its half,
+/// so nothing else would show that it is gone.
+const HALF_CLOSED_CHECK: Duration = Duration::from_secs(5);
+
+thread_local! {
+    static BUFFER: RefCell<Box<[u8]>> = RefCell::new(vec![0; CHUNK].into());
+}
+
+/// What has passed through a connection.
+#[derive(Debug, Default)]
+pub(super) struct Traffic {
+    chunks: AtomicU64,
+    is_asking: AtomicBool,
+    is_behind: AtomicBool,
+}
+
+impl Traffic {
+    /// A number that changes whenever bytes pass.
+    pub(super) fn chunks(&self) -> u64 {
+        self.chunks.load(Ordering::Relaxed)
+    }
+
+    /// Whether the client was the last to send, and so probably waits for an answer.
+    pub(super) fn is_asking(&self) -> bool {
+        self.is_asking.load(Ordering::Relaxed)
+    }
+
+    /// Whether bytes wait for a side that is slow to read.
+    pub(super) fn is_behind(&self) -> bool {
+        self.is_behind.load(Ordering::Relaxed)
+    }
+
+    fn note(&self, is_from_client: bool) {
+        self.chunks.fetch_add(1, Ordering::Relaxed);
+        self.is_asking.store(is_from_client, Ordering::Relaxed);
+    }
+}
+
+/// Copies until both directions have ended. The end of one direction is passed on, and the other goes on.
+///
+/// # Errors
+/// One side cannot be read any more: it was reset, or is gone.
+pub(super) async fn copy(
+    mut client: impl AsyncRead + AsyncWrite + Unpin,
+    mut server: impl AsyncRead + AsyncWrite + Unpin,
+    traffic: &Traffic,
+) -> io::Result<()> {
+    let (mut up, mut down) = (Direction::default(), Direction::default());
+    let (mut check, timer) = (None, || Box::pin(tokio::time::sleep(HALF_CLOSED_CHECK)));
+    poll_fn(|cx| {
+        _ = up.poll(cx, &mut client, &mut server, || traffic.note(true))?;
+        _ = down.poll(cx, &mut server, &mut client, || traffic.note(false))?;
+        let is_behind = !up.rest.is_empty() || !down.rest.is_empty();
+        traffic.is_behind.store(is_behind, Ordering::Relaxed);
+        match (up.is_done, down.is_done) {
+            (true, true) => return Poll::Ready(Ok(())),
+            (false, false) => return Poll::Pending,
+            (true, false) | (false, true) => {}
+        }
+        loop {
+            let check = check.get_or_insert_with(timer);
+            ready!(check.as_mut().poll(cx));
+            *check = timer();
+            // An empty write sends nothing, and fails if the connection is dead.
+            if up.is_done && up.has_read_all {
+                _ = Pin::new(&mut client).poll_write(cx, &[])?;
+            } else if down.is_done && down.has_read_all {
+                _ = Pin::new(&mut server).poll_write(cx, &[])?;
+            }
+        }
+    })
+    .await
+}
+
+#[derive(Debug, Default)]
+struct Direction {
+    /// Read, and not written yet.
+    rest: Bytes,
+    has_read_all: bool,
+    is_done: bool,
+}
+
+impl Direction {
+    fn poll(
+        &mut self,
+        cx: &mut Context<'_>,
+        from: &mut (impl AsyncRead + Unpin),
+        to: &mut (impl AsyncWrite + Unpin),
+        note: impl Fn(),
+    ) -> Poll<io::Result<()>> {
+        while !self.is_done {
+            if !self.rest.is_empty() {
+                let written = ready!(Pin::new(&mut *to).poll_write(cx, &self.rest));
+                note();
+                self.wrote(&written);
+            } else if self.has_read_all {
+                // The other side may be gone already.
+                let _ = ready!(Pin::new(&mut *to).poll_shutdown(cx));
+                self.is_done = true;
+            } else {
+                ready!(BUFFER.with_borrow_mut(|buffer| self.pass(cx, from, to, buffer)))?;
+                note();
+            }
+        }
+        Poll::Ready(Ok(()))
+    }
+
+    /// Reads once, and writes as much of that as fits.
+    fn pass(
+        &mut self,
+        cx: &mut Context<'_>,
+        from: &mut (impl AsyncRead + Unpin),
+        to: &mut (impl AsyncWrite + Unpin),
+        buffer: &mut [u8],
+    ) -> Poll<io::Result<()>> {
+        let mut buffer = ReadBuf::new(buffer);
+        ready!(Pin::new(from).poll_read(cx, &mut buffer))?;
+        let read = buffer.filled();
+        self.has_read_all = read.is_empty();
+        if !read.is_empty() {
+            match Pin::new(to).poll_write(cx, read) {
+                Poll::Ready(Ok(written)) => self.rest = Bytes::copy_from_slice(&read[written..]),
+                Poll::Pending => self.rest = Bytes::copy_from_slice(read),
+                Poll::Ready(failed) => self.wrote(&failed),
+            }
+        }
+        Poll::Ready(Ok(()))
+    }
+
+    fn wrote(&mut self, written: &io::Result<usize>) {
+        match written {
+            Ok(written @ 1..) if *written < self.rest.len() => self.rest.advance(*written),
+            Ok(1..) => self.rest = Bytes::new(),
+            // That side reads no more. What it has sent before still goes the other way.
+            Ok(0) | Err(_) => (self.rest, self.is_done) = (Bytes::new(), true),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, duplex};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_half_closed_connection_ends_when_its_client_is_gone() {
+        let ((client, near), (far, _silent_server)) = (duplex(8), duplex(8));
+        drop(client);
+        assert!(copy(near, far, &Traffic::default()).await.is_err());
+    }
+
+    #[tokio::test]
+    async fn a_slow_server_gets_every_byte_and_answers_a_client_that_has_closed_its_half() {
+        let ((mut client, near), (far, mut server)) = (duplex(1 << 20), duplex(7));
+        let sent: Vec<u8> = (0..200_000_u32).map(|n| (n % 251) as u8).collect();
+        client.write_all(&sent).await.expect("room");
+        client.shutdown().await.expect("a shutdown");
+        let serve = async move {
+            let mut got = Vec::new();
+            server.read_to_end(&mut got).await.expect("all bytes");
+            server.write_all(b"the answer").await.expect("room");
+            got
+        };
+        let traffic = Traffic::default();
+        let (copied, got) = tokio::join!(copy(near, far, &traffic), serve);
+        copied.expect("no error");
+        let mut answer = String::new();
+        client.read_to_string(&mut answer).await.expect("a text");
+        assert!(got == sent);
+        assert_eq!(answer, "the answer");
+    }
+}

@@ -1,0 +1,165 @@
+//! The open TCP connections of a node, and how they end when its daemon stops or is replaced. They are
+//! closed between two questions, as a server closes an idle connection, and their clients connect again.
+//!
+//! Does not know the protocol: a client that was the last to send is taken to wait for an answer.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::{Arc, PoisonError};
+use std::time::Duration;
+
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
+use tokio::sync::{Mutex, watch};
+use tokio_util::task::TaskTracker;
+
+use super::copy::{Traffic, copy};
+use crate::id::ComponentName;
+
+/// How long a connection must be silent to be closed: at first longer than programs think inside a
+/// transaction, and then half as long each time, so that a busy one is closed too.
+const SILENCE: (Duration, Duration) = (Duration::from_millis(500), Duration::from_millis(5));
+
+/// How often to look whether a question was answered.
+const ANSWER_CHECK: Duration = Duration::from_millis(50);
+
+/// How far the end of the daemon has come.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+enum Stage {
+    #[default]
+    Serving,
+    Announced,
+    ClosingRemote,
+    ClosingAll,
+}
+
+/// All open connections. The servers that accept them bound their number.
+#[derive(Debug, Default)]
+pub struct TcpConnections {
+    stage: watch::Sender<Stage>,
+    /// Those whose question at the announcement has no answer yet.
+    asking: TaskTracker,
+    /// Those with an end on another node.
+    remote: TaskTracker,
+    local: TaskTracker,
+    turns: std::sync::Mutex<BTreeMap<ComponentName, Arc<Mutex<()>>>>,
+}
+
+impl TcpConnections {
+    /// Waits until the questions that are open now have been answered. Closes nothing.
+    pub async fn answered(&self) {
+        self.advance(Stage::Announced, &self.asking).await;
+    }
+
+    /// Closes the connections with an end on another node, each when it is silent, and waits for that.
+    pub async fn close_remote(&self) {
+        self.advance(Stage::ClosingRemote, &self.remote).await;
+    }
+
+    /// The same for the other connections.
+    pub async fn close_local(&self) {
+        self.advance(Stage::ClosingAll, &self.local).await;
+    }
+
+    /// What the new connections to a component hold while they wait for an instance.
+    pub(in crate::proxy) fn turn(&self, component: &ComponentName) -> Arc<Mutex<()>> {
+        let mut all = self.turns.lock().unwrap_or_else(PoisonError::into_inner);
+        all.retain(|name, turn| name == component || Arc::strong_count(turn) > 1);
+        Arc::clone(all.entry(component.clone()).or_default())
+    }
+
+    async fn advance(&self, to: Stage, until_empty: &TaskTracker) {
+        self.stage.send_modify(|stage| *stage = to.max(*stage));
+        until_empty.close();
+        until_empty.wait().await;
+    }
+
+    /// Copies until the connection ends or is closed.
+    ///
+    /// # Errors
+    /// The connection broke, or was closed while it was busy. Both sides must be reset then.
+    pub(in crate::proxy) async fn run(
+        &self,
+        mut client: impl AsyncRead + AsyncWrite + Unpin,
+        mut server: impl AsyncRead + AsyncWrite + Unpin,
+        is_remote: bool,
+    ) -> io::Result<()> {
+        let (_open, closing) = match is_remote {
+            true => (self.remote.token(), Stage::ClosingRemote),
+            false => (self.local.token(), Stage::ClosingAll),
+        };
+        let (traffic, mut stage) = (Traffic::default(), self.stage.subscribe());
+        let asking = (*stage.borrow() == Stage::Serving).then(|| self.asking.token());
+        let closed = async {
+            // The sender lives as long as `self`.
+            _ = stage.wait_for(|stage| *stage >= Stage::Announced).await;
+            let chunks = traffic.chunks();
+            while traffic.is_asking() && traffic.chunks() == chunks {
+                tokio::time::sleep(ANSWER_CHECK).await;
+            }
+            drop(asking);
+            _ = stage.wait_for(|stage| *stage >= closing).await;
+            until_silent(&traffic).await
+        };
+        let was_idle = tokio::select! {
+            biased;
+            copied = copy(&mut client, &mut server, &traffic) => return copied,
+            was_idle = closed => was_idle,
+        };
+        if !was_idle {
+            return Err(io::ErrorKind::ConnectionAborted.into());
+        }
+        // Either side may have ended already.
+        let _ = tokio::join!(client.shutdown(), server.shutdown());
+        Ok(())
+    }
+}
+
+/// Returns whether the connection was idle from the beginning. A short silence may be a gap in a download.
+async fn until_silent(traffic: &Traffic) -> bool {
+    let mut silence = SILENCE.0;
+    loop {
+        let chunks = traffic.chunks();
+        tokio::time::sleep(silence).await;
+        if traffic.chunks() == chunks && !traffic.is_asking() && !traffic.is_behind() {
+            return silence == SILENCE.0;
+        }
+        silence = SILENCE.1.max(silence / 2);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt as _, duplex};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_connection_is_closed_only_after_its_question_was_answered() {
+        let ((mut client, near), (far, mut server)) = (duplex(64), duplex(64));
+        let all = TcpConnections::default();
+        client.write_u8(1).await.expect("room");
+        let serve = async {
+            server.read_u8().await.expect("the question");
+            tokio::time::sleep(SILENCE.0 * 2).await;
+            server.write_u8(2).await.expect("an open connection");
+        };
+        let (_, (), ()) = tokio::join!(all.run(near, far, false), serve, all.close_local());
+        let mut got = Vec::new();
+        client.read_to_end(&mut got).await.expect("an end");
+        assert_eq!(got, [2]);
+    }
+
+    #[tokio::test]
+    async fn a_download_to_a_slow_client_is_not_taken_for_a_silent_connection() {
+        let ((mut client, near), (far, mut server)) = (duplex(8), duplex(64));
+        let all = TcpConnections::default();
+        server.write_all(&[7; 64]).await.expect("room");
+        let mut got = Vec::new();
+        let read = async {
+            tokio::time::sleep(SILENCE.0 * 2).await;
+            client.read_to_end(&mut got).await.expect("an end");
+        };
+        let _ = tokio::join!(all.run(near, far, false), read, all.close_local());
+        assert_eq!(got, [7; 64]);
+    }
+}
