@@ -23,6 +23,7 @@ mod starts;
 mod stop_reason;
 mod strict;
 mod target;
+mod trial;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -33,6 +34,7 @@ use crate::id::{ComponentName, InstanceId};
 use crate::model::Component;
 use crate::model::node_target::NodeTarget;
 use crate::model::units::round_bytes;
+use crate::model::volume_move::Access;
 use crate::planted::{self, Bug};
 
 use crate::endpoints::EndpointSet;
@@ -48,6 +50,7 @@ use scale_up::EVICTED_PAUSE;
 pub use scale_up::START_SHARE;
 use starts::Starts;
 use stop_reason::StopReason;
+use trial::Trial;
 
 /// An event that arrives during the pause waits if the next start is nearer than this; otherwise it
 /// is refused with the reason.
@@ -80,6 +83,7 @@ pub struct Activation {
     forwarded: u32,
     memory: Memory,
     starts: Starts,
+    trial: Trial,
     /// When the next start is tried again, if it waits until others are done.
     next_start: Option<Mono>,
     removed: bool,
@@ -111,6 +115,7 @@ impl Activation {
         endpoints: Arc<EndpointSet>,
     ) -> Self {
         Self {
+            trial: Trial::new(endpoints.meter(&fingerprint)),
             component,
             fingerprint,
             endpoints,
@@ -224,8 +229,8 @@ impl Activation {
     /// The bytes that stopping instances will free in a moment.
     pub fn leaving(&self, now: Mono) -> u64 {
         let soon = |instance: &&Instance| {
-            instance.state == State::Stopping
-                || matches!(instance.state, State::Draining { since, .. } if now.since(since) < MEMORY_WAIT)
+            let is_new = matches!(instance.state, State::Draining { since, .. } if now.since(since) < MEMORY_WAIT);
+            instance.state == State::Stopping || (is_new && !self.trial.is_standby(&instance.id))
         };
         let leaving = self.instances.values().filter(soon);
         leaving.fold(0, |sum, instance| {
@@ -336,6 +341,12 @@ impl Activation {
             .collect();
         idle.sort();
         idle.truncate(present().count().saturating_sub(kept as usize));
+        // The standby goes before all others.
+        let standby = self
+            .instances
+            .values()
+            .find(|i| self.trial.is_standby(&i.id));
+        idle.extend(standby.map(|i| (Mono(0), i.id.clone(), i.component.memory_reserve)));
         idle
     }
 
@@ -481,6 +492,7 @@ impl Activation {
         if fingerprint != self.fingerprint {
             self.starts.redefined();
             self.memory.set_used(0);
+            self.begin_trial(&fingerprint, out);
             if !self.instances.is_empty() {
                 out.push(Effect::Note(
                     None,
@@ -499,12 +511,31 @@ impl Activation {
         let (before, orders) = (self.component.orders, component.orders);
         self.component = component;
         self.fingerprint = fingerprint;
-        if orders.is_stopped {
-            self.refuse_all(&Failure::Stopped(self.component.name.clone()), out);
+        if orders.access == Access::Stale {
+            // They have waited for the end of a move, and follow the volume.
+            while let Some(waiter) = self.queue.pop() {
+                self.forwarded = self.forwarded.saturating_add(1);
+                out.push(Effect::Forward(waiter.ticket));
+            }
+        }
+        if let Some(failure) = self.forbidden() {
+            self.refuse_all(&failure, out);
         }
         if orders.ended > before.ended {
             self.drain_where(now.mono, &StopReason::Ordered, out, |_| true);
         }
+    }
+
+    /// Why no event may wait here, if an order is the reason.
+    fn forbidden(&self) -> Option<Failure> {
+        let Component { name, orders, .. } = &*self.component;
+        if orders.is_stopped {
+            return Some(Failure::Stopped(name.clone()));
+        }
+        (orders.access == Access::Stale).then(|| Failure::Nowhere {
+            component: name.clone(),
+            reason: "its volume has moved, and this node has no valid copy".to_owned(),
+        })
     }
 
     fn wait(&mut self, waiter: Waiter, now: Now, out: &mut Vec<Effect>) {
@@ -515,8 +546,7 @@ impl Activation {
                 Failure::NoComponent(component.name.clone()),
             ));
         }
-        if component.orders.is_stopped {
-            let failure = Failure::Stopped(component.name.clone());
+        if let Some(failure) = self.forbidden() {
             return out.push(Effect::Refuse(waiter.ticket, failure));
         }
         if self.draining {
@@ -560,6 +590,9 @@ impl Activation {
     }
 
     fn evict(&mut self, id: &InstanceId, by: &ComponentName, now: Now, out: &mut Vec<Effect>) {
+        if self.trial.is_standby(id) {
+            return self.trial.release();
+        }
         let Some(instance) = self.instances.get_mut(id) else {
             return;
         };

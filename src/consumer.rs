@@ -76,6 +76,8 @@ pub struct Options {
     /// Whether messages that the component rejects (400 and the like) go to the dead-letter queue
     /// at once.
     pub dead_letter_rejected: bool,
+    /// After so many receives the queue moves a message to its dead-letter queue.
+    pub max_receives: Option<u32>,
 }
 
 /// An action for the caller. The result of each call is reported with the call's number.
@@ -150,6 +152,8 @@ pub struct Counters {
     pub released: u64,
     pub extended: u64,
     pub buried: u64,
+    /// Messages that failed at the last receive that the redrive policy allows.
+    pub exhausted: u64,
     pub lease_lost: u64,
     pub received_again: u64,
     pub empty_receives: u64,
@@ -319,6 +323,8 @@ impl Consumer {
             let receives = held.message.receives;
             let failed = |me: &mut Self| {
                 me.counters.failed += 1;
+                me.counters.exhausted +=
+                    u64::from(me.options.max_receives.is_some_and(|max| receives >= max));
                 State::Releasing(backoff(me.options.backoff, receives, &mut me.rng))
             };
             let state = match outcome {

@@ -334,7 +334,7 @@ impl Membership {
         };
         match evidence {
             Evidence::Silent => self.miss_beat(node, now),
-            Evidence::Closed => self.start_probe(node, probe::Cause::Closed, now),
+            Evidence::Closed => self.start_probe(node, probe::Cause::Routine, now),
             Evidence::Refused => self.start_probe(node, probe::Cause::Refused, now),
             Evidence::Leaving => self.record_and_broadcast(member.peer, State::Left, now),
             Evidence::Alive => match member.state {

@@ -487,6 +487,10 @@ impl Node {
         if planted::is(Bug::StopForgotten) {
             Arc::make_mut(&mut component).orders = Default::default();
         }
+        let access = component.access(self.view.me());
+        if access != component.orders.access {
+            Arc::make_mut(&mut component).orders.access = access;
+        }
         Some((component, fingerprint))
     }
 

@@ -12,6 +12,7 @@
 //! it facts.
 
 pub mod assignments;
+pub mod copies;
 pub mod dispatch;
 mod elect;
 pub mod forwarding;

@@ -4,12 +4,15 @@
 //! A core without IO. It knows a definition as a document and a fingerprint, and an instance only
 //! as its node reports it.
 
+mod answers;
 mod judge;
+pub mod release;
 mod revisions;
 mod status;
 mod trials;
 mod turns;
 
+pub use answers::Evidence;
 pub use judge::{Decision, Observation, decide};
 pub use revisions::{ChangeReason, KEPT, Outcome, Revision, Revisions};
 pub use status::{InstanceReport, NodeProgress, StartFailure, State, progress};

@@ -63,6 +63,8 @@ pub(super) struct Instance {
     pub(super) next_check: Mono,
     /// Freezing failed once, so the instance stays warm.
     pub(super) unfreezable: bool,
+    /// An earlier daemon process has started it.
+    pub(super) is_adopted: bool,
     /// Until then, requests of the previous daemon process may still use the instance.
     pub(super) used_until: Mono,
     /// The processor time that it had used at a moment.
@@ -109,6 +111,7 @@ impl Instance {
             checking: false,
             next_check: now.mono,
             unfreezable: false,
+            is_adopted: false,
             used_until: Mono(0),
             processor: None,
             memory: VecDeque::new(),

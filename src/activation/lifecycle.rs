@@ -86,21 +86,29 @@ impl Activation {
         instance.checking = instance.component.kind == Kind::Job;
         let mut limit = instance.component.concurrency.get();
         limit += u32::from(planted::is(Bug::JobReused) && instance.component.kind == Kind::Job);
-        let endpoint = Endpoint::with_timings(id.clone(), address, limit, instance.timings);
+        let (timings, meter) = (
+            instance.timings,
+            self.endpoints.meter(&instance.fingerprint),
+        );
+        let phases = [
+            timings.pulled.since(timings.asked),
+            timings.started.since(timings.pulled),
+            timings.ready.since(timings.started),
+        ];
+        if !self.queue.is_empty() && !instance.is_adopted {
+            meter.count_cold_start(phases);
+        }
+        let endpoint =
+            Endpoint::with_timings(id.clone(), address, limit, timings).with_meter(meter);
         endpoint.use_until(instance.used_until);
         instance.endpoint = Some(Arc::new(endpoint));
-        let timings = instance.timings;
         let took = timings.ready.since(timings.pulled);
         self.starts.succeeded(instance.fingerprint.clone(), took);
         // The start of a job is reported, and so is its end.
         let event = (instance.component.kind != Kind::Job).then_some(EventKind::Ready);
-        let text = format!(
-            "ready after {} ms (pull {}, start {}, ready {})",
-            timings.ready.since(timings.asked).as_millis(),
-            timings.pulled.since(timings.asked).as_millis(),
-            timings.started.since(timings.pulled).as_millis(),
-            timings.ready.since(timings.started).as_millis(),
-        );
+        let all = timings.ready.since(timings.asked).as_millis();
+        let [pull, start, ready] = phases.map(|phase| phase.as_millis());
+        let text = format!("ready after {all} ms (pull {pull}, start {start}, ready {ready})");
         out.push(Effect::Note(Some(id.clone()), event, text));
     }
 
@@ -340,14 +348,17 @@ impl Activation {
         if instance.fingerprint == self.fingerprint {
             self.memory.set_used(instance.used_memory());
         }
+        let known = instance.processor.replace((now, time));
+        let (since, before) = known.unwrap_or((instance.timings.ready, Duration::ZERO));
+        // An earlier daemon has counted what an adopted instance used before.
+        if known.is_some() || !instance.is_adopted {
+            let meter = self.endpoints.meter(&instance.fingerprint);
+            meter.count_processor(time.saturating_sub(before));
+        }
         if self.component.kind == Kind::Worker {
             // It runs because its minimum says so, busy or not.
             return;
         }
-        let (since, before) = instance
-            .processor
-            .replace((now, time))
-            .unwrap_or((instance.timings.ready, Duration::ZERO));
         let unused = now.since(instance.last_request());
         if time.saturating_sub(before) * BUSY_SHARE <= now.since(since) || unused >= BUSY_MAX {
             return;
@@ -420,12 +431,14 @@ impl Activation {
         instance.address = Some(address);
         instance.handle = handle;
         instance.used_until = used_until;
+        instance.is_adopted = true;
+        let meter = self.endpoints.meter(&instance.fingerprint);
         if self.component.kind == Kind::Job {
             instance.state = State::Ready;
             instance.checking = true;
             // Until it says that it still waits for its event.
             let endpoint = Endpoint::of_running_job(id.clone(), address, now.mono);
-            instance.endpoint = Some(Arc::new(endpoint));
+            instance.endpoint = Some(Arc::new(endpoint.with_meter(meter)));
             out.push(Effect::Watch(
                 id.clone(),
                 Arc::clone(&self.component),
@@ -440,7 +453,7 @@ impl Activation {
                 instance.timings,
             );
             endpoint.close();
-            instance.endpoint = Some(Arc::new(endpoint));
+            instance.endpoint = Some(Arc::new(endpoint.with_meter(meter)));
         } else {
             instance.state = State::Starting(Phase::Ready);
             out.push(Effect::Watch(

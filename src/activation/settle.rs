@@ -12,6 +12,7 @@ use super::{Activation, Effect, LOAD_CHECK_BUSY, LOAD_CHECK_IDLE, MEMORY_WAIT, R
 use crate::failure::{Failure, Phase};
 use crate::hash::Hash64;
 use crate::model::component::Kind;
+use crate::model::volume_move::Access;
 use crate::rng::Rng;
 use crate::time::{Mono, Now};
 
@@ -30,6 +31,8 @@ impl Activation {
             self.drain_where(now.mono, &StopReason::Removed, out, |_| true);
         } else if self.component.orders.is_stopped {
             self.drain_where(now.mono, &StopReason::Ordered, out, |_| true);
+        } else if self.component.orders.access != Access::Open {
+            self.drain_where(now.mono, &StopReason::VolumeMoves, out, |_| true);
         } else if !self.draining {
             self.scale_up(now, room, rng, out);
             self.replace(now.mono, out);
@@ -38,6 +41,7 @@ impl Activation {
             self.reap_idle(now.mono, out);
             self.check(now.mono, out);
         }
+        self.continue_trial(now.mono, out);
         self.finish_drains(now.mono, out);
         self.update_lease_request(out);
         self.publish();

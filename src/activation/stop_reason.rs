@@ -16,6 +16,8 @@ pub(super) enum StopReason {
     Removed,
     /// An operator stopped it, or its component.
     Ordered,
+    /// An operator moves its volume to another node.
+    VolumeMoves,
     /// Instances of the current definition take over.
     Replaced,
     /// The same, because its health checks fail.
@@ -43,7 +45,7 @@ pub(super) enum StopReason {
 impl StopReason {
     /// Whether an operator wants the instance to end. Then no other rule keeps it running.
     pub(super) fn is_order(&self) -> bool {
-        matches!(self, Self::Removed | Self::Ordered)
+        matches!(self, Self::Removed | Self::Ordered | Self::VolumeMoves)
     }
 
     /// Whether clients that are connected may finish what they do.
@@ -63,6 +65,7 @@ impl fmt::Display for StopReason {
         match self {
             Self::Removed => f.write_str("component removed"),
             Self::Ordered => f.write_str("an operator stopped it"),
+            Self::VolumeMoves => f.write_str("its volume moves to another node"),
             Self::Replaced => f.write_str("replaced by the current revision"),
             Self::Unhealthy => f.write_str("replaced, because its health checks fail"),
             Self::NoRoomForSuccessor => {

@@ -25,6 +25,7 @@ const LIST_INTERVAL: Duration = Duration::from_secs(60);
 
 /// How often the backlog of a queue is read; only of queues that deliver messages.
 const BACKLOG_INTERVAL: Duration = Duration::from_secs(30);
+const BACKLOG_INTERVAL_WATCHED: Duration = Duration::from_millis(500);
 
 /// The pauses before queues that were not found are looked for again.
 const FIND: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
@@ -301,6 +302,29 @@ impl Poller {
         }
     }
 
+    /// Reads the backlogs of the queues that are in use, because somebody looks at them. It does so twice a second
+    /// at most.
+    pub fn read_backlogs(&mut self, now: Mono) {
+        if self.look_at.since(now) > BACKLOG_INTERVAL - BACKLOG_INTERVAL_WATCHED {
+            return;
+        }
+        let has_backlog = |queue: &Queue| {
+            queue
+                .attributes
+                .as_ref()
+                .is_some_and(|known| known.visible > 0)
+        };
+        for queue in self
+            .queues
+            .values()
+            .filter(|queue| !queue.deliveries.is_empty() || has_backlog(queue))
+        {
+            self.look_at = now.after(BACKLOG_INTERVAL);
+            self.outputs
+                .push_back(Output::ReadAttributes(queue.found.clone()));
+        }
+    }
+
     /// The next action for the caller.
     pub fn poll_output(&mut self, now: Mono) -> Option<Output> {
         if self.outputs.is_empty() {
@@ -355,6 +379,9 @@ impl Poller {
             long_poll: sqs.wait,
             backoff: sqs.backoff,
             dead_letter_rejected: sqs.refused == Refused::DeadLetter,
+            max_receives: attributes
+                .as_ref()
+                .and_then(|known| Some(known.redrive.as_ref()?.max_receives)),
         };
         let queue = Queue {
             found,

@@ -23,6 +23,7 @@ fn options(fifo: bool) -> Options {
         long_poll: Duration::from_secs(20),
         backoff: Duration::from_secs(10),
         dead_letter_rejected: false,
+        max_receives: None,
     }
 }
 

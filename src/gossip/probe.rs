@@ -40,11 +40,9 @@ const SUSPICION_FACTORS: [[u32; 4]; 4] = [
 /// Why a member is probed. Later variants weigh more.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Cause {
-    /// Its heartbeat or its acknowledgement is missing, or another member believes it dead.
+    /// Its heartbeat or its acknowledgement is missing, its connection was lost, or another member
+    /// believes it dead. Each of these may be the fault of the way to it.
     Routine,
-    /// Its connection was lost without a goodbye: no suspicion is needed if another member cannot
-    /// reach it either.
-    Closed,
     /// Its port is closed: one ping, then the verdict.
     Refused,
 }
@@ -400,7 +398,6 @@ impl Membership {
         };
         let confirmed = match probe.cause {
             Cause::Routine => planted::is(Bug::VerdictAtOnce),
-            Cause::Closed => probe.round >= 1 && (probe.wanted == 0 || !probe.accusers.is_empty()),
             Cause::Refused => true,
         };
         if confirmed || probe.verdict_at().is_some_and(|at| at <= now) {

@@ -161,6 +161,24 @@ fn evidence_against_a_living_node_does_no_harm() {
 }
 
 #[test]
+fn a_lost_connection_is_no_verdict_if_one_more_member_cannot_reach_the_node() {
+    let [mut a, mut b, mut c] = trio();
+    a.handle_evidence(NodeId(3), Evidence::Closed, ms(202));
+    for at in 202..2000 {
+        // Node 3 is out of reach for two rounds of pings, and then only for node 1.
+        let passes: fn(u64, u64) -> bool = match at < 600 {
+            true => |from, to| from != 3 && to != 3,
+            false => |from, to| from == 2 || to == 2,
+        };
+        let mut nodes = [&mut a, &mut b, &mut c];
+        nodes.iter_mut().for_each(|one| one.handle_timeout(ms(at)));
+        let events = carry_if(passes, &mut nodes, ms(at));
+        let is_down = |(_, event): &(NodeId, Event)| matches!(event, Event::Down(_));
+        assert!(!events.iter().any(is_down), "at {at} ms: {events:?}");
+    }
+}
+
+#[test]
 fn a_goodbye_is_heard_as_leaving_and_the_leaver_falls_silent() {
     let [mut a, mut b, mut c] = trio();
     c.leave(ms(205));

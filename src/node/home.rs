@@ -10,6 +10,10 @@ use crate::id::NodeId;
 use crate::model::Component;
 use crate::model::component::Home;
 
+mod shared;
+
+pub use shared::{Apart, Sharers};
+
 /// What is known of the nodes.
 #[derive(Debug, Clone, Copy)]
 pub struct Places<'a> {
@@ -128,7 +132,8 @@ impl Places<'_> {
         only(nodes.filter(|(_, info)| is_it(info)).map(|(node, _)| *node))
     }
 
-    fn name(&self, node: NodeId) -> Option<String> {
+    /// The name of a node, if it is still known.
+    pub fn name(&self, node: NodeId) -> Option<String> {
         let info = self.status.nodes.get(&node);
         let name = info
             .map(|info| &info.name)
@@ -181,6 +186,9 @@ mod tests {
             for (id, (name, volume, is_alive)) in (1..).map(NodeId).zip(nodes) {
                 names.insert(id, (*name).to_owned());
                 let info = NodeInfo {
+                    exposed: BTreeSet::new(),
+                    ran: BTreeMap::new(),
+                    problems: Vec::new(),
                     name: (*name).to_owned(),
                     runtime: "docker".into(),
                     draining: false,

@@ -15,17 +15,19 @@ use crate::gossip::{Member, State};
 use crate::hash::hash64;
 use crate::id::{ComponentName, InstanceId, NodeId, SourceName};
 use crate::model::Component;
-use crate::model::component::Workload;
+use crate::model::alert::LocalProblem;
+use crate::model::component::{Kind as ComponentKind, Workload};
 use crate::model::constraint::{NODE, NODE_ID};
 use crate::model::image::ImageRef;
 use crate::model::instance::InstanceState;
 use crate::model::node_mode::NodeMode;
 use crate::model::node_target::NodeTarget;
+use crate::model::trial::{Stage, TrialReport};
 use crate::placement::assignments::PartitionClaim;
 use crate::placement::forwarding::{Destination, PeerLoad, choose};
 use crate::placement::scheduler::{Definition, DesiredCount, Observed, Running, needs};
 use crate::placement::{Engine, Node, PlacementSnapshot, Presence, Targets, active};
-use crate::rollout::{self, InstanceReport};
+use crate::rollout::{self, Evidence, InstanceReport};
 use crate::time::Mono;
 
 /// The format of the rows: JSON, to which fields can be added.
@@ -75,6 +77,24 @@ pub struct NodeInfo {
     /// same machine with a new ID.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub formerly: BTreeSet<NodeId>,
+    /// The components whose last instance here listened on every address of the node.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub exposed: BTreeSet<ComponentName>,
+    /// The last run of each global job here.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub ran: BTreeMap<ComponentName, GlobalRun>,
+    /// The problems that only this node can notice.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub problems: Vec<LocalProblem>,
+}
+
+/// The run of a global job on one node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GlobalRun {
+    /// The fingerprint of the definition that has run.
+    pub version: String,
+    /// Why it has failed.
+    pub problem: Option<String>,
 }
 
 /// A short form of an image's name. Two names may have the same one, which only makes a node look as
@@ -124,6 +144,9 @@ pub struct ComponentLoad {
     /// The last failed start, unless one has succeeded since.
     #[serde(default)]
     pub failure: Option<StartFailure>,
+    /// The answers of the current revision, from the first one on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub trial: Option<TrialReport>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -146,7 +169,14 @@ impl ComponentLoad {
     /// nothing to report.
     pub fn of(activation: &Activation, now: Mono) -> Option<Self> {
         let (waiting, waits_for) = (activation.waiting(), activation.waits_for(now));
-        let is_quiet = activation.problem().is_none() && waits_for.is_none();
+        let trial = activation.trial_report();
+        // The instance of a job is gone as soon as it has failed.
+        let is_job = activation.component().kind == ComponentKind::Job;
+        let has_failures = is_job
+            && trial
+                .as_ref()
+                .is_some_and(|trial| trial.tally.failed > 0 && trial.stage != Stage::Over);
+        let is_quiet = activation.problem().is_none() && waits_for.is_none() && !has_failures;
         if activation.instance_count() == 0 && waiting == 0 && is_quiet {
             return None;
         }
@@ -154,6 +184,7 @@ impl ComponentLoad {
             events: waiting,
             used_memory: activation.used_memory(),
             waits_for,
+            trial,
             ..Self::default()
         };
         for instance in activation.instances() {
@@ -206,6 +237,10 @@ impl ComponentLoad {
             || self.instances != now.instances
             || self.waits_for.is_some() != now.waits_for.is_some()
             || self.failure != now.failure
+            || match (&self.trial, &now.trial) {
+                (Some(known), Some(now)) => known.differs(now),
+                (known, now) => known != now,
+            }
             || has_free_permits(self) != has_free_permits(now)
             || has_waiting(self) != has_waiting(now)
             || is_idle(self) != is_idle(now)
@@ -458,6 +493,10 @@ impl StatusView {
         is_sent: bool,
         random: u64,
     ) -> Destination {
+        let is_global_job = component.is_global && component.kind == ComponentKind::Job;
+        if is_global_job && placement.refusal(me, &needs(component)).is_none() {
+            return Destination::Local;
+        }
         let (mut local, mut peers, mut last) = (0, Vec::new(), Vec::new());
         for (&node, load) in self.loads.get(&component.name).into_iter().flatten() {
             if node == me {
@@ -503,15 +542,7 @@ impl StatusView {
             }
         }
         let first = || {
-            let image = match &component.workload {
-                Workload::Image(image) => image_mark(&image.resolved_reference()),
-                Workload::Command(_) => None,
-            };
-            let has_image = |node: NodeId| {
-                let node_info = self.nodes.get(&node);
-                let images = node_info.map(|node_info| &node_info.images);
-                image.is_none_or(|image| images.is_some_and(|images| images.contains(&image)))
-            };
+            let has_image = self.has_image(component);
             placement.first(&component.name, &needs(component), avoid, has_image)
         };
         choose(me, local, &peers, is_sent, random, first)
@@ -560,6 +591,23 @@ impl StatusView {
         })
     }
 
+    /// The trials that the nodes report of a component.
+    pub fn trials<'a>(
+        &'a self,
+        name: &ComponentName,
+    ) -> impl Iterator<Item = &'a TrialReport> + use<'a> {
+        let loads = self.loads.get(name).into_iter().flat_map(BTreeMap::values);
+        loads.filter_map(|load| load.trial.as_ref())
+    }
+
+    /// What all nodes report of the answers of the definition with this fingerprint.
+    pub fn evidence(&self, name: &ComponentName, fingerprint: &str) -> Evidence {
+        Evidence::of(
+            self.trials(name)
+                .filter(|trial| trial.version == fingerprint),
+        )
+    }
+
     /// Whether instances of the definition with this fingerprint serve.
     pub fn serves(&self, name: &ComponentName, fingerprint: &str) -> bool {
         self.instance_reports(name)
@@ -573,6 +621,18 @@ impl StatusView {
         let version = &all().find(|one| one.id == instance.as_str())?.version;
         let mut others = all().filter(|one| one.state == InstanceState::Ready);
         others.find(|one| one.version != *version)?.id.parse().ok()
+    }
+
+    /// Tells of each node whether it has the image of a component, or that needs none.
+    pub fn has_image(&self, component: &Component) -> impl Fn(NodeId) -> bool {
+        let image = match &component.workload {
+            Workload::Image(image) => image_mark(&image.resolved_reference()),
+            Workload::Command(_) => None,
+        };
+        move |node| {
+            let images = self.nodes.get(&node).map(|info| &info.images);
+            image.is_none_or(|image| images.is_some_and(|images| images.contains(&image)))
+        }
     }
 
     /// Whether an event may wait on node `me`: it runs an instance or could run one.
@@ -719,6 +779,9 @@ mod tests {
 
     fn status(nodes: std::ops::RangeInclusive<u64>) -> StatusView {
         let node_info = |n: u64| NodeInfo {
+            exposed: BTreeSet::new(),
+            ran: BTreeMap::new(),
+            problems: Vec::new(),
             name: format!("n{n}"),
             runtime: "process".into(),
             draining: false,

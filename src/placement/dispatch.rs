@@ -3,12 +3,17 @@
 //!
 //! The proxy and the simulations carry out each [`Step`] and report the result. A request first returns
 //! to the instance that its client had before. A request that a peer forwarded gets an instance of this
-//! node or none.
+//! node or none. A call of another component waits where a request from outside would be refused: its
+//! caller is a program, which would take the refusal for a broken database.
+
+use std::time::Duration;
 
 use crate::failure::{Failure, Phase};
 use crate::id::{InstanceId, NodeId};
+use crate::model::Component;
 use crate::placement::forwarding::Destination;
 use crate::planted::{self, Bug};
+use crate::time::Backoff;
 
 /// The most peers that are asked to take one request; then it waits on this node. Each one costs a
 /// round trip, and peers further down the ranking are no better.
@@ -18,6 +23,13 @@ const PEERS_MAX: u8 = 3;
 /// take it. With the pauses that is longer than nodes need to learn that an instance has stopped: until
 /// then, each peer believes that another one has it.
 const ROUNDS_MAX: u8 = 10;
+
+/// The pauses of a call whose callee can run nowhere: thousands may wait, for minutes.
+const CALL_PAUSES: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_millis(500));
+
+/// A call outlasts failed starts of its callee while the next start is so near. After a few failures in
+/// a row it is later, and the callee is taken for broken.
+const NEXT_START_MAX: Duration = Duration::from_secs(2);
 
 /// The request waits on this node, and admission may send it to another one.
 const WAITS: Step = Step::Wait {
@@ -51,6 +63,27 @@ pub enum NotTaken {
     Refused,
     /// It could not be reached, or the connection to it was lost.
     Unreachable,
+    /// Its starts of the component keep failing.
+    Failing,
+}
+
+impl NotTaken {
+    /// For a failure of a peer after which the request [`may_go_elsewhere`].
+    pub fn of(failure: &Failure) -> Self {
+        match matches!(failure, Failure::NotStarted { .. }) && !is_passing(failure) {
+            true => Self::Failing,
+            false => Self::Refused,
+        }
+    }
+}
+
+/// What a call of another component has beside a request.
+#[derive(Debug, Clone, Copy)]
+struct Call {
+    /// The only node that can run the callee.
+    home: Option<NodeId>,
+    /// How often it has begun again instead of failing.
+    rounds: u32,
 }
 
 /// Which instances may get a request.
@@ -86,6 +119,8 @@ pub struct Dispatch {
     rounds_left: u8,
     /// Why it got no permit on this node.
     failure: Option<Failure>,
+    /// Set while a call waits for its callee to come back.
+    call: Option<Call>,
 }
 
 impl Default for Dispatch {
@@ -102,6 +137,7 @@ impl Default for Dispatch {
             waits_for_memory: false,
             rounds_left: ROUNDS_MAX,
             failure: None,
+            call: None,
         }
     }
 }
@@ -114,6 +150,46 @@ impl Dispatch {
             instance,
             ..Self::default()
         }
+    }
+
+    /// For a call of another component, or a TCP connection. It waits while its callee has no node, until
+    /// [`Self::stop_waiting`].
+    pub fn call(callee: &Component) -> Self {
+        let home = callee.home.as_ref().map(|home| home.node);
+        Self {
+            call: Some(Call { home, rounds: 0 }),
+            ..Self::default()
+        }
+    }
+
+    /// The same for a client that had this instance before.
+    #[must_use]
+    pub fn returning_to(self, instance: Option<InstanceId>) -> Self {
+        Self { instance, ..self }
+    }
+
+    /// The deadline has passed: from now on a call fails as a request does.
+    pub fn stop_waiting(&mut self) {
+        self.call = None;
+    }
+
+    /// The length of a [`Step::Pause`], if a call waits for its callee to come back.
+    pub fn long_pause(&self, random: impl FnOnce() -> u64) -> Option<Duration> {
+        let call = self.call.filter(|call| call.rounds > 0)?;
+        Some(CALL_PAUSES.pause(call.rounds, random()))
+    }
+
+    /// Lets a call begin again after a pause. False if the failure is final.
+    fn outlasts(&mut self, failure: &Failure) -> bool {
+        let may_wait = is_passing(failure) && !planted::is(Bug::CallRefused);
+        let Some(call) = self.call.as_mut().filter(|_| may_wait) else {
+            return false;
+        };
+        call.rounds += 1;
+        self.begin_again();
+        // The node that was away may be back.
+        self.peer_unreachable = false;
+        true
     }
 
     /// The instance that the request returns to. While there is one, the request takes no permit of
@@ -146,7 +222,11 @@ impl Dispatch {
     /// nodes that were tried and whether admission sent the request to other nodes.
     pub fn next(&mut self, destination: impl FnOnce(&[NodeId], bool) -> Destination) -> Step {
         if self.scope == Scope::Node {
-            return WAITS;
+            return Step::Wait {
+                // An instance may have had it, and the peer would not count that attempt.
+                must_not_forward: self.peers_left == 0,
+                waits_for_memory: false,
+            };
         }
         if std::mem::take(&mut self.must_pause) {
             return Step::Pause;
@@ -158,7 +238,11 @@ impl Dispatch {
             Destination::First(node) if !needs_running => Some(node),
             Destination::First(_) | Destination::Local => None,
         };
-        if let Some(node) = node.filter(|_| self.peers_left > 0) {
+        // A node that is about to be upgraded gets no requests, but its own last requests may need this
+        // call.
+        let home = self.call.and_then(|call| call.home);
+        let home = home.filter(|home| self.failure.is_some() && !self.tried.contains(home));
+        if let Some(node) = node.or(home).filter(|_| self.peers_left > 0) {
             self.peers_left -= 1;
             if !planted::is(Bug::RefusalForgotten) {
                 self.tried.push(node);
@@ -170,6 +254,7 @@ impl Dispatch {
                 *self = Self {
                     peer_unreachable: self.peer_unreachable,
                     waits_for_memory: true,
+                    call: self.call,
                     rounds_left: self.rounds_left,
                     ..Self::default()
                 };
@@ -178,6 +263,10 @@ impl Dispatch {
             Some(_) if self.runs_elsewhere && self.rounds_left > 0 => {
                 self.rounds_left -= 1;
                 self.begin_again();
+                self.must_pause = false;
+                return Step::Pause;
+            }
+            Some(failure) if self.outlasts(&failure) => {
                 self.must_pause = false;
                 return Step::Pause;
             }
@@ -202,6 +291,7 @@ impl Dispatch {
         self.is_redirected = false;
         self.peer_unreachable |= why == NotTaken::Unreachable;
         self.runs_elsewhere |= why == NotTaken::Elsewhere;
+        self.call.take_if(|_| why == NotTaken::Failing);
     }
 
     /// Admission sent the waiting request to other nodes: one of them has room, or no instance may
@@ -211,7 +301,7 @@ impl Dispatch {
             return;
         }
         // The nodes that had no memory a moment ago are not asked again at once.
-        if self.must_not_forward() || self.waits_for_memory {
+        if (self.must_not_forward() || self.waits_for_memory) && self.scope != Scope::Node {
             self.begin_again();
         } else {
             self.is_redirected = true;
@@ -222,6 +312,7 @@ impl Dispatch {
         *self = Self {
             peer_unreachable: self.peer_unreachable,
             must_pause: true,
+            call: self.call,
             rounds_left: self.rounds_left,
             ..Self::default()
         };
@@ -247,7 +338,7 @@ impl Dispatch {
             && (matches!(failure, Failure::NoRoom { .. }) || self.rounds_left == 0);
         let is_bound = self.scope == Scope::Node || self.instance.is_some();
         if !may_fit_elsewhere || was_in_vain || is_bound {
-            return Err(failure);
+            return self.outlasts(&failure).then_some(()).ok_or(failure);
         }
         let were_peers_asked = self.peers_left < PEERS_MAX;
         let is_nowhere = were_peers_asked && matches!(failure, Failure::Nowhere { .. });
@@ -271,6 +362,14 @@ impl Dispatch {
             self.peers_left = 0;
         }
     }
+}
+
+/// Whether a failure may be over in a while, and no instance has got the event.
+fn is_passing(failure: &Failure) -> bool {
+    matches!(
+        failure,
+        Failure::Nowhere { .. } | Failure::Draining | Failure::QueueFull { .. }
+    ) || matches!(failure, Failure::NotStarted { retry_after, .. } if *retry_after <= NEXT_START_MAX)
 }
 
 /// Whether an instance was started and did not become ready.
@@ -329,7 +428,7 @@ mod tests {
             phase,
             reason: String::new(),
             log: Vec::new(),
-            retry_after: std::time::Duration::ZERO,
+            retry_after: Duration::ZERO,
         }
     }
 
@@ -338,6 +437,48 @@ mod tests {
     fn returning(scope: Scope) -> Dispatch {
         let instance = InstanceId::new(&"api".parse().expect("a name"), 7);
         Dispatch::new(scope, Some(instance))
+    }
+
+    #[test]
+    fn a_forwarded_request_is_not_forwarded_again_after_an_instance_has_died_with_it() {
+        let mut dispatch = Dispatch::new(Scope::Node, None);
+        dispatch.instance_failed(true);
+        let step = dispatch.next(|_, _| Destination::Node(NodeId(2)));
+        assert!(matches!(
+            step,
+            Step::Wait {
+                must_not_forward: true,
+                ..
+            }
+        ));
+        dispatch.redirected();
+        assert!(dispatch.is_exhausted());
+    }
+
+    #[test]
+    fn a_call_asks_the_home_of_its_callee_again_and_again_until_starts_fail_there() {
+        let name = "db".parse().expect("a name");
+        let mut db = Component::parse(&name, &serde_json::json!({"image": "db"})).expect("valid");
+        let home = serde_json::json!({"node": NodeId(7), "name": "n7"});
+        db.home = Some(serde_json::from_value(home).expect("a home"));
+        let nowhere = Failure::Nowhere {
+            component: name,
+            reason: String::new(),
+        };
+        let mut dispatch = Dispatch::call(&db);
+        let mut round = |why| {
+            assert_eq!(dispatch.next(|_, _| Destination::Local), WAITS);
+            let refused = dispatch.refused(Some(NodeId(1)), nowhere.clone());
+            assert_eq!(refused, Ok(()));
+            let step = dispatch.next(|_, _| Destination::Local);
+            assert_eq!(step, Step::Forward(NodeId(7)));
+            dispatch.peer_failed(why);
+            dispatch.next(|_, _| Destination::Local)
+        };
+        for _ in 0..100 {
+            assert_eq!(round(NotTaken::Unreachable), Step::Pause);
+        }
+        assert_eq!(round(NotTaken::Failing), Step::Fail(nowhere.clone()));
     }
 
     #[test]

@@ -1,9 +1,9 @@
 //! Chooses the node for an event that found no free permit on the node where it arrived.
 //!
 //! Every node decides alone, based on what the others reported a moment ago. If a component runs
-//! nowhere yet, all nodes choose the same one, so that events that arrive everywhere at once start
-//! one instance and not one per node. A wrong choice costs one hop: the chosen node queues the
-//! event, or refuses it and another node is tried.
+//! nowhere yet, all nodes with the same plan choose the same one, so that events that arrive
+//! everywhere at once start one instance and not one per node. A wrong choice costs one hop: the
+//! chosen node queues the event, or refuses it and another node is tried.
 //!
 //! Knows nothing of requests, connections or time.
 

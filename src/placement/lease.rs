@@ -12,7 +12,9 @@
 //! there count it as known. Otherwise some that join and are cut off at once would be a majority of
 //! all that they know, while the others know nothing of them. It takes over the votes of the others,
 //! so a holder keeps its lease. The same holds for a node that returns after it had left: the others
-//! do not count one that leaves, and go on with a smaller majority.
+//! do not count one that leaves, and go on with a smaller majority. Its earlier process may have voted
+//! for another node than the votes that it takes over name. Until those votes have expired, its votes
+//! therefore only renew a lease and begin none.
 //!
 //! Does no IO. Knows nothing of placement: it is told which components this node wants to run, and
 //! answers which it may run.
@@ -64,6 +66,8 @@ pub struct LeaseResponse {
     pub granted: Vec<ComponentName>,
     /// The components for which another node has the vote.
     pub taken: Vec<ComponentName>,
+    /// Votes that an earlier process of the voter has given may still be valid.
+    pub only_renews: bool,
     /// How many nodes the voter knows.
     pub known: u32,
     /// The voter gives no votes yet.
@@ -249,6 +253,7 @@ impl SingletonLeases {
             known: u32::try_from(self.known.len()).unwrap_or(u32::MAX),
             is_newcomer: self.is_newcomer(),
             is_counted: self.known.contains(&from),
+            only_renews: now < self.no_votes_before,
             ..LeaseResponse::default()
         };
         let last = self.last_requests.entry(from).or_insert(request.number);
@@ -317,7 +322,8 @@ impl SingletonLeases {
             .filter(|(_, claim)| claim.from <= number)
         {
             let is_older = claim.votes.get(&from).is_none_or(|before| *before < asked);
-            if is_older && response.granted.contains(component) {
+            let is_valid = !response.only_renews || claim.reported.is_some_and(|end| end > now);
+            if is_older && is_valid && response.granted.contains(component) {
                 claim.votes.insert(from, asked);
             } else if is_older && response.taken.contains(component) {
                 // Another node got the vote before it expired for this one, so one of the clocks
@@ -714,6 +720,32 @@ mod tests {
         back.set_only_one_away(is_only_one_away);
         back.handle_known(all);
         cluster.nodes.insert(NodeId(node), back);
+    }
+
+    #[test]
+    fn a_node_that_returns_begins_no_lease_while_its_vote_for_the_holder_is_valid() {
+        let mut cluster = Cluster::new(5);
+        cluster.claim(1, true);
+        cluster.pass(VOTE, &[1, 2, 3]);
+        cluster.claim(4, true);
+        cluster.pass(MS * 500, &[4, 5]);
+        return_to(&mut cluster, 3, true);
+        cluster.pass(VOTE / 2, &[3, 4, 5]);
+        assert_eq!(cluster.holders(), [0; 0]);
+        cluster.pass(VOTE, &[3, 4, 5]);
+        assert_eq!(cluster.holders(), [4]);
+    }
+
+    #[test]
+    fn a_node_that_returns_renews_the_lease_of_the_holder_at_once() {
+        let mut cluster = Cluster::new(3);
+        cluster.claim(1, true);
+        cluster.pass(VOTE, &[1, 2, 3]);
+        return_to(&mut cluster, 3, true);
+        for _ in 0..100 {
+            cluster.pass(MS * 100, &[1, 3]);
+            assert_eq!(cluster.holders(), [1]);
+        }
     }
 
     #[test]

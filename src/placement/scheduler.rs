@@ -47,6 +47,8 @@ pub struct Definition {
     pub order: RolloutOrder,
     /// An instance starts for one event, so a node has permits only where the plan gives it some.
     pub is_job: bool,
+    /// Each node that can run it has one instance, whatever the demand.
+    pub is_global: bool,
 }
 
 impl Definition {
@@ -68,6 +70,36 @@ impl Definition {
             fingerprint: fingerprint.into(),
             order: component.rollout.order,
             is_job: component.kind == Kind::Job,
+            is_global: component.is_global && component.kind != Kind::Job,
+        }
+    }
+
+    fn needs(&self) -> Needs<'_> {
+        Needs {
+            engine: self.engine,
+            constraints: Cow::Borrowed(&self.constraints),
+            reserve: self.reserve,
+        }
+    }
+
+    /// Its limits of scale. Those of a global component are the number of nodes that may have an instance.
+    fn rule(&self, nodes: &BTreeMap<NodeId, Node>, running: &BTreeMap<NodeId, Running>) -> Rule {
+        if !self.is_global || self.rule.max == 0 {
+            return self.rule;
+        }
+        let has_one = |(id, node): &(&NodeId, &Node)| {
+            let may_run = match node.mode {
+                NodeMode::Active => self.needs().lack(node).is_none(),
+                NodeMode::Cordoned => running.get(id).is_some_and(|there| there.ready > 0),
+                NodeMode::Draining => false,
+            };
+            may_run && node.presence.keeps_instances()
+        };
+        let count = u32::try_from(nodes.iter().filter(has_one).count()).unwrap_or(u32::MAX);
+        Rule {
+            min: count,
+            max: count.max(1),
+            ..self.rule
         }
     }
 
@@ -265,6 +297,9 @@ impl Scheduler {
             .collect();
         let elections: Vec<NodeId> = moved.into_iter().filter(|id| !same(id)).collect();
         self.nodes = nodes;
+        let is_global = |entry: &Entry| (entry.observed.definition.iter()).any(|one| one.is_global);
+        let global = self.entries.iter().filter(|(_, entry)| is_global(entry));
+        self.touched.extend(global.map(|(name, _)| name.clone()));
         if !elections.is_empty() {
             self.elect(&elections);
             // The nodes that can serve a component may have changed too.
@@ -408,6 +443,7 @@ impl Scheduler {
             return;
         };
         let published_counts = &entry.observed.wanted;
+        let rule = definition.rule(&self.nodes, &entry.observed.running);
         if entry.owner == Some(self.me) {
             let most = published_counts
                 .values()
@@ -417,16 +453,16 @@ impl Scheduler {
                 .max(entry.wanted.count);
             let scale = entry
                 .scale
-                .get_or_insert_with(|| Scale::resume(&definition.rule, most, now));
+                .get_or_insert_with(|| Scale::resume(&rule, most, now));
             let demand = entry
                 .observed
                 .running
                 .values()
                 .fold(0_u32, |sum, node| sum.saturating_add(node.events));
-            scale.handle(&definition.rule, demand, now);
+            scale.handle(&rule, demand, now);
             let (count, because) = scale.wanted();
             entry.wanted = DesiredCount { count, because };
-            entry.due = scale.poll_timeout(&definition.rule);
+            entry.due = scale.poll_timeout(&rule);
         } else {
             entry.scale = None;
             let by = entry.owner.and_then(|owner| published_counts.get(&owner));
@@ -452,13 +488,13 @@ impl Scheduler {
             if by.is_some() {
                 entry.kept = None;
             }
-            if entry.wanted.count < definition.rule.min {
+            if entry.wanted.count < rule.min {
                 entry.wanted = DesiredCount {
-                    count: definition.rule.min,
+                    count: rule.min,
                     because: ScaleReason::Minimum,
                 };
             }
-            entry.wanted.count = entry.wanted.count.min(definition.rule.max);
+            entry.wanted.count = entry.wanted.count.min(rule.max);
         }
         let has_published = entry.owner == Some(self.me)
             || entry
@@ -604,7 +640,8 @@ impl Scheduler {
         let last = kept_last.map_or(0, |(id, count)| if id == self.me { count } else { 0 });
         let definition = entry.observed.definition.as_ref();
         let (min, max) = definition.map_or((0, 0), |definition| {
-            (definition.rule.min, definition.rule.max)
+            let rule = definition.rule(&self.nodes, &entry.observed.running);
+            (rule.min, rule.max)
         });
         let is_strict = definition.is_some_and(|one| one.singleton == Singleton::Strict);
         NodeTarget {
@@ -691,11 +728,7 @@ impl Scheduler {
         if wanted == 0 || lacks_majority || !self.planner.targets(name).is_empty() {
             return None;
         }
-        let needs = Needs {
-            engine: definition.engine,
-            constraints: Cow::Borrowed(&definition.constraints),
-            reserve: definition.reserve,
-        };
+        let needs = definition.needs();
         let has_some = |id: &NodeId| {
             let here = entry.observed.running.get(id).copied().unwrap_or_default();
             here.ready + here.starting > 0

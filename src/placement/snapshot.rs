@@ -108,6 +108,11 @@ impl PlacementSnapshot {
             .is_none_or(|planned| self.misfit(needs, planned).is_none())
     }
 
+    /// Why a known node takes no instance, as the end of a sentence about it.
+    pub fn refusal(&self, node: NodeId, needs: &Needs<'_>) -> Option<String> {
+        Some(needs.misfit(&self.0.get(&node)?.node)?.to_string())
+    }
+
     /// Whether a known node could run an instance if it were empty.
     pub fn fits_anywhere(&self, needs: &Needs<'_>) -> bool {
         let mut acting = self.0.values().filter(|one| one.node.presence.can_act());

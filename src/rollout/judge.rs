@@ -17,6 +17,9 @@ const HEALTHY_AFTER: Duration = Duration::from_secs(10);
 /// after about a second.
 const FAILED_STARTS: u32 = 3;
 
+/// What is added to the problem of a revision that differs from a good one only in its settings.
+pub(super) const SETTINGS_ADVICE: &str = "; the definition is one that worked, so look at the settings that changed since: `maelctl cfg ls`";
+
 /// What was observed of the current definition.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Observation {
@@ -66,10 +69,7 @@ pub fn decide(
                 None => all.iter().count() == 1 && !observed.serving.is_empty(),
             };
             if is_setting {
-                problem.push_str(
-                    "; the definition is one that worked, so look at the settings that changed \
-                     since: `maelctl cfg ls`",
-                );
+                problem.push_str(SETTINGS_ADVICE);
             }
             (Outcome::Failed { problem }, back_to.filter(|_| !is_setting))
         }
@@ -105,7 +105,7 @@ fn judge(
     let Some(revision) = all.get(number) else {
         return Verdict::Open;
     };
-    if revision.is_healthy() {
+    if revision.is_healthy() || revision.has_errors() {
         return Verdict::Settled;
     }
     if let Some(ready) = observed.ready {

@@ -6,10 +6,12 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use crate::model::trial::TRIAL_MAX;
 use crate::planted::{self, Bug};
 use crate::time::Wall;
 
@@ -52,7 +54,7 @@ impl fmt::Display for ChangeReason {
     }
 }
 
-/// How the rollout of a revision ended.
+/// How the rollout of a revision ended. The order matters: if copies disagree, the greater value wins.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Outcome {
@@ -60,6 +62,20 @@ pub enum Outcome {
     Failed { problem: String },
     /// An instance of it served for a while.
     Healthy,
+    /// It has passed its trial: its answers are no worse than those of the revision before.
+    Proven,
+    /// It has failed its trial.
+    Errors { problem: String },
+}
+
+impl Outcome {
+    /// Why the revision does not work.
+    pub fn problem(&self) -> Option<&String> {
+        match self {
+            Self::Failed { problem } | Self::Errors { problem } => Some(problem),
+            Self::Healthy | Self::Proven => None,
+        }
+    }
 }
 
 /// One definition in the history of a component.
@@ -86,13 +102,19 @@ impl Revision {
         Wall(self.at)
     }
 
-    /// Whether it has served.
+    /// Whether it has served, and has not failed its trial.
     pub fn is_healthy(&self) -> bool {
-        self.outcome == Some(Outcome::Healthy)
+        matches!(self.outcome, Some(Outcome::Healthy | Outcome::Proven))
     }
 
+    /// Whether its instances did not start.
     pub fn has_failed(&self) -> bool {
         matches!(self.outcome, Some(Outcome::Failed { .. }))
+    }
+
+    /// Whether it has failed its trial.
+    pub fn has_errors(&self) -> bool {
+        matches!(self.outcome, Some(Outcome::Errors { .. }))
     }
 }
 
@@ -229,7 +251,11 @@ impl Revisions {
     pub fn conclude(&mut self, fingerprint: &str, why: &ChangeReason, serves: bool) {
         if let ChangeReason::Rollback { of, problem, .. } = why {
             let problem = problem.clone();
-            self.mark(*of, Outcome::Failed { problem });
+            let outcome = match self.get(*of).is_some_and(Revision::is_healthy) {
+                true => Outcome::Errors { problem },
+                false => Outcome::Failed { problem },
+            };
+            self.mark(*of, outcome);
         }
         let open = self
             .newest_of(fingerprint)
@@ -240,7 +266,7 @@ impl Revisions {
     }
 
     /// Records the outcome of a revision. Returns false if the revision is unknown, or if its
-    /// recorded outcome is as good or better.
+    /// recorded outcome is as great or greater.
     pub fn mark(&mut self, number: u32, outcome: Outcome) -> bool {
         let found = self
             .revisions
@@ -252,6 +278,15 @@ impl Revisions {
         };
         revision.outcome = Some(outcome);
         true
+    }
+
+    /// Whether the answers of a revision that has been the current one for `age` are still judged. A first
+    /// revision has nothing to be compared with.
+    pub fn is_on_trial(&self, number: u32, age: Duration) -> bool {
+        let is_open = |one: &Revision| matches!(one.outcome, None | Some(Outcome::Healthy));
+        age < TRIAL_MAX
+            && self.get(number).is_some_and(is_open)
+            && self.iter().any(|one| one.number < number)
     }
 
     /// Oldest first.
@@ -275,7 +310,7 @@ impl Revisions {
     /// that did not fail, and that `is_other` accepts: a revision may differ only in its settings.
     pub fn before(&self, number: u32, is_other: impl Fn(&Revision) -> bool) -> Option<&Revision> {
         self.others_before(number)
-            .filter(|revision| !revision.has_failed())
+            .filter(|revision| !revision.has_failed() && !revision.has_errors())
             .find(|revision| is_other(revision))
     }
 
@@ -284,8 +319,16 @@ impl Revisions {
     pub fn good_before(&self, number: u32, serving: &BTreeSet<String>) -> Option<&Revision> {
         let takes_any = planted::is(Bug::BackToUntried);
         self.others_before(number).find(|revision| {
-            revision.is_healthy() || serving.contains(&revision.fingerprint) || takes_any
+            let serves = serving.contains(&revision.fingerprint) && !revision.has_errors();
+            revision.is_healthy() || serves || takes_any
         })
+    }
+
+    /// The newest revision before `number` that has another definition, one of these fingerprints, and has not
+    /// failed its trial.
+    pub fn newest_before(&self, number: u32, fingerprints: &BTreeSet<String>) -> Option<&Revision> {
+        self.others_before(number)
+            .find(|one| fingerprints.contains(&one.fingerprint) && !one.has_errors())
     }
 
     fn others_before(&self, number: u32) -> impl Iterator<Item = &Revision> {

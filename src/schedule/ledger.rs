@@ -161,12 +161,14 @@ impl Run {
         (self.id(), self.attempt)
     }
 
-    /// If two copies of a run differ, the one with the greater rank wins.
-    fn rank(&self) -> (u32, bool, Option<(Holder, Wall)>, Wall, Cause) {
+    /// If two copies of a run differ, the one with the greater rank wins. Of two holders that is the
+    /// later one: it did not see the record of the other, which probably stood still and has sent
+    /// nothing.
+    fn rank(&self) -> (u32, bool, Option<(Wall, Holder)>, Wall, Cause) {
         (
             self.attempt,
             self.is_taken_over,
-            self.held,
+            self.held.map(|(holder, since)| (since, holder)),
             self.due,
             self.cause,
         )
@@ -437,6 +439,11 @@ impl Ledger {
             open.attempt > run.attempt || is_other
         }) || self.is_done(run.id())
             || self.ended.iter().any(replaced)
+    }
+
+    /// Whether this attempt of a run, or a later one, has ended, however it did.
+    pub fn has_ended(&self, run: &Run) -> bool {
+        (self.ended.iter()).any(|ended| ended.id() == run.id() && ended.attempt >= run.attempt)
     }
 
     /// Adds a run, or replaces the previous attempt of it.

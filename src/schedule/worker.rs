@@ -478,7 +478,7 @@ impl Worker {
                 // Others may have taken it for lost, and it goes on.
                 Phase::Sent => ledger.is_superseded(run),
                 Phase::Unclaimed | Phase::Claimed(_) | Phase::Due(_) => {
-                    is_forgotten || ledger.is_superseded(run)
+                    is_forgotten || ledger.is_superseded(run) || ledger.has_ended(run)
                 }
             }
         };

@@ -33,6 +33,7 @@ impl Cluster {
         let window = SECOND * 5;
         let definition = Definition {
             is_job: false,
+            is_global: false,
             rule: Rule {
                 target: number(7),
                 limit: number(10),
@@ -217,6 +218,25 @@ fn demand_anywhere_is_summed_up_by_one_node_and_divided_among_all() {
             .values()
             .all(|scheduler| scheduler.entries.is_empty())
     );
+}
+
+#[test]
+fn a_global_component_has_one_instance_on_each_node_whatever_their_sizes_and_the_demand() {
+    let mut cluster = Cluster::new(5);
+    cluster.definition.is_global = true;
+    cluster.definition.max_per_node = NonZeroU32::MIN;
+    let large = cluster.nodes.get_mut(&NodeId(1)).expect("a node");
+    large.weight = large
+        .weight
+        .saturating_mul(NonZeroU32::new(50).expect("not zero"));
+    cluster.update_nodes();
+    cluster.demand(1, 700);
+    let counts = |cluster: &Cluster| {
+        Vec::from_iter(cluster.targets.values().map(|one| (one.count, one.warm)))
+    };
+    assert_eq!(counts(&cluster), [(1, 1); 5]);
+    cluster.kill(NodeId(3));
+    assert_eq!(counts(&cluster), [(1, 1); 4]);
 }
 
 #[test]

@@ -185,6 +185,48 @@ fn what_others_fired_while_this_node_stood_still_is_not_fired_again() {
 }
 
 #[test]
+fn a_run_that_has_failed_elsewhere_while_this_node_stood_still_is_not_fired_again() {
+    let mut node = Node::new(json!({}));
+    node.at(10, Input::Fetched(None));
+    assert_eq!(node.at(59_900, Input::Tick), ["record"]);
+    assert_eq!(node.recorded(59_910), [""; 0]);
+    node.facts.current_since = None;
+    assert_eq!(node.at(74_000, Input::Tick), [""; 0]);
+    node.facts.current_since = Some(Mono(76_000_000_000));
+    assert_eq!(node.at(76_000, Input::Tick), ["fetch from 2"]);
+    let mut theirs = node.facts.ledger.clone().expect("recorded runs");
+    let failed = Outcome::with_problem(Status::Failed, "");
+    theirs.end(&node.run(60), Wall(NOON + 62_000), failed);
+    assert_eq!(node.at(76_010, Input::Fetched(Some(theirs))), ["record"]);
+    assert_eq!(node.recorded(76_020), [""; 0]);
+    assert_eq!(node.at(76_200, Input::Tick), [""; 0]);
+}
+
+#[test]
+fn a_write_that_hung_does_not_take_a_run_from_the_node_that_has_sent_it_meanwhile() {
+    // Whichever of the two has the greater ID.
+    for other in [0, 2].map(NodeId) {
+        let mut node = Node::new(json!({}));
+        node.at(10, Input::Fetched(None));
+        assert_eq!(node.at(59_900, Input::Tick), ["record"]);
+        node.facts.members = [(other, Some(1))].into();
+        assert_eq!(node.recorded(74_000), [format!("fetch from {}", other.0)]);
+        let other = Holder {
+            node: other,
+            incarnation: 1,
+        };
+        let mut under_way = node.run(60);
+        under_way.held = Some((other, Wall(NOON + 63_000)));
+        let mut theirs = node.facts.ledger.clone().expect("recorded runs");
+        theirs.set(under_way.clone());
+        assert_eq!(node.at(74_110, Input::Fetched(Some(theirs))), ["record"]);
+        assert_eq!(node.recorded(74_120), [""; 0]);
+        assert_eq!(node.at(74_300, Input::Tick), [""; 0]);
+        assert_eq!(node.run(60), under_way);
+    }
+}
+
+#[test]
 fn a_node_that_stood_still_while_it_released_the_partition_asks_before_it_sends() {
     let mut node = Node::new(json!({}));
     node.at(10, Input::Fetched(None));
