@@ -33,6 +33,10 @@ pub enum Subject {
     Setting(String),
     /// By name.
     Node(String),
+    /// By name.
+    Project(String),
+    /// By name.
+    Alert(String),
 }
 
 impl Subject {
@@ -45,6 +49,8 @@ impl Subject {
             Self::Source(name) => ("source", name),
             Self::Setting(name) => ("setting", name),
             Self::Node(name) => ("node", name),
+            Self::Project(name) => ("project", name),
+            Self::Alert(name) => ("alert", name),
         }
     }
 }

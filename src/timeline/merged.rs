@@ -6,6 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
+use serde::{Deserialize, Serialize};
+
 use crate::id::NodeId;
 use crate::time::Wall;
 use crate::timeline::{Block, Entry, KEPT, Subject};
@@ -15,7 +17,7 @@ use crate::timeline::{Block, Entry, KEPT, Subject};
 const GONE_MAX: usize = 16;
 
 /// An entry and the node that wrote it.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EventRecord {
     pub node: NodeId,
     pub name: String,
@@ -35,6 +37,8 @@ pub struct Filter {
     pub nodes: BTreeSet<String>,
     /// Entries from this time on.
     pub since: Option<Wall>,
+    /// Entries up to this time.
+    pub until: Option<Wall>,
 }
 
 impl Filter {
@@ -50,6 +54,7 @@ impl Filter {
             .is_none_or(|component| record.entry.component.as_ref() == Some(component))
             && (self.nodes.is_empty() || is_by() || is_about())
             && self.since.is_none_or(|since| record.entry.at >= since)
+            && self.until.is_none_or(|until| record.entry.at <= until)
     }
 }
 

@@ -3,6 +3,7 @@
 //! Knows nothing of other nodes.
 
 use std::collections::VecDeque;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
@@ -23,6 +24,10 @@ pub const BLOCKS: usize = 32;
 
 /// How many entries are kept per node.
 pub const KEPT: usize = BLOCKS * BLOCK_ENTRIES;
+
+/// A clock that is set back by more than this was wrong before. Entries then have the new time, or a search
+/// by time would not find them.
+const SET_BACK_MAX: Duration = Duration::from_secs(60);
 
 /// Consecutive entries of one node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -87,10 +92,11 @@ impl Ring {
     }
 
     /// Adds an entry. Returns the block that holds it, and the index of that block among
-    /// [`BLOCKS`]. If the clock was set back, the entry gets the time of the last one, so that the
+    /// [`BLOCKS`]. If the clock was set back a little, the entry gets the time of the last one, so that the
     /// order is kept.
     pub fn push(&mut self, mut entry: Entry) -> (u64, &Block) {
         let last = self.blocks.back().and_then(|block| block.entries.last());
+        let last = last.filter(|last| last.at.since(entry.at) <= SET_BACK_MAX);
         entry.at = entry.at.max(last.map_or(Wall(0), |last| last.at));
         let is_full =
             |block: &Block| block.entries.len() >= BLOCK_ENTRIES || self.bytes >= BLOCK_BYTES;
@@ -170,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_was_set_back_keeps_the_order() {
+    fn a_clock_that_was_set_back_keeps_the_order_unless_it_was_far_ahead() {
         let mut ring = Ring::new(7, "n0");
         ring.push(entry(50, "a"));
         let block = ring.push(entry(20, "b")).1;
@@ -182,5 +188,7 @@ mod tests {
                 .collect::<Vec<_>>(),
             [50, 50]
         );
+        ring.push(entry(1 << 40, "a clock that is far ahead"));
+        assert_eq!(ring.push(entry(60, "c")).1.entries[3].at, Wall(60));
     }
 }

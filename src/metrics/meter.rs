@@ -1,0 +1,277 @@
+//! Where the data plane counts the requests of one revision on one node. A good answer takes no lock.
+
+use std::collections::VecDeque;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use super::histogram::{BUCKETS, bucket};
+use super::{Histogram, Sums};
+use crate::model::trial::{CLIENTS, LAST_ANSWERS, Tally, Usual};
+
+/// How a request ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Class {
+    /// 2xx, or a change of the protocol.
+    Success,
+    Redirect,
+    ClientError,
+    ServerError,
+    /// No instance answered.
+    Unanswered,
+}
+
+impl Class {
+    /// The names of all classes, in their order.
+    pub const NAMES: [&str; 5] = ["2xx", "3xx", "4xx", "5xx", "none"];
+
+    pub fn of(status: u16) -> Self {
+        match status {
+            ..300 => Self::Success,
+            300..400 => Self::Redirect,
+            400..500 => Self::ClientError,
+            500.. => Self::ServerError,
+        }
+    }
+}
+
+/// Whose request an instance has failed, as a hash.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Sender {
+    /// The address of a client, or the name of a caller.
+    Client(u64),
+    /// A run or a message. It counts once, however often it is tried.
+    Event(u64),
+}
+
+/// The counters of one revision on one node.
+#[derive(Debug)]
+pub struct Meter {
+    /// The fingerprint of the revision; empty for the requests that no instance answered.
+    pub fingerprint: String,
+    classes: [AtomicU32; 5],
+    buckets: [AtomicU32; BUCKETS],
+    micros: AtomicU64,
+    /// The good answers of the [`Tally`].
+    good: AtomicU64,
+    has_visitors: AtomicBool,
+    rare: Mutex<Rare>,
+}
+
+/// What is not counted for each request.
+#[derive(Debug, Default)]
+struct Rare {
+    sums: Sums,
+    /// Without its good answers.
+    tally: Tally,
+    /// The last failures: who sent each, and how many answers there were by then.
+    last: VecDeque<(Sender, u64)>,
+}
+
+/// A request that the standby has. It does not count if it is dropped before its end.
+#[derive(Debug)]
+pub struct Question<'a> {
+    meter: &'a Meter,
+    is_answered: Option<bool>,
+}
+
+impl Question<'_> {
+    /// `is_answered`: with a status below 500.
+    pub fn end(mut self, is_answered: bool) {
+        self.is_answered = Some(is_answered);
+    }
+}
+
+impl Drop for Question<'_> {
+    fn drop(&mut self) {
+        let tally = &mut self.meter.rare().tally;
+        // The tally may have begun anew meanwhile.
+        tally.asked = tally
+            .asked
+            .saturating_sub(u64::from(self.is_answered.is_none()));
+        tally.failed_too = tally
+            .failed_too
+            .saturating_sub(u64::from(self.is_answered != Some(false)));
+    }
+}
+
+impl Default for Meter {
+    fn default() -> Self {
+        Self::new(String::new())
+    }
+}
+
+impl Meter {
+    pub fn new(fingerprint: String) -> Self {
+        Self {
+            fingerprint,
+            classes: Default::default(),
+            buckets: std::array::from_fn(|_| AtomicU32::new(0)),
+            micros: AtomicU64::new(0),
+            good: AtomicU64::new(0),
+            has_visitors: AtomicBool::new(false),
+            rare: Mutex::default(),
+        }
+    }
+
+    fn rare(&self) -> MutexGuard<'_, Rare> {
+        self.rare.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Counts a request that has ended after `time`.
+    pub fn count(&self, class: Class, time: Duration) {
+        let micros = micros(time);
+        self.classes[class as usize].fetch_add(1, Relaxed);
+        self.buckets[bucket(micros)].fetch_add(1, Relaxed);
+        self.micros.fetch_add(micros, Relaxed);
+    }
+
+    /// Counts an instance for which requests have waited, with the times for its image, start and readiness.
+    pub fn count_cold_start(&self, phases: [Duration; 3]) {
+        self.rare().sums.add(&Sums {
+            cold_starts: 1,
+            cold_micros: phases.map(micros),
+            ..Sums::default()
+        });
+    }
+
+    pub fn count_processor(&self, time: Duration) {
+        let sum = &mut self.rare().sums.processor_micros;
+        *sum = sum.saturating_add(micros(time));
+    }
+
+    /// Returns what was counted since the last call. The [`Tally`] stays.
+    pub fn take(&self) -> Sums {
+        // Most counters are zero, and to read one is cheaper than to swap it.
+        let take = |counter: &AtomicU32| match counter.load(Relaxed) {
+            0 => 0,
+            _ => u64::from(counter.swap(0, Relaxed)),
+        };
+        let buckets = (0..).zip(self.buckets.iter().map(take));
+        Sums {
+            classes: self.classes.each_ref().map(take),
+            times: Histogram(buckets.filter(|(_, count)| *count > 0).collect()),
+            micros: self.micros.swap(0, Relaxed),
+            ..std::mem::take(&mut self.rare().sums)
+        }
+    }
+
+    /// Records that the revision gets requests of clients, and not only runs and messages.
+    pub fn note_visitor(&self) {
+        if !self.has_visitors() {
+            self.has_visitors.store(true, Relaxed);
+        }
+    }
+
+    pub fn has_visitors(&self) -> bool {
+        self.has_visitors.load(Relaxed)
+    }
+
+    /// Adds a good answer to the [`Tally`].
+    pub fn tally_good(&self) {
+        self.good.fetch_add(1, Relaxed);
+    }
+
+    /// Adds a failure to the [`Tally`]: a 5xx, a broken connection, or no answer in time.
+    pub fn tally_failure(&self, sender: Sender) {
+        let Rare { tally, last, .. } = &mut *self.rare();
+        let hash = match sender {
+            Sender::Event(_) if last.iter().any(|(known, _)| *known == sender) => return,
+            Sender::Event(hash) | Sender::Client(hash) => hash,
+        };
+        tally.failed += 1;
+        if tally.clients.len() < CLIENTS {
+            // Enough to tell a few clients apart, and too little to find their addresses.
+            tally.clients.insert(hash as u16);
+        }
+        if last.len() as u64 == LAST_ANSWERS {
+            last.pop_front();
+        }
+        last.push_back((sender, self.good.load(Relaxed) + tally.failed));
+    }
+
+    /// Adds to the [`Tally`] that the standby gets a request that this revision has failed. Until the standby has
+    /// answered, it counts as failing too: in an outage both may hang.
+    pub fn ask_standby(&self) -> Question<'_> {
+        let tally = &mut self.rare().tally;
+        tally.asked += 1;
+        tally.failed_too += 1;
+        Question {
+            meter: self,
+            is_answered: None,
+        }
+    }
+
+    pub fn tally(&self) -> Tally {
+        Tally {
+            good: self.good.load(Relaxed),
+            ..self.rare().tally.clone()
+        }
+    }
+
+    /// Begins a new [`Tally`].
+    pub fn reset_tally(&self) {
+        self.forget_failures();
+        self.good.store(0, Relaxed);
+    }
+
+    /// Keeps only the good answers of the [`Tally`].
+    pub fn forget_failures(&self) {
+        let mut rare = self.rare();
+        rare.tally = Tally::default();
+        rare.last.clear();
+    }
+
+    /// The [`Tally`] as a measure for the next revision.
+    pub fn usual(&self) -> Usual {
+        let rare = self.rare();
+        let answers = self.good.load(Relaxed) + rare.tally.failed;
+        let is_recent = |(_, number): &&(Sender, u64)| number + LAST_ANSWERS > answers;
+        Usual {
+            answers,
+            failed: rare.tally.failed,
+            last_failed: rare.last.iter().filter(is_recent).count() as u64,
+        }
+    }
+}
+
+fn micros(time: Duration) -> u64 {
+    let seconds = time.as_secs().saturating_mul(1_000_000);
+    seconds.saturating_add(u64::from(time.subsec_micros()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_threads_count_while_the_meter_is_emptied_is_taken_once() {
+        let (meter, mut all) = (Meter::default(), Sums::default());
+        std::thread::scope(|scope| {
+            let count =
+                || (0..20_000).for_each(|_| meter.count(Class::of(503), Duration::from_micros(7)));
+            let threads = [scope.spawn(count), scope.spawn(count)];
+            while !threads.iter().all(|thread| thread.is_finished()) {
+                all.append(&meter.take());
+            }
+        });
+        all.append(&meter.take());
+        assert_eq!(
+            (all.errors(), all.times.count(), all.micros),
+            (40_000, 40_000, 280_000)
+        );
+    }
+
+    #[test]
+    fn the_attempts_of_one_run_are_one_failure_and_those_of_a_client_are_many() {
+        let meter = Meter::default();
+        for _ in 0..4 {
+            meter.tally_failure(Sender::Event(1));
+            meter.tally_failure(Sender::Client(2));
+        }
+        assert_eq!((meter.tally().failed, meter.tally().clients.len()), (5, 2));
+        (0..18).for_each(|_| meter.tally_good());
+        assert_eq!((meter.usual().answers, meter.usual().last_failed), (23, 2));
+    }
+}
