@@ -7,6 +7,8 @@
 pub mod api;
 pub mod client;
 #[cfg(feature = "daemon")]
+pub mod page;
+#[cfg(feature = "daemon")]
 pub mod server;
 
 pub use api::{ApiError, Code};

@@ -6,30 +6,45 @@
 
 use crate::time::Wall;
 
+mod alert;
 mod error;
 mod invoke;
+mod overview;
+mod project;
 mod query;
 mod queue;
 mod rollout;
 mod schedule;
 mod view;
+mod volume_move;
 
+pub use alert::{AlertSpec, AlertTested, AlertView};
 pub use error::{ApiError, Code};
 pub(crate) use invoke::{ARGUMENTS, CALL, STATUS, TIMING, arguments, pack, unpack};
 pub use invoke::{CallView, Invoke, OUTPUTS, Timing};
+pub use overview::{
+    ComponentSummary, EventSummary, History, HistoryPoint, HistoryQuery, InstanceSummary,
+    NodeSummary, Overview, ProblemView, QueueSummary, Rates, RecentRates, RunSummary,
+    ScheduleSummary, Usage,
+};
+pub use project::{
+    Action, BlobList, ComponentSpec, PlannedChange, ProjectPlan, ProjectSpec, ProjectView,
+    ReleaseQuery,
+};
 pub use query::{
     ComponentQuery, DeleteSettingQuery, EVENTS_MAX, EventQuery, INVOKE_TIMEOUT_MAX, InvokeQuery,
-    LogQuery, ModeQuery, NEXT_MAX, NextQuery, PEEK_MAX, PeekQuery, PurgeQuery, PutQuery,
+    LogQuery, ModeQuery, NEXT_MAX, NextQuery, PEEK_MAX, PeekQuery, PortQuery, PurgeQuery, PutQuery,
     PutSettingQuery, RedriveQuery, TAIL_MAX, UndoQuery, VolumeQuery,
 };
 pub use queue::{MessageView, PEEK_BODY, Peeked, Purged, QueueView, Redriven};
-pub use rollout::{PlanNode, PlanView, RevisionView, RolloutNode, RolloutView};
+pub use rollout::{PlanNode, PlanView, RevisionView, RolloutNode, RolloutView, TrialView};
 pub use schedule::{NextView, RunView};
 pub use view::{
     API_VERSION, CfgView, Change, ComponentView, ConflictView, EventView, HomeView, InstanceView,
     List, LogLine, NodeMemory, NodeView, PollerView, Problem, PutAnswer, Removed, SourceView,
     VersionView, VolumeView,
 };
+pub use volume_move::{MoveQuery, MoveState, MoveView};
 
 /// The largest request body in bytes. A definition may have 256 KiB as JSON; 1 MiB leaves room for
 /// white space and escapes.
@@ -38,6 +53,12 @@ pub const BODY_MAX: usize = 1024 * 1024;
 /// The largest body in bytes of an event given to `invoke`, and of its answer: 6 MiB, what hosted
 /// functions take when they are called directly.
 pub const INVOKE_BODY_MAX: usize = 6 * 1024 * 1024;
+
+/// The header `Upgrade` of a request that runs a command in an instance.
+pub const EXEC_PROTOCOL: &str = "maelstrom-exec";
+
+/// The header `Upgrade` of a request for a connection to a port of a component.
+pub const TCP_PROTOCOL: &str = "tcp";
 
 /// Which version of a definition a change is based on.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]

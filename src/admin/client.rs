@@ -1,6 +1,7 @@
 //! The client of the admin API: a method for each request.
 
 use std::io;
+use std::num::NonZeroU16;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -9,23 +10,32 @@ use serde_json::Value;
 
 use crate::admin::api::{
     self, ApiError, CallView, CfgView, ComponentQuery, ComponentView, DeleteSettingQuery,
-    EventQuery, Expect, InstanceView, Invoke, InvokeQuery, List, LogQuery, ModeQuery, NextQuery,
-    NextView, NodeView, PeekQuery, Peeked, PlanView, PurgeQuery, Purged, PutAnswer, PutQuery,
-    PutSettingQuery, QueueView, RedriveQuery, Redriven, Removed, RevisionView, RolloutView,
-    RunView, STATUS, SourceView, TIMING, Timing, UndoQuery, VersionView, VolumeQuery, VolumeView,
+    EventQuery, Expect, InstanceView, Invoke, InvokeQuery, List, LogQuery, ModeQuery, MoveQuery,
+    MoveView, NextQuery, NextView, NodeView, PeekQuery, Peeked, PlanView, PurgeQuery, Purged,
+    PutAnswer, PutQuery, PutSettingQuery, QueueView, RedriveQuery, Redriven, Removed, RevisionView,
+    RolloutView, RunView, STATUS, SourceView, TIMING, Timing, UndoQuery, VersionView, VolumeQuery,
+    VolumeView,
 };
 use crate::id::{CallId, ComponentName};
 use crate::model::cfg::CfgKey;
 use crate::model::node_mode::NodeMode;
+use crate::session::Exec;
 
+mod alerts;
 mod connect;
 mod http_client;
+mod projects;
+mod ssh;
 mod stream;
 mod target;
 
 pub use http_client::Client;
+pub use ssh::{DIAL_COMMAND, serve_stdio};
 pub use stream::{BodyStream, EventStream, LineStream, LogStream};
 pub use target::{Target, TargetError};
+
+/// A connection to a node that no longer speaks HTTP.
+pub type Connection = hyper_util::rt::TokioIo<hyper::upgrade::Upgraded>;
 
 /// What is added to the timeout of an `invoke`, so that the node's own refusal still arrives.
 const INVOKE_GRACE: Duration = Duration::from_secs(2);
@@ -331,8 +341,30 @@ impl Client {
         .await
     }
 
+    /// Begins to move a volume to a node. The move goes on after the answer.
+    pub async fn move_volume(&self, name: &str, node: &str) -> Result<MoveView, ClientError> {
+        let (path, node) = (["volumes", name, "move"], node.to_owned());
+        self.edit(Method::POST, &path, &MoveQuery { node }, "", &Expect::Any)
+            .await
+    }
+
+    /// The last move of a volume.
+    pub async fn volume_move(&self, name: &str) -> Result<MoveView, ClientError> {
+        self.get(&["volumes", name, "move"], &()).await
+    }
+
     pub async fn nodes(&self) -> Result<List<NodeView>, ClientError> {
         self.get(&["nodes"], &()).await
+    }
+
+    /// The state of the whole cluster.
+    pub async fn overview(&self) -> Result<api::Overview, ClientError> {
+        self.get(&["overview"], &()).await
+    }
+
+    /// The requests of all components in the last minutes.
+    pub async fn rates(&self) -> Result<api::RecentRates, ClientError> {
+        self.get(&["rates"], &()).await
     }
 
     /// One node, by name or id.
@@ -381,6 +413,11 @@ impl Client {
         self.stream(&["logs", component], query).await
     }
 
+    /// The logs of the components that the query names, or of all.
+    pub async fn all_logs(&self, query: &LogQuery) -> Result<LogStream, ClientError> {
+        self.stream(&["logs"], query).await
+    }
+
     /// What the cluster knows, as a file for `maelstromd restore`.
     pub async fn backup(&self) -> Result<BodyStream, ClientError> {
         let request = self.request(Method::GET, &["backup"], &(), "")?;
@@ -408,6 +445,27 @@ impl Client {
     fn call_id(&self) -> Result<&str, ApiError> {
         let id = self.call.as_ref().map(CallId::as_str);
         id.ok_or_else(|| ApiError::invalid("this client gives no id to its requests"))
+    }
+
+    /// Runs a command in a component or instance. The connection carries the frames of [`crate::session`].
+    pub async fn exec(&self, name: &str, exec: &Exec) -> Result<Connection, ClientError> {
+        let body = serde_json::json!(exec).to_string();
+        let request = self.request(Method::POST, &["exec", name], &(), body)?;
+        let limit = http_client::ANSWER_TIMEOUT;
+        self.upgrade(request, api::EXEC_PROTOCOL, limit).await
+    }
+
+    /// Opens a connection to a port of a component, which may have to start first.
+    pub async fn connect_to(
+        &self,
+        name: &str,
+        port: NonZeroU16,
+    ) -> Result<Connection, ClientError> {
+        let port = Some(port.get().into());
+        let path = ["components", name, "connect"];
+        let request = self.request(Method::POST, &path, &api::PortQuery { port }, "")?;
+        self.upgrade(request, api::TCP_PROTOCOL, INVOKE_LONGEST)
+            .await
     }
 
     /// Sends an event to a component.

@@ -1,8 +1,8 @@
 //! Serves an API on listening sockets.
 //!
 //! What a request means is the matter of the router that the server is given. Its handlers take
-//! their arguments with the extractors [`Name`], [`Query`], [`Content`], [`Document`], [`Lasting`]
-//! and [`crate::admin::api::Expect`].
+//! their arguments with the extractors [`Name`], [`Query`], [`Content`], [`Document`], [`Lasting`],
+//! [`Upgrade`] and [`crate::admin::api::Expect`].
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -20,7 +20,7 @@ use hyper::service::{Service as _, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpListener, UnixListener};
+use tokio::net::{TcpListener, TcpStream, UnixListener};
 use tokio_util::sync::CancellationToken;
 
 use crate::admin::api::{ApiError, Code};
@@ -31,11 +31,13 @@ mod guard;
 mod lasting;
 mod query;
 mod request;
+mod upgrade;
 
 pub use answer::{Json, etag};
 pub use lasting::Lasting;
 pub use query::Query;
 pub use request::{Content, Document, Name};
+pub use upgrade::{Pending, Upgrade};
 
 use lasting::LastingLimit;
 
@@ -50,8 +52,9 @@ const HEAD_TIMEOUT: Duration = Duration::from_secs(15);
 /// so 64 stay below 400 MiB in the worst case; people and scripts need a handful.
 const CONNECTIONS_MAX: usize = 64;
 
-/// Requests at once that last as long as somebody else wants: `invoke`, and logs and events, which
-/// can be followed. A quarter of the connections is left for people who look what is wrong.
+/// Requests at once that last as long as somebody else wants: `invoke`, `exec`, forwarded ports, and logs
+/// and events, which can be followed. A quarter of the connections is left for people who look what is
+/// wrong.
 const LASTING_MAX: usize = CONNECTIONS_MAX / 4 * 3;
 
 /// How a server treats its clients.
@@ -109,11 +112,25 @@ pub fn serve(
     Server::spawn(connections, run(Arc::new(shared), tcp, unix))
 }
 
+/// Serves one connection to an API like that of [`Options::public`]. It ends when `connections` must.
+pub async fn serve_public(stream: TcpStream, router: Router, connections: Arc<Connections>) {
+    let shared = Shared {
+        options: Options::public("API", Duration::ZERO),
+        router,
+        connections,
+    };
+    connection(Arc::new(shared), stream).await;
+}
+
 async fn run(shared: Arc<Shared>, tcp: Option<TcpListener>, unix: Option<UnixListener>) {
     // Each socket is closed when the server stops, and not only when its requests have ended.
     let tcp = async {
         if let Some(tcp) = tcp {
-            let serve = |(stream, _)| connection(Arc::clone(&shared), stream);
+            let serve = |(stream, _): (TcpStream, _)| {
+                // A terminal sends single keys.
+                let _ = stream.set_nodelay(true);
+                connection(Arc::clone(&shared), stream)
+            };
             shared.connections.accept(|| tcp.accept(), serve).await;
         }
     };
@@ -143,7 +160,8 @@ where
         let answer = answer(request, router.clone(), shared.options.is_public);
         async {
             let mut response = answer.await;
-            if shared.connections.closing().is_cancelled() {
+            let is_upgraded = response.status() == StatusCode::SWITCHING_PROTOCOLS;
+            if shared.connections.closing().is_cancelled() && !is_upgraded {
                 let headers = response.headers_mut();
                 headers.insert(CONNECTION, HeaderValue::from_static("close"));
             }
@@ -153,7 +171,8 @@ where
     let mut http = http1::Builder::new();
     http.timer(TokioTimer::new())
         .header_read_timeout(HEAD_TIMEOUT);
-    let mut serving = std::pin::pin!(http.serve_connection(TokioIo::new(stream), service));
+    let serving = http.serve_connection(TokioIo::new(stream), service);
+    let mut serving = std::pin::pin!(serving.with_upgrades());
     let ended = tokio::select! {
         ended = serving.as_mut() => ended,
         () = shared.connections.lingered() => {

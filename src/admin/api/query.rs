@@ -2,12 +2,13 @@
 //!
 //! The client writes these types, the server reads them and the OpenAPI document lists them.
 
-use serde::{Deserialize, Deserializer, Serialize, de};
+use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use utoipa::IntoParams;
 
 use crate::id::{ComponentName, InstanceId, NodeName, SourceName};
+use crate::time::Wall;
 
-/// The largest `tail` of a log. A whole log has fewer lines unless they are shorter than 100 bytes.
+/// The largest `tail` of a log. A client that wants more asks again with `until`.
 pub const TAIL_MAX: u32 = 100_000;
 
 /// The largest `tail` of the event log: all that a cluster of 150 nodes keeps.
@@ -41,6 +42,16 @@ pub struct PutQuery {
 pub struct UndoQuery {
     /// The number of the revision; without it the revision before the current one.
     pub to: Option<u32>,
+}
+
+/// Of a request for a connection to a component.
+#[derive(Debug, Clone, Default, Serialize, Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+#[serde(default)]
+pub struct PortQuery {
+    /// The port of the component; without it the one that gets its requests.
+    #[param(minimum = 1, maximum = 65535)]
+    pub port: Option<u32>,
 }
 
 /// Of a request that removes a volume.
@@ -149,12 +160,29 @@ pub struct PurgeQuery {
     pub dlq: bool,
 }
 
-/// Of a request for the log of a component.
+/// Of a request for logs. A text or a time that is empty counts as not given.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 #[serde(default)]
 pub struct LogQuery {
-    /// How many of the last lines to send, 100 by default.
+    /// The names of components, with commas between them; without it all. Only for `/v1/logs`.
+    #[serde(deserialize_with = "text")]
+    pub components: Option<String>,
+    /// Send only lines from this time on, in RFC 3339.
+    #[param(value_type = Option<String>)]
+    #[serde(serialize_with = "write_time", deserialize_with = "time")]
+    pub since: Option<Wall>,
+    /// Send only lines up to this time, in RFC 3339. The stream then ends, in spite of `follow`.
+    #[param(value_type = Option<String>)]
+    #[serde(serialize_with = "write_time", deserialize_with = "time")]
+    pub until: Option<Wall>,
+    /// Send only lines that match this regular expression, each with its whole stack trace.
+    #[serde(deserialize_with = "text")]
+    pub grep: Option<String>,
+    /// Send only lines of this run, such as `nightly/2026-11-28T02:00:00Z`.
+    #[serde(deserialize_with = "text")]
+    pub run: Option<String>,
+    /// How many of the last lines to send: 100 by default, and the maximum with `since` or `run`.
     #[param(maximum = 100_000)]
     #[serde(deserialize_with = "at_most::<TAIL_MAX, _>")]
     pub tail: Option<u32>,
@@ -163,7 +191,7 @@ pub struct LogQuery {
     /// Send only lines of this instance, which may be gone already.
     #[param(value_type = Option<String>)]
     pub instance: Option<InstanceId>,
-    /// Send only lines of this stream: `stdout`, `stderr` or `system`.
+    /// Send only lines of this stream: `stdout`, `stderr` or `system`; or `access` for the access log.
     #[serde(deserialize_with = "log_stream")]
     pub stream: Option<String>,
 }
@@ -181,7 +209,15 @@ pub struct EventQuery {
     pub node: Option<NodeName>,
     /// Send only events of the last so many milliseconds, by the clock of the node that answers.
     pub since_ms: Option<u64>,
-    /// How many of the last events to send; without it all.
+    /// Send only events from this time on, in RFC 3339.
+    #[param(value_type = Option<String>)]
+    #[serde(serialize_with = "write_time", deserialize_with = "time")]
+    pub since: Option<Wall>,
+    /// Send only events up to this time, in RFC 3339. The stream then ends, in spite of `follow`.
+    #[param(value_type = Option<String>)]
+    #[serde(serialize_with = "write_time", deserialize_with = "time")]
+    pub until: Option<Wall>,
+    /// How many of the last events to send; without it the maximum.
     #[param(maximum = 100_000)]
     #[serde(deserialize_with = "at_most::<EVENTS_MAX, _>")]
     pub tail: Option<u32>,
@@ -212,12 +248,29 @@ fn at_most<'de, const MAX: u32, D: Deserializer<'de>>(from: D) -> Result<Option<
     number.map(Some).ok_or_else(|| de::Error::custom(wrong()))
 }
 
+fn text<'de, D: Deserializer<'de>>(from: D) -> Result<Option<String>, D::Error> {
+    Ok(Some(String::deserialize(from)?).filter(|text| !text.is_empty()))
+}
+
+fn time<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Wall>, D::Error> {
+    let wrong = || {
+        de::Error::custom("is invalid; use a time such as 2026-01-31T14:05:00Z, and %2B for a plus")
+    };
+    text(from)?
+        .map(|text| Wall::parse(&text).ok_or_else(wrong))
+        .transpose()
+}
+
+fn write_time<S: Serializer>(at: &Option<Wall>, to: S) -> Result<S::Ok, S::Error> {
+    at.map(|at| at.to_string()).serialize(to)
+}
+
 fn log_stream<'de, D: Deserializer<'de>>(from: D) -> Result<Option<String>, D::Error> {
     let stream = String::deserialize(from)?;
     match stream.as_str() {
-        "stdout" | "stderr" | "system" => Ok(Some(stream)),
+        "stdout" | "stderr" | "system" | "access" => Ok(Some(stream)),
         _ => Err(de::Error::custom(
-            "is invalid; use stdout, stderr or system",
+            "is invalid; use stdout, stderr, system or access",
         )),
     }
 }

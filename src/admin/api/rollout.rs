@@ -36,6 +36,19 @@ pub struct RolloutView {
     pub problem: Option<String>,
     /// When the revision became the current one.
     pub updated_at: String,
+    /// Its answers, as long as these may take it back.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub trial: Option<TrialView>,
+}
+
+/// The answers of a revision on trial.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct TrialView {
+    pub answers: u64,
+    /// How many of them were a 5xx, broke off or came too late.
+    pub failed: u64,
+    /// Whether these are far more than the revision before would have failed.
+    pub in_doubt: bool,
 }
 
 /// The part of a rollout on one node.

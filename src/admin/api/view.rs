@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use utoipa::ToSchema;
 
+use super::overview::Usage;
 use super::schedule::RunView;
 use crate::model::instance::InstanceState;
 use crate::model::node_mode::NodeMode;
@@ -125,6 +126,10 @@ pub struct ComponentView {
     /// The only node on which it runs, because its volumes are there or a constraint names it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub home: Option<HomeView>,
+    /// The names of the nodes on which its program listens on every address, so that other machines reach
+    /// it without the node.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub exposed_on: Vec<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub conflict: Option<ConflictView>,
     pub updated_at: String,
@@ -147,6 +152,12 @@ pub struct VolumeView {
     pub components: Vec<String>,
     /// Whether a container has it.
     pub in_use: bool,
+    /// Whether a move has left this copy, or is still writing it. No instance mounts it.
+    #[serde(default)]
+    pub stale: bool,
+    /// Whether a move of the volume is under way.
+    #[serde(default)]
+    pub moving: bool,
 }
 
 /// The node to which a component is bound.
@@ -323,6 +334,9 @@ pub struct NodeView {
     pub age_ms: u64,
     /// `process` or `docker`.
     pub runtime: String,
+    /// Its processor in the words of images, such as `amd64`. Empty if unknown.
+    #[serde(default)]
+    pub processor: String,
     /// How many instances it runs.
     pub instances: u32,
     /// How many components it knows.
@@ -332,6 +346,9 @@ pub struct NodeView {
     pub load: Option<f64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub memory: Option<NodeMemory>,
+    /// The file system of its data directory.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub disk: Option<Usage>,
     /// Where other nodes reach it (UDP).
     pub peer: String,
     /// Whether it is the node that answers.
@@ -378,12 +395,16 @@ pub struct LogLine {
     pub at: String,
     /// The name of the node that has the line.
     pub node: String,
+    /// The name of the component. Empty if the line is about the answer itself: it says that lines are
+    /// missing, or that the range begins before the oldest line that is kept.
+    #[serde(default)]
+    pub component: String,
     /// The id of the instance that wrote the line, or that it is about.
     pub instance: String,
-    /// `stdout`, `stderr` or `system`.
+    /// `stdout`, `stderr`, `system` or `access`.
     pub stream: String,
     pub text: String,
-    /// Set if the line says that the lines of a node are missing.
+    /// Set if the line says that lines of a node are missing.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub missing: bool,
 }
@@ -398,9 +419,9 @@ pub struct EventView {
     /// What happened: `starting`, `ready`, `stopped`, `crashed`, `put`, `down`, ... Later versions
     /// may add kinds.
     pub kind: String,
-    /// The kind of the subject: `component`, `instance`, `source`, `setting` or `node`.
+    /// The kind of the subject: `component`, `instance`, `source`, `setting`, `project`, `alert` or `node`.
     pub what: String,
-    /// The name or id of the subject. Empty if events were lost because the client was too slow.
+    /// The name or id of the subject. Empty for the kind `gap`, which says that events are missing.
     pub subject: String,
     /// The name of the component that it concerns.
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -5,59 +5,76 @@
 use std::io;
 use std::time::Duration;
 
-use bytes::Bytes;
-use http_body_util::Full;
-use hyper::client::conn::http1::{self, SendRequest};
+use super::http_client::RequestBody;
+use http::{Request, Response};
+use hyper::body::Incoming;
+use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
 
-use crate::admin::client::{ClientError, Target};
+use crate::admin::client::{ClientError, Target, ssh};
 
 /// To connect. A node on this machine answers in microseconds, one across the world in a third of a
 /// second; three lost SYN packets are repeated within 7 s, and nobody waits that long for a command
 /// to say so.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Connects; the connection lives until the sender and the body of its answer are dropped.
-pub(super) async fn connect(target: &Target) -> Result<SendRequest<Full<Bytes>>, ClientError> {
-    let opened = async {
-        match target {
-            Target::Tcp { host, port } => {
-                open(TcpStream::connect((host.as_str(), *port)).await?).await
-            }
-            Target::Unix(path) => open(UnixStream::connect(path).await?).await,
+/// A connection to a node, over whichever way.
+pub(super) trait Stream: AsyncRead + AsyncWrite + Unpin + Send + 'static {}
+
+impl<S: AsyncRead + AsyncWrite + Unpin + Send + 'static> Stream for S {}
+
+pub(super) async fn connect(
+    target: &Target,
+    ssh: &ssh::Session,
+) -> Result<Box<dyn Stream>, ClientError> {
+    let opened = match target {
+        Target::Tcp { host, port } => {
+            let stream = within(TcpStream::connect((host.as_str(), *port))).await;
+            // A terminal sends single keys.
+            stream.and_then(|stream| stream.set_nodelay(true).map(|()| Box::new(stream) as _))
         }
+        Target::Unix(path) => {
+            (within(UnixStream::connect(path)).await).map(|one| Box::new(one) as _)
+        }
+        Target::Ssh {
+            destination,
+            port,
+            socket,
+        } => ssh.open(destination, *port, socket.as_deref()).await,
     };
-    let late = || {
-        Err(io::Error::new(
-            io::ErrorKind::TimedOut,
-            format!("no connection within {CONNECT_TIMEOUT:?}"),
-        ))
-    };
-    let opened = tokio::time::timeout(CONNECT_TIMEOUT, opened)
-        .await
-        .unwrap_or_else(|_| late());
     opened.map_err(|source| ClientError::Unreachable {
         target: target.clone(),
         source,
     })
 }
 
+async fn within<S>(connected: impl Future<Output = io::Result<S>>) -> io::Result<S> {
+    let late = |_| {
+        let text = format!("no connection within {CONNECT_TIMEOUT:?}");
+        Err(io::Error::new(io::ErrorKind::TimedOut, text))
+    };
+    tokio::time::timeout(CONNECT_TIMEOUT, connected)
+        .await
+        .unwrap_or_else(late)
+}
+
+/// Sends one request. The connection lives until the body of the answer is dropped.
+pub(super) async fn exchange(
+    stream: Box<dyn Stream>,
+    request: Request<impl RequestBody>,
+) -> hyper::Result<Response<Incoming>> {
+    let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
+    // What goes wrong there reaches whoever waits for the answer.
+    spawn(connection.with_upgrades());
+    sender.send_request(request).await
+}
+
 #[expect(
     clippy::disallowed_methods,
     reason = "`maelctl` is built without `telemetry`, and has no log"
 )]
-async fn open<S>(stream: S) -> io::Result<SendRequest<Full<Bytes>>>
-where
-    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-{
-    let (sender, connection) = http1::handshake(TokioIo::new(stream))
-        .await
-        .map_err(io::Error::other)?;
-    tokio::spawn(async move {
-        // What went wrong reaches whoever waits for the answer.
-        let _ = connection.await;
-    });
-    Ok(sender)
+pub(super) fn spawn(task: impl Future<Output: Send> + Send + 'static) {
+    tokio::spawn(task);
 }

@@ -11,24 +11,25 @@ use bytes::Bytes;
 use http::header::HeaderValue;
 use http::{Method, Request, StatusCode};
 use http_body_util::{BodyExt, Full, Limited};
-use hyper::body::Incoming;
+use hyper::body::{Body, Incoming};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::{BodyStream, ClientError, LineStream, Target, connect};
+use super::connect::Stream;
+use super::{BodyStream, ClientError, Connection, LineStream, Target, connect, ssh};
 use crate::admin::api::{ApiError, CALL, Code, Expect};
 use crate::failure::with_causes;
 use crate::id::CallId;
 
 /// For a whole answer: that of the server and time for the way.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(35);
+pub(super) const ANSWER_TIMEOUT: Duration = Duration::from_secs(35);
 
 /// For the answer to a question that the next node can answer as well.
 const NEXT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// For the change of a component.
-const CHANGE_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
+/// For the change of a component or project, and for an upload.
+pub(super) const CHANGE_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
 /// The largest answer in bytes that is taken: 100,000 components of half a kibibyte.
 const ANSWER_MAX: usize = 64 * 1024 * 1024;
@@ -40,11 +41,24 @@ const UNESCAPED: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'_')
     .remove(b'~');
 
+/// The body of a request: bytes in memory, or a file.
+pub(super) trait RequestBody:
+    Body<Data = Bytes, Error: Into<Box<dyn std::error::Error + Send + Sync>>> + Send + 'static
+{
+}
+
+impl<B> RequestBody for B where
+    B: Body<Data = Bytes, Error: Into<Box<dyn std::error::Error + Send + Sync>>> + Send + 'static
+{
+}
+
 /// Sends requests to one node of those it was given.
 #[derive(Debug, Clone)]
 pub struct Client {
     /// At least one.
     targets: Arc<[Target]>,
+    /// For each target, what its connections share if they go through ssh.
+    sessions: Arc<[ssh::Session]>,
     /// The one that answered last.
     current: Arc<AtomicUsize>,
     /// Marked as sensitive, so that it is not shown.
@@ -59,7 +73,7 @@ impl Client {
     /// # Errors
     /// The token cannot be sent in a header, or there is no target.
     pub fn new(targets: impl Into<Arc<[Target]>>, token: Option<&str>) -> Result<Self, ApiError> {
-        let targets = targets.into();
+        let targets: Arc<[Target]> = targets.into();
         if targets.is_empty() {
             return Err(ApiError::invalid("no node was given"));
         }
@@ -71,6 +85,7 @@ impl Client {
             Ok::<_, ApiError>(value)
         });
         Ok(Self {
+            sessions: targets.iter().map(|_| ssh::Session::default()).collect(),
             targets,
             current: Arc::default(),
             token: token.transpose()?,
@@ -106,6 +121,23 @@ impl Client {
         self.ask(request, ANSWER_TIMEOUT).await
     }
 
+    /// Gets a file of the page, or what the page asks for: `target` is a path with its query.
+    ///
+    /// # Errors
+    /// No node answered, or one refused.
+    pub async fn page(&self, target: &str) -> Result<http::Response<Incoming>, ClientError> {
+        let mut request = self.request(Method::GET, &[], &(), "")?;
+        let invalid = |_| ApiError::invalid(format!("{target:?} is not a path"));
+        *request.uri_mut() = target.parse().map_err(invalid)?;
+        for _ in 1..self.targets.len() {
+            match self.send(request.clone(), NEXT_TIMEOUT).await {
+                Err(ClientError::Timeout { .. }) => self.current.fetch_add(1, Ordering::Relaxed),
+                answer => return answer,
+            };
+        }
+        self.send(request, ANSWER_TIMEOUT).await
+    }
+
     pub(super) async fn post<T: DeserializeOwned>(
         &self,
         path: &[&str],
@@ -127,6 +159,8 @@ impl Client {
         let limit = match (&method, path) {
             // A job may run before the change.
             (&Method::PUT | &Method::PATCH, ["components", _]) => CHANGE_TIMEOUT,
+            // A second node gets a copy of the images first.
+            (&Method::PUT | &Method::POST, ["projects", ..]) => CHANGE_TIMEOUT,
             _ => ANSWER_TIMEOUT,
         };
         let mut request = self.request(method, path, query, body)?;
@@ -154,6 +188,24 @@ impl Client {
         let response = self.send(request, ANSWER_TIMEOUT).await?;
         let body = BodyStream::new(self.target().clone(), response.into_body());
         Ok(LineStream::new(body))
+    }
+
+    /// Sends a request after which the connection speaks `protocol`.
+    pub(super) async fn upgrade(
+        &self,
+        mut request: Request<Full<Bytes>>,
+        protocol: &'static str,
+        limit: Duration,
+    ) -> Result<Connection, ClientError> {
+        let headers = request.headers_mut();
+        headers.insert(
+            http::header::CONNECTION,
+            HeaderValue::from_static("upgrade"),
+        );
+        headers.insert(http::header::UPGRADE, HeaderValue::from_static(protocol));
+        let upgraded = hyper::upgrade::on(self.send(request, limit).await?).await;
+        let failed = |error| self.protocol(format!("the connection was not upgraded: {error}"));
+        upgraded.map(Connection::new).map_err(failed)
     }
 
     pub(super) fn request(
@@ -184,13 +236,15 @@ impl Client {
     }
 
     /// Sends, and reads the answer whole.
-    async fn ask<T: DeserializeOwned>(
+    pub(super) async fn ask<T: DeserializeOwned>(
         &self,
-        request: Request<Full<Bytes>>,
+        request: Request<impl RequestBody>,
         limit: Duration,
     ) -> Result<T, ClientError> {
+        // Outside the limit: ssh may ask for a password.
+        let stream = self.connect().await?;
         let answer = async {
-            let response = self.send(request, limit).await?;
+            let response = self.send_over(stream, request, limit).await?;
             let body = self.whole(response.into_body()).await?;
             serde_json::from_slice(&body).map_err(|error| {
                 self.protocol(format!(
@@ -205,22 +259,30 @@ impl Client {
     /// Sends, and waits for the head of the answer; a refusal becomes an error.
     pub(super) async fn send(
         &self,
-        mut request: Request<Full<Bytes>>,
+        request: Request<Full<Bytes>>,
         limit: Duration,
     ) -> Result<http::Response<Incoming>, ClientError> {
-        let mut sender = self.connect().await?;
+        self.send_over(self.connect().await?, request, limit).await
+    }
+
+    async fn send_over(
+        &self,
+        stream: Box<dyn Stream>,
+        mut request: Request<impl RequestBody>,
+        limit: Duration,
+    ) -> Result<http::Response<Incoming>, ClientError> {
         let host = HeaderValue::from_str(&self.target().authority());
         request.headers_mut().insert(
             http::header::HOST,
             host.unwrap_or(HeaderValue::from_static("localhost")),
         );
         let answer = async {
-            sender.send_request(request).await.map_err(|error| {
+            connect::exchange(stream, request).await.map_err(|error| {
                 self.protocol(format!("the connection was lost: {}", with_causes(&error)))
             })
         };
         let response = self.within(limit, answer).await?;
-        if response.status().is_success() {
+        if response.status().is_success() || response.status() == StatusCode::SWITCHING_PROTOCOLS {
             return Ok(response);
         }
         let status = response.status();
@@ -243,17 +305,15 @@ impl Client {
     /// Connects to the first node that accepts, beginning with the one that answered last. Nothing
     /// was asked before, so trying the next is safe for every question. If none does, the one that
     /// does not let us in is worth naming.
-    async fn connect(
-        &self,
-    ) -> Result<hyper::client::conn::http1::SendRequest<Full<Bytes>>, ClientError> {
+    pub(super) async fn connect(&self) -> Result<Box<dyn Stream>, ClientError> {
         let first = self.current.load(Ordering::Relaxed);
         let mut failed: Option<ClientError> = None;
         for place in first..first + self.targets.len() {
             let place = place % self.targets.len();
-            match connect::connect(&self.targets[place]).await {
-                Ok(sender) => {
+            match connect::connect(&self.targets[place], &self.sessions[place]).await {
+                Ok(stream) => {
                     self.current.store(place, Ordering::Relaxed);
-                    return Ok(sender);
+                    return Ok(stream);
                 }
                 Err(_) if failed.as_ref().is_some_and(ClientError::is_denied) => {}
                 Err(error) => failed = Some(error),

@@ -1,4 +1,4 @@
-//! Where a node's admin API is: `http://HOST:PORT` or `unix:/PATH`.
+//! Where a node's admin API is: `http://HOST:PORT`, `unix:/PATH` or `ssh://USER@HOST`.
 //!
 //! Knows nothing of connecting.
 
@@ -18,11 +18,19 @@ pub enum Target {
         port: u16,
     },
     Unix(PathBuf),
+    Ssh {
+        /// `HOST` or `USER@HOST`, as `ssh` takes it.
+        destination: String,
+        /// Without one, the configuration of `ssh` decides.
+        port: Option<u16>,
+        /// The socket of the node on that machine, if it is not the usual one.
+        socket: Option<String>,
+    },
 }
 
 /// A text is not a node's address.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{problem}; use http://HOST:PORT or unix:/PATH")]
+#[error("{problem}; use http://HOST:PORT, unix:/PATH or ssh://USER@HOST")]
 pub struct TargetError {
     problem: String,
 }
@@ -33,7 +41,7 @@ impl Target {
         match self {
             Self::Tcp { host, port } if host.contains(':') => format!("[{host}]:{port}"),
             Self::Tcp { host, port } => format!("{host}:{port}"),
-            Self::Unix(_) => "localhost".to_owned(),
+            Self::Unix(_) | Self::Ssh { .. } => "localhost".to_owned(),
         }
     }
 }
@@ -51,6 +59,9 @@ impl FromStr for Target {
                 return Err(wrong("the path of the socket does not start with /"));
             }
             return Ok(Self::Unix(path.into()));
+        }
+        if let Some(rest) = text.strip_prefix("ssh://") {
+            return ssh(rest).map_err(wrong);
         }
         if text.starts_with("https://") {
             return Err(wrong("TLS is not supported yet"));
@@ -89,11 +100,55 @@ impl FromStr for Target {
     }
 }
 
+/// Parses `[USER@]HOST[:PORT][/SOCKET]`.
+fn ssh(text: &str) -> Result<Target, &'static str> {
+    let (address, path) = text.split_at(text.find('/').unwrap_or(text.len()));
+    let (destination, port) = match address.rsplit_once(':') {
+        Some((destination, port)) if !port.ends_with(']') => {
+            let port = port.parse::<std::num::NonZeroU16>();
+            (
+                destination,
+                Some(port.map_err(|_| "the port is invalid")?.get()),
+            )
+        }
+        _ => (address, None),
+    };
+    // Neither may be taken for an option of ssh, nor mean anything to the shell on the server.
+    let is_plain = |text: &str| {
+        text.bytes()
+            .all(|b| b.is_ascii_alphanumeric() || b"@._-:[]/%".contains(&b))
+    };
+    let host = destination.rsplit('@').next().unwrap_or_default();
+    if host.is_empty()
+        || [destination, host].iter().any(|one| one.starts_with('-'))
+        || !is_plain(text)
+    {
+        return Err("this is not a user and host");
+    }
+    Ok(Target::Ssh {
+        destination: destination.to_owned(),
+        port,
+        socket: (path.len() > 1).then(|| path.to_owned()),
+    })
+}
+
 impl fmt::Display for Target {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Tcp { .. } => write!(f, "http://{}", self.authority()),
             Self::Unix(path) => write!(f, "unix:{}", path.display()),
+            Self::Ssh {
+                destination,
+                port,
+                socket,
+            } => {
+                let port = port.map(|port| format!(":{port}")).unwrap_or_default();
+                write!(
+                    f,
+                    "ssh://{destination}{port}{}",
+                    socket.as_deref().unwrap_or_default()
+                )
+            }
         }
     }
 }

@@ -53,7 +53,7 @@ impl<S: Sync> FromRequestParts<S> for Lasting {
             Ok(permit) => Ok(Self { permit, stop }),
             Err(_) => {
                 let message = format!(
-                    "this node already has {LASTING_MAX} requests for invoke, logs and events, the maximum"
+                    "this node already has {LASTING_MAX} requests for invoke, exec, port-forward, logs and events, the maximum"
                 );
                 Err(ApiError::new(Code::Unavailable, message)
                     .hint("end some of them, or use another node"))
@@ -64,19 +64,35 @@ impl<S: Sync> FromRequestParts<S> for Lasting {
 
 impl Lasting {
     /// Sends values as JSON, one in a line, until they end or the server stops.
-    pub fn lines<T>(self, mut values: mpsc::Receiver<T>) -> Response
-    where
-        T: Serialize + Send + 'static,
-    {
-        const KIND: HeaderValue = HeaderValue::from_static("application/jsonl");
+    pub fn lines<T: Serialize + Send + 'static>(self, values: mpsc::Receiver<T>) -> Response {
+        self.framed(values, "application/jsonl", ["", "\n"])
+    }
+
+    /// The same as server-sent events, which browsers can follow.
+    pub fn events<T: Serialize + Send + 'static>(self, values: mpsc::Receiver<T>) -> Response {
+        self.framed(values, "text/event-stream", ["data: ", "\n\n"])
+    }
+
+    fn framed<T: Serialize + Send + 'static>(
+        self,
+        mut values: mpsc::Receiver<T>,
+        kind: &'static str,
+        [before, after]: [&'static str; 2],
+    ) -> Response {
         let stopped = self.stop.clone().cancelled_owned();
-        let lines = stream::poll_fn(move |context| values.poll_recv(context)).map(|value| {
-            let mut line = serde_json::to_vec(&value)?;
-            line.push(b'\n');
-            Ok::<_, serde_json::Error>(line)
+        let frames = stream::poll_fn(move |context| values.poll_recv(context)).map(move |value| {
+            let mut frame = Vec::from(before);
+            serde_json::to_writer(&mut frame, &value)?;
+            frame.extend(after.bytes());
+            Ok::<_, serde_json::Error>(frame)
         });
-        let body = self.body(Body::from_stream(lines.take_until(stopped)));
-        ([(CONTENT_TYPE, KIND)], body).into_response()
+        let body = self.body(Body::from_stream(frames.take_until(stopped)));
+        ([(CONTENT_TYPE, HeaderValue::from_static(kind))], body).into_response()
+    }
+
+    /// Holds the permit until `work` ends or the server stops.
+    pub(super) async fn during(self, work: impl Future<Output = ()>) {
+        self.stop.run_until_cancelled(work).await;
     }
 
     /// Sends this body. An error cuts the connection, so that a part is never taken for the whole.

@@ -63,6 +63,15 @@ impl<S: Sync, const MAX: usize> FromRequest<S> for Content<MAX> {
 #[derive(Debug)]
 pub struct Document(pub Value);
 
+impl Document {
+    /// # Errors
+    /// The document is not of this type.
+    pub fn read<T: serde::de::DeserializeOwned>(self) -> Result<T, ApiError> {
+        let wrong = |error| ApiError::invalid(format!("the request body is invalid: {error:.300}"));
+        serde_json::from_value(self.0).map_err(|error| wrong(error.to_string()))
+    }
+}
+
 impl<S: Sync> FromRequest<S> for Document {
     type Rejection = ApiError;
 

@@ -1,0 +1,34 @@
+//! The requests about alerts.
+
+use http::Method;
+
+use super::{Client, ClientError};
+use crate::admin::api::{AlertSpec, AlertTested, AlertView, Expect, List, PutAnswer};
+
+/// A method for each request. All of them fail with a [`ClientError`].
+impl Client {
+    pub async fn alerts(&self) -> Result<List<AlertView>, ClientError> {
+        self.get(&["alerts"], &()).await
+    }
+
+    pub async fn put_alert(
+        &self,
+        name: &str,
+        spec: &AlertSpec,
+        expect: &Expect,
+    ) -> Result<PutAnswer, ClientError> {
+        let body = serde_json::json!(spec).to_string();
+        self.edit(Method::PUT, &["alerts", name], &(), body, expect)
+            .await
+    }
+
+    /// Removes an alert, and returns what it was.
+    pub async fn delete_alert(&self, name: &str) -> Result<AlertView, ClientError> {
+        self.edit(Method::DELETE, &["alerts", name], &(), "", &Expect::Any)
+            .await
+    }
+
+    pub async fn test_alert(&self, name: &str) -> Result<AlertTested, ClientError> {
+        self.post(&["alerts", name, "test"], &()).await
+    }
+}

@@ -1,0 +1,81 @@
+//! Serves the files of the page, which lie in `page/` and are part of the program.
+//!
+//! The page is a client of the admin API like any other. Its addresses are relative, so it also works
+//! below the key of `maelctl ui`.
+
+use axum::Router;
+use axum::routing::get;
+use http::header::{CONTENT_SECURITY_POLICY, CONTENT_TYPE, REFERRER_POLICY};
+
+/// The page loads only its own files, and no text can become markup or a script.
+const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; \
+                      img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \
+                      require-trusted-types-for 'script'; trusted-types 'none'";
+
+macro_rules! files {
+    ($($name:literal),* $(,)?) => {
+        &[
+            ("/", include_str!("page/index.html")),
+            $((concat!("/page/", $name), include_str!(concat!("page/", $name)))),*
+        ]
+    };
+}
+
+/// Every path with its content.
+const FILES: &[(&str, &str)] = files![
+    "base.css",
+    "views.css",
+    "main.js",
+    "cluster.js",
+    "dom.js",
+    "words.js",
+    "parts.js",
+    "now.js",
+    "map.js",
+    "component.js",
+    "timeline.js",
+    "lists.js",
+    "journal.js",
+];
+
+/// A route for each file.
+pub fn router<S: Clone + Send + Sync + 'static>() -> Router<S> {
+    FILES.iter().fold(Router::new(), |router, &(path, text)| {
+        let kind = match path.rsplit_once('.') {
+            Some((_, "js")) => "text/javascript; charset=utf-8",
+            Some((_, "css")) => "text/css; charset=utf-8",
+            _ => "text/html; charset=utf-8",
+        };
+        let headers = [
+            (CONTENT_TYPE, kind),
+            (CONTENT_SECURITY_POLICY, POLICY),
+            // The address has the key of `maelctl ui`.
+            (REFERRER_POLICY, "no-referrer"),
+        ];
+        router.route(path, get(move || std::future::ready((headers, text))))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_page_is_smaller_than_150_kb() {
+        let size: usize = FILES.iter().map(|(_, text)| text.len()).sum();
+        assert!(size < 150_000, "{size}");
+    }
+
+    #[test]
+    fn every_module_that_the_page_imports_is_served() {
+        let imports = FILES
+            .iter()
+            .flat_map(|(_, text)| text.split(" from './").skip(1))
+            .filter_map(|rest| rest.split('\'').next());
+        let imports: Vec<String> = imports.map(|name| format!("/page/{name}")).collect();
+        assert!(!imports.is_empty());
+        for import in imports {
+            assert!(FILES.iter().any(|(path, _)| *path == import), "{import}");
+        }
+    }
+}

@@ -1,0 +1,198 @@
+// All that the page knows of the cluster: the overview, which a stream keeps current, and what views fetch.
+//
+// The memory is bounded: the node removes from the overview what is old, and what no view uses is dropped.
+
+/** The node sends something every second. */
+const SILENCE_MS = 4000;
+/** Longer than `maelctl ui` needs to give up a node that hangs, and to ask the next one. */
+const RECONNECT_MS = 12_000;
+/** A hidden tab only needs its title. It keeps no connection, of which a browser allows six for all tabs. */
+const HIDDEN_POLL_MS = 30_000;
+const FETCH_TIMEOUT_MS = 40_000;
+
+export const cluster = {
+  /** The `Overview` of the admin API, as soon as it has come. */
+  overview: null,
+  /** Whether the overview is old, because the node has stopped sending. */
+  isSilent: false,
+  /** The problems that are not over, newest first. */
+  problems: [],
+};
+
+/** The time of the node. The clock of the browser may be wrong, or jump. */
+export const now = () => cluster.overview.at;
+
+let onChange, stream, silenceTimer, connectTimer;
+let failures = 0;
+
+/** Asks for the page to be drawn again. */
+export const redraw = () => onChange();
+
+export function start(listener) {
+  onChange = listener;
+  document.addEventListener('visibilitychange', () => {
+    dropResources();
+    expectNews();
+    connect();
+  });
+  expectNews();
+  connect();
+}
+
+function connect() {
+  stream?.close();
+  if (document.hidden) {
+    connectIn(HIDDEN_POLL_MS);
+    // The silence tells of a failure.
+    fetchJson('overview').then(
+      (overview) => document.hidden && receive(null, overview),
+      () => {},
+    );
+    return;
+  }
+  let overview = null;
+  stream = new EventSource('v1/live');
+  stream.onmessage = (message) => {
+    failures = 0;
+    connectIn(RECONNECT_MS);
+    overview = receive(overview, JSON.parse(message.data));
+  };
+  stream.onerror = () => {
+    stream.close();
+    connectIn(Math.min(250 * 2 ** failures++, 5000) * (0.5 + Math.random() / 2));
+  };
+  connectIn(RECONNECT_MS);
+}
+
+function connectIn(ms) {
+  clearTimeout(connectTimer);
+  connectTimer = setTimeout(connect, ms);
+}
+
+function expectNews() {
+  clearTimeout(silenceTimer);
+  // A browser wakes the timers of a hidden tab only once a minute.
+  silenceTimer = setTimeout(fallSilent, document.hidden ? 5 * HIDDEN_POLL_MS : SILENCE_MS);
+}
+
+function fallSilent() {
+  cluster.isSilent = true;
+  redraw();
+}
+
+function receive(overview, patch) {
+  // A log that was followed may still wait for the node that fell silent.
+  if (cluster.isSilent) dropResources();
+  cluster.overview = merge(overview, patch);
+  cluster.isSilent = false;
+  cluster.problems = allProblems().filter((problem) => !problem.until);
+  expectNews();
+  redraw();
+  return cluster.overview;
+}
+
+/** Applies a merge patch (RFC 7396). The objects have no prototype: a component may be called `constructor`. */
+function merge(target, patch) {
+  if (typeof patch !== 'object' || Array.isArray(patch)) return patch;
+  const merged = target ?? Object.create(null);
+  for (const [key, value] of Object.entries(patch)) {
+    if (value === null) delete merged[key];
+    else merged[key] = merge(merged[key], value);
+  }
+  return merged;
+}
+
+/** The values of a map of the overview, each with its key as `name`, sorted by it. */
+export function named(map) {
+  return Object.keys(map)
+    .sort()
+    .map((name) => ({ name, ...map[name] }));
+}
+
+/** The problems of the last month, newest first. */
+export function allProblems() {
+  return Object.values(cluster.overview.problems).sort((a, b) => b.since - a.since);
+}
+
+/** The latest events, newest first. */
+export const latestEvents = () => named(cluster.overview.events).reverse();
+
+const resources = new Map();
+
+/**
+ * What `load(signal, show)` returns, as `{ value, error }`; both are missing until it has. It is loaded again
+ * `refreshMs` after its end. `show(value)` lets a stream show what it has so far.
+ */
+export function resource(key, refreshMs, load) {
+  if (!resources.has(key)) resources.set(key, { abort: new AbortController(), due: 0 });
+  const entry = resources.get(key);
+  entry.isUsed = true;
+  if (performance.now() >= entry.due) refresh(entry, refreshMs, load);
+  return entry;
+}
+
+async function refresh(entry, refreshMs, load) {
+  const show = (value) => {
+    Object.assign(entry, { value, error: null });
+    redraw();
+  };
+  entry.due = Infinity;
+  try {
+    show(await load(entry.abort.signal, show));
+    entry.due = performance.now() + refreshMs;
+  } catch (error) {
+    entry.error = error.message;
+    entry.due = performance.now() + 4000 * (1 + Math.random());
+    redraw();
+  }
+}
+
+function dropResources() {
+  for (const entry of resources.values()) entry.abort.abort();
+  resources.clear();
+}
+
+/** Forgets the resources that no view has asked for since the last call, and ends their requests. */
+export function dropUnusedResources() {
+  for (const [key, entry] of resources) {
+    if (!entry.isUsed) {
+      entry.abort.abort();
+      resources.delete(key);
+    }
+    entry.isUsed = false;
+  }
+}
+
+/** `since` and `until` of the query are milliseconds. Values that are missing or empty are left out. */
+async function request(path, query, signal) {
+  const parameters = Object.entries(query)
+    .filter(([, value]) => value)
+    .map(([name, value]) => [name, name === 'since' || name === 'until' ? new Date(value).toISOString() : value]);
+  const signals = [signal, !query.follow && AbortSignal.timeout(FETCH_TIMEOUT_MS)].filter(Boolean);
+  const response = await fetch(`v1/${path}?${new URLSearchParams(parameters)}`, { signal: AbortSignal.any(signals) });
+  if (!response.ok) throw new Error((await response.json()).message);
+  return response;
+}
+
+export async function fetchJson(path, query = {}, signal = null) {
+  return (await request(path, query, signal)).json();
+}
+
+/** Reads log lines or events, and returns the last `query.tail` of them, each with `at` in milliseconds. */
+export async function fetchLines(path, query, signal, show = () => {}) {
+  const reader = (await request(path, query, signal)).body.pipeThrough(new TextDecoderStream()).getReader();
+  let lines = [];
+  let count = 0;
+  let rest = '';
+  if (query.follow) show(lines);
+  for (let part = await reader.read(); !part.done; part = await reader.read()) {
+    const texts = (rest + part.value).split('\n');
+    rest = texts.pop();
+    count += texts.length;
+    const fresh = texts.slice(-query.tail).map((text) => JSON.parse(text));
+    const numbered = (line, index) => ({ ...line, at: Date.parse(line.at), number: count - fresh.length + index });
+    lines = lines.concat(fresh.map(numbered)).slice(-query.tail);
+    show(lines);
+  }
+  return lines;
+}

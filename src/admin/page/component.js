@@ -1,0 +1,242 @@
+// One component: its numbers and releases on one time line, and what happened at the time that one looks at.
+
+import { allProblems, cluster, fetchJson, fetchLines, named, now, resource } from './cluster.js';
+import { h } from './dom.js';
+import { eventsUpTo } from './journal.js';
+import { runStatus } from './lists.js';
+import { whyNoInstance } from './map.js';
+import {
+  emptyView,
+  eventItem,
+  link,
+  loaded,
+  logItem,
+  pastProblem,
+  problemCard,
+  section,
+  table,
+  timeField,
+  titleBar,
+} from './parts.js';
+import { filledSteps, fittingRange, place, RANGES, timeline } from './timeline.js';
+import { bytes, DAY, duration, exactClock, HOUR, MINUTE, percent, shell, utcMinute, when } from './words.js';
+
+/** How many events, log lines, releases and runs are shown. */
+const LIST_LENGTH = 8;
+
+export const componentView = {
+  title: ({ name }) => name,
+  command: ({ name, at }) =>
+    at
+      ? shell('maelctl', 'events', '--component', name, '--until', utcMinute(at + MINUTE))
+      : shell('maelctl', 'comp', 'show', name),
+  draw(route) {
+    const { name, at } = route;
+    const component = cluster.overview.components[name];
+    if (!component) {
+      const text = 'It may have been removed. The event log tells.';
+      return [
+        titleBar(name),
+        emptyView('There is no such component.', text, shell('maelctl', 'events', '--component', name)),
+      ];
+    }
+    const range = at ? null : chosenRange(route, component);
+    const span = at ? spanAround(at) : { from: now() - RANGES[range].ms, to: now(), step: RANGES[range].step };
+    const revisions = loadRevisions(name, component.revision);
+    const problems = allProblems().filter((problem) => problem.component === name);
+    const schedules = named(cluster.overview.schedules).filter((schedule) => schedule.component === name);
+    const past = problems.filter((problem) => problem.until > span.from && problem.since < span.to);
+    const subtitle = [component.kind, `revision ${component.revision}`, component.source?.[1]]
+      .filter(Boolean)
+      .join(' · ');
+    return [
+      titleBar(name, subtitle, rangeLinks(name, range), timeField(route)),
+      problems.filter((problem) => !problem.until).map((problem) => problemCard(problem, 'h2')),
+      past.length > 0 && h('ul.entries.past', past.slice(0, 3).map(pastProblem)),
+      numbers(route, span, revisions.value ?? [], problems),
+      h(
+        'div.halves',
+        h(
+          'div',
+          schedules.map((schedule) => runs(schedule, at)),
+          releases(revisions, at),
+          instances(name, component, schedules),
+        ),
+        h('div', events(route), log(route)),
+      ),
+    ];
+  },
+};
+
+function chosenRange({ name, query }, component) {
+  if (Object.hasOwn(RANGES, query.range)) return query.range;
+  return fittingRange(name, component.kind === 'job' ? '2d' : '6h');
+}
+
+/** The nodes keep minutes for two days, and hours after that. */
+function spanAround(at) {
+  const [length, step] = now() - at < 2 * DAY - HOUR ? [90 * MINUTE, MINUTE] : [2 * DAY, HOUR];
+  const to = Math.min(now(), at + length / 2);
+  return { from: to - length, to, step };
+}
+
+function rangeLinks(name, current) {
+  const item = ([range, { name: text }]) =>
+    h(
+      'a',
+      {
+        href: link(['c', name], { range }),
+        'aria-current': range === current ? 'true' : null,
+        'aria-label': `${range}: ${text}`,
+      },
+      range,
+    );
+  return h('div.ranges', Object.entries(RANGES).map(item));
+}
+
+/** Newest first, each with what it changed. */
+function loadRevisions(name, current) {
+  return resource(`revisions ${name} ${current}`, 10_000, async (signal) => {
+    const { items } = await fetchJson(`components/${encodeURIComponent(name)}/revisions`, {}, signal);
+    return items.map((revision, index) => ({
+      ...revision,
+      at: Date.parse(revision.at),
+      changes: items[index + 1] ? differences(items[index + 1].definition, revision.definition) : [],
+    }));
+  });
+}
+
+/** What differs between two definitions. People show this page around, so the values of variables are left out. */
+function differences(before, after, path = '') {
+  const isObject = (value) => value?.constructor === Object;
+  const text = (value) => (value === undefined ? 'none' : JSON.stringify(value).replace(/^"|"$/g, ''));
+  if (text(before) === text(after)) return [];
+  if (isObject(before) || isObject(after)) {
+    const keys = Object.keys({ ...before, ...after });
+    return keys.flatMap((key) => differences(before?.[key], after?.[key], path ? `${path}.${key}` : key));
+  }
+  if (!/(^|\.)(env|headers)\b/.test(path)) return [`${path}: ${text(before)} → ${text(after)}`];
+  return [`${path} ${before === undefined ? 'added' : after === undefined ? 'removed' : 'changed'}`];
+}
+
+function numbers({ name, at }, span, revisions, problems) {
+  const query = { component: name, since: span.from, until: span.to, step: span.step };
+  const refreshMs = Math.min(span.step / 6, MINUTE);
+  const key = `history ${name} ${at} ${span.to - span.from}`;
+  const { value: history, error } = resource(key, refreshMs, (signal) => fetchJson('history', query, signal));
+  const rates = cluster.overview.rates[name] ?? { requests: 0, errors: 0 };
+  const count = Object.values(cluster.overview.instances).filter((instance) => instance.component === name).length;
+  const inSpan = revisions.filter((revision) => revision.at > span.from && revision.at <= span.to);
+  const shade = ({ since, until = span.to }) => {
+    const width = place(span, span.from + Math.min(until, span.to) - Math.max(since, span.from));
+    return until > span.from && since < span.to && h('i.shade', { style: { left: place(span, since), width } });
+  };
+  const { requests, errors, p50_ms, p95_ms } = rates;
+  return [
+    timeline({
+      steps: filledSteps(history, span),
+      span,
+      at,
+      present: { requests, errors, p50_ms, p95_ms, instances: count },
+      marks: releaseMarks(name, inSpan, span),
+      overlays: [
+        problems.map(shade),
+        inSpan.map((revision) => h('i.release', { style: { left: place(span, revision.at) } })),
+      ],
+      open: (time) => (location.hash = link(['c', name], { at: time })),
+    }),
+    error && h('p.note.bad', `The numbers could not be loaded: ${error}`),
+    history?.missing.length > 0 &&
+      h('p.note.bad', `No answer from ${history.missing.join(', ')}: what was measured there is missing.`),
+  ];
+}
+
+/** Releases that would cover each other share a box. */
+function releaseMarks(name, revisions, span) {
+  const groups = [];
+  for (const revision of revisions) {
+    const group = groups.at(-1);
+    if (group && group.at(-1).at - revision.at < (span.to - span.from) / 20) group.unshift(revision);
+    else groups.push([revision]);
+  }
+  const mark = ({ revision, at, reason, outcome }) =>
+    h(
+      'a',
+      { href: link(['c', name], { at }), class: outcome === 'failed' && 'bad', title: `${when(at)}: ${reason}` },
+      `r${revision}`,
+    );
+  return groups.map((group) => h('span', { style: { left: place(span, group.at(-1).at) } }, group.slice(-3).map(mark)));
+}
+
+function releases(revisions, at) {
+  const item = (revision) =>
+    h(
+      'li.entry',
+      h('span.soft', when(revision.at)),
+      h(
+        'div',
+        h('b', `revision ${revision.revision} `),
+        revision.outcome === 'failed' && h('span.bad', 'failed '),
+        h('span.soft', revision.problem ?? revision.reason),
+        revision.changes.slice(0, LIST_LENGTH).map((change) => h('code.difference', change)),
+      ),
+    );
+  const value = revisions.value?.filter((revision) => !at || revision.at < at + MINUTE).slice(0, LIST_LENGTH / 2);
+  const list = loaded({ ...revisions, value }, 'None is known of that time.', (value) =>
+    h('ul.entries', value.map(item)),
+  );
+  return section(at ? `Releases up to ${when(at)}` : 'Releases', null, list);
+}
+
+function runs(schedule, at) {
+  const path = `sources/${encodeURIComponent(schedule.name)}/runs`;
+  const key = `${path} ${JSON.stringify(schedule.runs.at(-1))}`;
+  const all = resource(key, MINUTE, (signal) => fetchJson(path, {}, signal));
+  const value = all.value?.items.filter((run) => !at || Date.parse(run.planned_at) < at + MINUTE).slice(0, LIST_LENGTH);
+  const cells = (run) => [
+    when(Date.parse(run.planned_at), exactClock),
+    [runStatus(run.status), run.problem && h('span.soft', ` ${run.problem}`)],
+    run.node,
+    run.started_at && run.ended_at && duration(Date.parse(run.ended_at) - Date.parse(run.started_at)),
+  ];
+  const show = (value) => table(`Runs of ${schedule.name}`, ['Planned', 'Result', 'Node', '>Took'], value.map(cells));
+  const title = `Runs of ${schedule.name}${schedule.last_ok ? `, which last worked ${when(schedule.last_ok)}` : ''}`;
+  return section(title, '#/schedules', loaded({ ...all, value }, 'No run is known.', show));
+}
+
+function instances(name, component, schedules) {
+  const own = named(cluster.overview.instances).filter((instance) => instance.component === name);
+  const cells = (instance) => [
+    [h('b', instance.node), h('code.soft', ` ${instance.name}`)],
+    instance.state,
+    instance.revision || '',
+    instance.memory ? bytes(instance.memory) : '',
+    percent(instance.busy),
+    duration(now() - instance.started),
+  ];
+  const columns = ['Node', 'State', '>Revision', '>Memory', '>Busy', '>Age'];
+  const none = h('p.note.soft', `None (${whyNoInstance(component, schedules)}).`);
+  return section('Instances now', null, own.length ? table('Instances', columns, own.map(cells)) : none);
+}
+
+function events({ name, at }) {
+  const show = (value) =>
+    h(
+      'ul.entries',
+      value.slice(0, LIST_LENGTH).map((event) => eventItem(event)),
+    );
+  const list = loaded(eventsUpTo({ name, at }, LIST_LENGTH), 'Nothing is known.', show);
+  return section(at ? `What happened up to ${when(at)}` : 'What happened', link(['events', name], { at }), list);
+}
+
+function log({ name, at }) {
+  const query = { components: name, until: at && at + MINUTE, tail: LIST_LENGTH };
+  const lines = resource(`log ${name} ${at}`, at ? MINUTE : 5000, (signal) => fetchLines('logs', query, signal));
+  const list = loaded(lines, 'It has written nothing.', (value) =>
+    h(
+      'ol.log',
+      value.map((line) => logItem(line)),
+    ),
+  );
+  return section(at ? `Log up to ${when(at)}` : 'Log', link(['logs', name], { at }), list);
+}

@@ -1,0 +1,158 @@
+// The views that list one kind of thing: schedules, queues and nodes.
+
+import { cluster, named, now } from './cluster.js';
+import { h } from './dom.js';
+import { command, componentLink, emptyView, icon, link, meter, table, titleBar } from './parts.js';
+import { bytes, counted, duration, percent, shell, when, whole } from './words.js';
+
+/** The open problems of these kinds that concern one of the subjects. */
+function problemsOf(kinds, ...subjects) {
+  return cluster.problems.filter((problem) => kinds.includes(problem.kind) && subjects.includes(problem.subject));
+}
+
+const problemLines = (problems) => problems.map((problem) => h('p.bad', icon('bad', 'Problem:'), ` ${problem.title}`));
+
+const isFailure = (status) => status === 'failed' || status === 'lost';
+
+export function runStatus(status) {
+  if (isFailure(status)) return h('span.bad', icon('bad'), ` ${status}`);
+  return h('span', icon(status === 'ok' ? 'good' : 'unknown'), ` ${status}`);
+}
+
+/** Whether a schedule failed, and when it last worked. */
+export function lastRun({ problem, last_ok }) {
+  const worked = last_ok ? `last worked ${when(last_ok)}` : 'has not worked yet';
+  return [problem && h('span.bad', 'failed, '), h('span.soft', worked)];
+}
+
+export const schedulesView = {
+  title: () => 'Schedules',
+  command: () => 'maelctl cron ls',
+  draw() {
+    const schedules = named(cluster.overview.schedules).sort((a, b) => Boolean(b.problem) - Boolean(a.problem));
+    const columns = ['Schedule', 'Last run', 'Last worked', 'Next run', 'Recent runs, and how long they took'];
+    const example = "maelctl es put nightly --component backup --cron '0 2 * * *'";
+    return [
+      titleBar('Schedules'),
+      schedules.length > 0
+        ? table('Schedules', columns, schedules.map(scheduleCells))
+        : emptyView(
+            'Nothing runs by the clock yet.',
+            'A schedule starts a component at its times, on one node.',
+            example,
+          ),
+    ];
+  },
+};
+
+function scheduleCells(schedule) {
+  const { name, component, runs, next, last_ok, problem } = schedule;
+  const last = runs.at(-1);
+  return [
+    [
+      componentLink(component),
+      name !== component && h('span.soft', ` ${name}`),
+      h('p.soft', h('code', schedule.schedule), ` ${schedule.zone}`),
+    ],
+    [
+      last ? [runStatus(last.status), ` ${when(last.planned)}`] : h('span.soft', 'none yet'),
+      problem && h('p.soft.reason', problem),
+      problemLines(problemsOf(['missing-run'], name)),
+    ],
+    last_ok ? [when(last_ok), h('p.soft', `${duration(now() - last_ok)} ago`)] : h('span.soft', 'never'),
+    next ? [when(next), h('p.soft', `in ${duration(Math.max(1000, next - now()))}`)] : h('span.soft', 'paused'),
+    runBars(schedule),
+  ];
+}
+
+/** The page of the component has the same runs as text, so screen readers and the tab key skip the bars. */
+function runBars({ component, runs }) {
+  const longest = Math.max(1, ...runs.map((run) => run.took_ms));
+  const bar = ({ planned, status, took_ms }) =>
+    h('a', {
+      class: isFailure(status) ? 'failed' : status,
+      href: link(['c', component], { at: planned }),
+      title: `${when(planned)}: ${status}, ${duration(took_ms)}`,
+      tabindex: -1,
+      style: { height: `${isFailure(status) ? 100 : 25 + Math.round((60 * took_ms) / longest)}%` },
+    });
+  return h('div.runs', { 'aria-hidden': true }, runs.slice(-40).map(bar));
+}
+
+export const queuesView = {
+  title: () => 'Queues',
+  command: () => 'maelctl queue ls',
+  draw() {
+    const queues = named(cluster.overview.queues);
+    const longest = Math.max(100, ...queues.map((queue) => queue.waiting));
+    const columns = ['Queue', 'Goes to', 'Waiting', '>In flight', '>Oldest in flight', '>Done', '>Dead letters'];
+    const example = 'maelctl es put jobs --component worker --sqs jobs';
+    return [
+      titleBar('Queues'),
+      queues.length > 0
+        ? table(
+            'Queues',
+            columns,
+            queues.map((queue) => queueCells(queue, longest)),
+          )
+        : emptyView('No queue is read yet.', 'The messages of a queue become requests to a component.', example),
+    ];
+  },
+};
+
+function queueCells(queue, longest) {
+  const { name, waiting, dead } = queue;
+  const problems = problemsOf(['queue', 'dead-letter'], name, queue.source);
+  return [
+    [h('b', name), problemLines(problems), queue.problem && h('p.soft.reason', queue.problem)],
+    componentLink(queue.component),
+    [meter(waiting / longest, problems.length > 0), h('span', { 'data-waiting': name }, whole(waiting))],
+    whole(queue.in_flight),
+    queue.in_flight ? duration(queue.oldest_ms) : '',
+    whole(queue.done),
+    [whole(dead), dead > 0 && h('p', command(shell('maelctl', 'queue', 'peek', name, '--dlq')))],
+  ];
+}
+
+export const nodesView = {
+  title: () => 'Nodes',
+  command: () => 'maelctl node ls',
+  draw() {
+    const { nodes, instances } = cluster.overview;
+    const instancesOf = Map.groupBy(Object.values(instances), (instance) => instance.node);
+    const columns = ['Node', 'State', 'Memory', 'Disk', '>Load', '>Round trip', '>Clock', 'Version', 'Runs'];
+    const rows = named(nodes).map((node) => nodeCells(node, instancesOf.get(node.name) ?? []));
+    return [titleBar('Nodes'), table('Nodes', columns, rows)];
+  },
+};
+
+function nodeCells(node, instances) {
+  const { name, state, mode, memory, disk, load, cores, rtt_ms, clock_ms } = node;
+  const has = (kind) => problemsOf([kind], name).length > 0;
+  const usage = ({ used, total }, isBad) => [meter(used / total, isBad), `${percent(used / total)} of ${bytes(total)}`];
+  const sign = { alive: 'good', left: 'unknown' }[state] ?? 'bad';
+  const components = [...new Set(instances.map((instance) => instance.component))].sort();
+  return [
+    [h('b', name), name === cluster.overview.node && h('p.soft', 'serves this page')],
+    [
+      h('span', { class: sign === 'bad' && 'bad' }, icon(sign), ` ${state}${mode === 'active' ? '' : `, ${mode}`}`),
+      h('p.soft', `since ${when(node.since)}`),
+      !node.answered && state !== 'left' && h('p.soft', 'its numbers are missing'),
+    ],
+    memory && usage(memory),
+    disk && [usage(disk, has('disk')), problemLines(problemsOf(['disk'], name))],
+    load !== undefined && [load.toFixed(2), cores && h('p.soft', counted(cores, 'core'))],
+    rtt_ms ? duration(rtt_ms) : '',
+    clock_ms
+      ? h('span', { class: has('clock') && 'bad' }, `${clock_ms > 0 ? '+' : '−'}${duration(Math.abs(clock_ms))}`)
+      : '',
+    node.version,
+    h(
+      'p.reason',
+      components
+        .slice(0, 6)
+        .map((component, index) => [index > 0 && ', ', h('a', { href: link(['c', component]) }, component)]),
+      components.length > 6 && h('span.soft', ` and ${components.length - 6} more`),
+    ),
+  ];
+}

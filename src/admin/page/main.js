@@ -1,0 +1,171 @@
+// The frame of the page: chooses the view by the address, draws it when something has changed, and handles keys.
+//
+// A view has `title`, `command` and `draw`. Each is a function of the route, and `draw` describes all that is seen.
+// The path of a view stands after the `#`, so the node serves one document for all of them.
+
+import { cluster, dropUnusedResources, now, redraw, start } from './cluster.js';
+import { componentView } from './component.js';
+import { h, render } from './dom.js';
+import { eventsView, logsView } from './journal.js';
+import { nodesView, queuesView, schedulesView } from './lists.js';
+import { nowView } from './now.js';
+import { advice, command, icon, link } from './parts.js';
+import { exactClock, parseTime, shell, when } from './words.js';
+
+const TABS = [
+  ['', 'Now', nowView],
+  ['schedules', 'Schedules', schedulesView],
+  ['queues', 'Queues', queuesView],
+  ['events', 'Events', eventsView],
+  ['logs', 'Logs', logsView],
+  ['nodes', 'Nodes', nodesView],
+];
+
+const element = (selector) => document.querySelector(selector);
+
+function decoded(text) {
+  try {
+    return decodeURIComponent(text);
+  } catch {
+    return text;
+  }
+}
+
+/** `#/c/shop?at=14:05` has the parts `c` and `shop`, the name `shop`, a query, and the time `at`. */
+function currentRoute() {
+  const [, path, search] = location.hash.match(/^#?\/?([^?]*)\??(.*)$/);
+  const parts = path.split('/').map(decoded);
+  const query = Object.fromEntries(new URLSearchParams(search));
+  const at = parseTime(query.at ?? '') || 0;
+  const address = link(parts, { ...query, at });
+  // `yesterday` means another day tomorrow.
+  if (query.at && address !== location.hash) history.replaceState(null, '', address);
+  const tab = TABS.find(([name]) => name === parts[0]) ?? TABS[0];
+  const view = parts[0] === 'c' && parts[1] ? componentView : tab[2];
+  return { parts, name: parts[1], query, at, address, tab, view };
+}
+
+let isDrawDue = false;
+let lastTitle = 'Now';
+
+function changed() {
+  showStateInTab();
+  if (isDrawDue) return;
+  isDrawDue = true;
+  requestAnimationFrame(draw);
+}
+
+function draw() {
+  isDrawDue = false;
+  const route = cluster.overview && currentRoute();
+  render(element('header'), header(route));
+  render(element('main'), [
+    cluster.isSilent && silenceNotice(),
+    route && h('div.view', { key: route.parts.join('/'), class: cluster.isSilent && 'stale' }, route.view.draw(route)),
+  ]);
+  render(element('footer'), route && footer(route));
+  lastTitle = route?.view.title(route) ?? lastTitle;
+  showStateInTab();
+  dropUnusedResources();
+}
+
+/** The title and the icon of the tab tell of problems, also while it is hidden. */
+function showStateInTab() {
+  const count = cluster.isSilent ? '?' : cluster.problems.length;
+  const title = `${count ? `(${count}) ` : ''}${lastTitle} – Maelstrom`;
+  if (document.title === title) return;
+  document.title = title;
+  const shape = count ? '<path d="M8 1l7 14H1z" fill="#e0512c"/>' : '<circle cx="8" cy="8" r="7" fill="#1d9c88"/>';
+  const image = `<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 16 16">${shape}</svg>`;
+  element('[rel=icon]').href = `data:image/svg+xml,${encodeURIComponent(image)}`;
+}
+
+function header(route) {
+  const { overview, isSilent, problems } = cluster;
+  const tabs = TABS.map((tab) =>
+    h('a', { href: `#/${tab[0]}`, 'aria-current': tab === route?.tab ? 'page' : null }, tab[1]),
+  );
+  const state = isSilent
+    ? 'The node is silent'
+    : problems
+        .map((problem) => problem.title)
+        .slice(0, 3)
+        .join('. ') || 'All green';
+  return [
+    h('button.skip', { onclick: () => element('main').focus() }, 'Skip to the content'),
+    h('a.brand', { href: '#/' }, icon('logo'), 'Maelstrom'),
+    h('nav', { 'aria-label': 'Views' }, tabs),
+    h('span.unseen', { role: 'status' }, overview && state),
+    !isSilent && problems.length > 0 && h('a.count', { href: '#/' }, icon('bad', 'Problems:'), problems.length),
+    h(
+      'span.live',
+      { class: isSilent && 'bad' },
+      isSilent ? 'silent' : overview ? `live from ${overview.node}` : 'connecting',
+    ),
+    h('button.plain', { 'aria-label': 'Light or dark', onclick: switchTheme }, icon('theme')),
+  ];
+}
+
+function footer(route) {
+  return [
+    h('span.label', 'In the terminal'),
+    command(route.view.command(route)),
+    h('span.send', 'Send this view', command(shell('maelctl', 'ui', route.address.slice(1)))),
+    h('button.plain', { 'aria-label': 'Keys', onclick: () => element('dialog').showModal() }, '?'),
+  ];
+}
+
+function silenceNotice() {
+  const title = cluster.overview
+    ? `Unknown: ${cluster.overview.node} has been silent since ${when(now(), exactClock)}`
+    : 'Unknown: the node does not answer';
+  const text = 'The other nodes may be well. The page shows what it knew last, and goes on trying.';
+  return h(
+    'div.problem.unknown',
+    h('div', h('h1', icon('unknown'), title), h('p', text)),
+    advice([
+      ['maelctl ui', 'if that command has ended'],
+      ['maelctl --node URL ui', 'ask another node'],
+    ]),
+  );
+}
+
+function switchTheme() {
+  const { dataset } = document.documentElement;
+  const isDark = dataset.theme ? dataset.theme === 'dark' : matchMedia('(prefers-color-scheme: dark)').matches;
+  dataset.theme = isDark ? 'light' : 'dark';
+}
+
+function focusRow(step) {
+  const links = [...document.querySelectorAll('.row .name')];
+  links[Math.max(0, links.indexOf(document.activeElement) + step)]?.focus();
+}
+
+const KEYS = {
+  '/': () => element('#find')?.focus(),
+  t: () => element('#time')?.focus(),
+  j: () => focusRow(1),
+  k: () => focusRow(-1),
+  c: () => element('footer .command button')?.click(),
+  '?': () => element('dialog').showModal(),
+  ...Object.fromEntries(TABS.map(([name], index) => [index + 1, () => (location.hash = `#/${name}`)])),
+};
+
+document.addEventListener('keydown', (event) => {
+  if (event.target.matches('input')) {
+    if (event.key === 'Escape') element('main').focus({ preventScroll: true });
+  } else if (KEYS[event.key] && !(event.ctrlKey || event.metaKey || event.altKey || element('dialog').open)) {
+    event.preventDefault();
+    KEYS[event.key]();
+  }
+});
+
+addEventListener('hashchange', ({ oldURL, newURL }) => {
+  if (oldURL.split('?')[0] !== newURL.split('?')[0]) {
+    element('main').focus({ preventScroll: true });
+    scrollTo(0, 0);
+  }
+  redraw();
+});
+
+start(changed);

@@ -1,0 +1,261 @@
+// The map: components are rows, nodes are columns, instances stand where they run, and requests flow to them.
+//
+// Rows keep their place, so that one hits the row that one aims at. Only a problem moves a row to the top.
+
+import { cluster, named, redraw } from './cluster.js';
+import { h, lazy } from './dom.js';
+import { componentLink, icon, meter } from './parts.js';
+import { bytes, counted, duration, errorShare, percent, rate, when, whole } from './words.js';
+
+/** With more nodes a column has no room for words. */
+const LABELLED_NODES = 8;
+/** With more components than fit on a screen, the busy ones come first. */
+const ALPHABETICAL_COMPONENTS = 30;
+/** More rows than these would take longer than 100 ms to draw on a slow machine. */
+const PAGE_ROWS = 50;
+
+const MEASURES = {
+  Component: () => 0,
+  'Req/s': (rates) => rates?.requests ?? 0,
+  Errors: errorShare,
+  p95: (rates) => rates?.p95_ms ?? 0,
+};
+
+let filter = '';
+let order = null;
+let page = 0;
+
+/** Sorts once, by the numbers of this moment. */
+function sortBy(column) {
+  const { components, rates } = cluster.overview;
+  const values = new Map(Object.keys(components).map((name) => [name, MEASURES[column](rates[name])]));
+  order = { column, values };
+  page = 0;
+}
+
+function setFilter(text) {
+  filter = text;
+  page = 0;
+  redraw();
+}
+
+export function map() {
+  const nodes = named(cluster.overview.nodes).filter((node) => node.state !== 'left');
+  const all = components();
+  if (!order) sortBy(all.length > ALPHABETICAL_COMPONENTS ? 'Req/s' : 'Component');
+  const value = (component) => order.values.get(component.name) ?? 0;
+  const found = all.filter(matches).sort((a, b) => b.isIll - a.isIll || value(b) - value(a));
+  const pages = Math.ceil(found.length / PAGE_ROWS);
+  page = Math.max(0, Math.min(page, pages - 1));
+  const places = new Map(nodes.map((node, lane) => [node.name, { ...node, lane }]));
+  const shown = found.slice(page * PAGE_ROWS, (page + 1) * PAGE_ROWS).map((component) => rowFacts(component, places));
+  const part = found.length < all.length && `${whole(found.length)} of `;
+  const find = { id: 'find', type: 'search', placeholder: 'Find', 'aria-label': 'Find a component', value: filter };
+  const lanes = nodes.map((node) => h('i', { class: node.state !== 'alive' && 'down' }));
+  return h(
+    'section.map',
+    { class: nodes.length > LABELLED_NODES && 'crowded', style: { '--lanes': nodes.length } },
+    h(
+      'div.bar',
+      h('h2', part, `${counted(all.length, 'component')} on ${counted(nodes.length, 'node')}`),
+      pages > 1 && pager(pages),
+      h('input', { ...find, oninput: (event) => setFilter(event.target.value) }),
+    ),
+    h(
+      'div',
+      { role: 'table', 'aria-label': 'Components and their instances' },
+      head(nodes),
+      h(
+        'div.rows',
+        { role: 'rowgroup' },
+        h('div.ground', { 'aria-hidden': true }, h('div.lanes', lanes)),
+        shown.map((facts) => lazy('div', facts.name, facts, row)),
+      ),
+    ),
+    legend(),
+  );
+}
+
+function components() {
+  const { components, instances } = cluster.overview;
+  const idsOf = Map.groupBy(Object.keys(instances), (id) => instances[id].component);
+  const ill = new Set(cluster.problems.map((problem) => problem.component));
+  const withInstances = (name) => ({ name, isIll: ill.has(name), ids: idsOf.get(name) ?? [] });
+  return Object.keys(components).sort().map(withInstances);
+}
+
+function matches({ name, ids }) {
+  const { components, instances } = cluster.overview;
+  const text = filter.trim().toLowerCase();
+  return (
+    name.includes(text) || components[name].source?.[1].includes(text) || ids.some((id) => instances[id].node === text)
+  );
+}
+
+function pager(pages) {
+  const button = (step, label, sign) => {
+    const onclick = () => {
+      page = (page + step + pages) % pages;
+      redraw();
+    };
+    return h('button', { 'aria-label': label, onclick }, sign);
+  };
+  return h('div.pager', button(-1, 'Previous page', '‹'), `page ${page + 1} of ${pages}`, button(1, 'Next page', '›'));
+}
+
+function head(nodes) {
+  const sorter = (column, selector) => {
+    const onclick = () => {
+      sortBy(column);
+      redraw();
+    };
+    const button = h('button.plain', { onclick, 'aria-pressed': order.column === column, title: 'Sort' }, column);
+    return h(selector, { role: 'columnheader' }, button);
+  };
+  return h(
+    'div.head',
+    { role: 'row' },
+    sorter('Component', 'span.who'),
+    h('span.source', { role: 'columnheader' }, 'Woken by'),
+    h('div.lanes', { role: 'columnheader' }, nodes.map(nodeHead)),
+    sorter('Req/s', 'span.number'),
+    sorter('Errors', 'span.number'),
+    sorter('p95', 'span.number'),
+  );
+}
+
+function nodeHead({ name, state, mode, memory }) {
+  const condition = state !== 'alive' ? state : mode !== 'active' && mode;
+  const onclick = () => setFilter(filter === name ? '' : name);
+  return h(
+    'button.plain.node',
+    {
+      key: name,
+      class: state !== 'alive' && 'bad',
+      'data-node': name,
+      'data-state': state,
+      title: `Show what runs on ${name}`,
+      onclick,
+    },
+    h('b', name),
+    meter(memory ? memory.used / memory.total : 0),
+    h(
+      'small',
+      condition || (memory ? `${percent(memory.used / memory.total)} of ${bytes(memory.total)}` : 'no answer'),
+    ),
+  );
+}
+
+/** All that the row of a component shows, rounded as it is shown: the row is drawn only if this changes. */
+function rowFacts({ name, isIll, ids }, places) {
+  const { components, instances, rates, schedules } = cluster.overview;
+  const component = components[name];
+  const { revision, rolling, source } = component;
+  const own = ids.map((id) => ({ id, ...instances[id] })).filter((instance) => places.has(instance.node));
+  const ownSchedules = Object.values(schedules).filter((schedule) => schedule.component === name);
+  const { requests = 0, p95_ms, waiting } = rates[name] ?? {};
+  const errors = errorShare(rates[name]);
+  return {
+    name,
+    revision,
+    rolling,
+    isIll,
+    waiting,
+    source: source ? (source[0] === 'sqs' ? `queue ${source[1]}` : source[1]) : '',
+    rest: own.length === 0 && whyNoInstance(component, ownSchedules),
+    groups: groupsByNode(component, own, places),
+    gaps: [requests, requests * errors].map(dotGap),
+    isFailing: errors >= 0.01,
+    numbers: requests ? [rate(requests), percent(errors), duration(p95_ms)] : ['', '', ''],
+  };
+}
+
+/** The pixels between two dots: 160 for a few requests a second, and half of it for five times as many. */
+const dotGap = (perSecond) => perSecond && Math.max(10, 160 / 2 ** Math.round(Math.log(1 + perSecond) / Math.log(5)));
+
+export function whyNoInstance(component, schedules = []) {
+  const next = Math.min(...schedules.map((schedule) => schedule.next ?? Infinity));
+  if (component.stopped) return 'stopped';
+  if (component.kind === 'worker') return 'not running';
+  if (next < Infinity) return `next run ${when(next)}`;
+  return component.source?.[0] === 'sqs' ? 'asleep: a message wakes it' : 'asleep: a request wakes it';
+}
+
+function groupsByNode(component, instances, places) {
+  const isLeaving = ({ state, mode }) => state !== 'alive' || mode === 'draining';
+  const origin = instances.map((instance) => places.get(instance.node)).find(isLeaving);
+  instances.sort((a, b) => a.started - b.started);
+  return [...Map.groupBy(instances, (instance) => instance.node)].map(([node, here]) => {
+    const { lane, state } = places.get(node);
+    const pill = (instance) => ({
+      id: instance.id,
+      state: state === 'down' ? 'lost' : instance.state,
+      isOld: instance.revision !== component.revision,
+      busy: Math.ceil(instance.busy * 5) / 5,
+      // 22 pixels for 4 MiB, and 4 more for each doubling.
+      width: 14 + 4 * Math.round(Math.log2(Math.max(4, (instance.memory ?? 0) / 2 ** 20))),
+    });
+    // A new instance slides in from the node that it relieves.
+    return { node, lane, moved: origin ? origin.lane - lane : 0, pills: here.map(pill) };
+  });
+}
+
+function row(facts) {
+  const { name, isIll, source, groups, numbers, rolling, revision, waiting } = facts;
+  const cell = { role: 'cell' };
+  const isAwake = groups.some((group) => group.pills.some((pill) => pill.state !== 'frozen'));
+  const inWords = groups
+    .map(({ node, pills }) => `${pills.map((pill) => pill.state).join(', ')} on ${node}`)
+    .join('; ');
+  const news = rolling
+    ? `revision ${revision}: ${rolling[0]} of ${rolling[1]}`
+    : waiting > 0 && `${whole(waiting)} waiting`;
+  return h(
+    'div.row',
+    {
+      role: 'row',
+      class: [isIll && 'ill', !isAwake && 'resting'],
+      title: inWords,
+      'data-component': name,
+      'data-revision': revision,
+    },
+    h('span.who', cell, isIll && icon('bad', 'Problem:'), componentLink(name)),
+    h('span.source', { ...cell, class: news && 'news' }, news || source),
+    h(
+      'span.lanes',
+      cell,
+      facts.rest ? h('span.rest', facts.rest) : [flow(facts), groups.map(group), h('span.unseen', inWords)],
+    ),
+    h('span.number', cell, numbers[0]),
+    h('span.number', { ...cell, class: facts.isFailing ? 'bad' : 'soft' }, numbers[1]),
+    h('span.number', cell, numbers[2]),
+  );
+}
+
+/** A line to the last instance, with dots for requests and red ones for errors. Each row begins elsewhere. */
+function flow({ name, groups, gaps }) {
+  const phase = [...name].reduce((sum, letter) => (sum + letter.charCodeAt(0) * 0.618) % 1, 0);
+  const dots = (gap, index) =>
+    gap > 0 && h('i', { class: index && 'failed', style: { '--gap': gap, '--phase': (phase + index * 0.4) % 1 } });
+  const style = { '--lane': Math.max(...groups.map((group) => group.lane)) };
+  return gaps[0] > 0 && h('span.flow', { style }, gaps.map(dots));
+}
+
+function group({ node, lane, moved, pills }) {
+  const pill = ({ id, state, isOld, busy, width }) =>
+    h('i.pill', { key: id, class: [state, isOld && 'old'], style: { '--busy': busy, '--width': `${width}px` } });
+  return h('span.group', { key: node, style: { '--lane': lane, '--moved': moved } }, pills.map(pill));
+}
+
+function legend() {
+  const sign = (classes, text) => h('li', h('i.pill', { class: classes }), text);
+  return h(
+    'ul.legend',
+    { 'aria-hidden': true },
+    sign('ready', 'runs: fuller if busy, wider with more memory'),
+    sign('starting', 'starts'),
+    sign('frozen', 'frozen'),
+    sign('ready old', 'old revision'),
+    sign('stopping', 'ends'),
+  );
+}

@@ -1,0 +1,198 @@
+// The first screen: whether all is green or what to do, the last two days, the map, and what comes and happened.
+
+import { allProblems, cluster, fetchJson, latestEvents, named, now, resource } from './cluster.js';
+import { h } from './dom.js';
+import { lastRun } from './lists.js';
+import { map } from './map.js';
+import {
+  command,
+  componentLink,
+  eventItem,
+  eventSentence,
+  icon,
+  link,
+  pastProblem,
+  problemCard,
+  problemLink,
+  section,
+} from './parts.js';
+import { area, axis, filledSteps, fittingRange, place, RANGES } from './timeline.js';
+import { clock, counted, DAY, day, errorShare, MINUTE, percent, rate, when } from './words.js';
+
+/** Further problems take one line each, so that the map stays in sight. */
+const CARDS_MAX = 2;
+/** With more nodes the map needs the whole width. */
+const NARROW_MAP_NODES = 8;
+
+export const nowView = {
+  title: () => 'Now',
+  command: () => 'maelctl top',
+  draw() {
+    const { components, nodes } = cluster.overview;
+    if (Object.keys(components).length === 0) return [cluster.problems.length > 0 && answer(), firstSteps()];
+    const isWide = Object.keys(nodes).length > NARROW_MAP_NODES;
+    return [
+      answer(),
+      lastDays(),
+      h('div.columns', { class: isWide && 'wide' }, map(), h('div.side', nextRuns(), pastProblems(), happenings())),
+    ];
+  },
+};
+
+function answer() {
+  const { problems, isSilent } = cluster;
+  if (problems.length === 0) return h('div.answer', !isSilent && h('h1', 'All green.'), checks());
+  const item = (problem) =>
+    h(
+      'li',
+      { key: problem.key, 'data-problem': problem.key },
+      icon('bad', 'Problem:'),
+      h('a.name', { href: problemLink(problem) }, problem.title),
+      h('span.soft', `since ${when(problem.since)}`),
+    );
+  return [
+    problems.slice(0, CARDS_MAX).map((problem, index) => problemCard(problem, index ? 'h2' : 'h1')),
+    problems.length > CARDS_MAX && h('ul.further', problems.slice(CARDS_MAX).map(item)),
+    h('div.answer', checks()),
+  ];
+}
+
+const sum = (items, field) => items.reduce((total, item) => total + item[field], 0);
+
+/** What was looked at, so that "green" can be believed. Only the node decides what a problem is. */
+function checks() {
+  const { overview, problems, isSilent } = cluster;
+  const has = (...kinds) => problems.some((problem) => kinds.includes(problem.kind));
+  const check = (isBad, href, text, isInDoubt) => {
+    const isUnknown = isSilent || (isInDoubt && !isBad);
+    const sign = isUnknown ? icon('unknown') : isBad ? icon('bad', 'Problem:') : icon('good', 'Good:');
+    return h('li', h('a', { href }, sign, text));
+  };
+  const nodes = Object.values(overview.nodes).filter((node) => node.state !== 'left');
+  const answering = nodes.filter((node) => node.answered).length;
+  const isIncomplete = answering < nodes.length;
+  const rates = Object.values(overview.rates);
+  const total = { requests: sum(rates, 'requests'), errors: sum(rates, 'errors') };
+  const schedules = Object.values(overview.schedules);
+  const failed = schedules.filter((schedule) => schedule.problem).length;
+  const queues = Object.values(overview.queues);
+  const members = counted(nodes.length, 'node answers', 'nodes answer');
+  const failures = total.errors ? `${percent(errorShare(total))} fail` : has('slow') ? 'some are slow' : 'none fails';
+  const runs = has('missing-run') ? 'a run is missing' : `${failed || 'none'} failed last time`;
+  return h(
+    'ul.checks',
+    check(has('node', 'clock'), '#/nodes', isIncomplete ? `${answering} of ${members}` : members, isIncomplete),
+    check(
+      has('errors', 'slow'),
+      '#/',
+      total.requests ? `${rate(total.requests)} requests a second, ${failures}` : 'no requests now',
+    ),
+    schedules.length > 0 &&
+      check(has('failed-run', 'missing-run'), '#/schedules', `${counted(schedules.length, 'schedule')}, ${runs}`),
+    queues.length > 0 &&
+      check(has('queue', 'dead-letter'), '#/queues', counted(sum(queues, 'waiting'), 'message waits', 'messages wait')),
+    check(has('disk'), '#/nodes', has('disk') ? 'a disk is nearly full' : 'disks have room'),
+  );
+}
+
+/** The requests of the whole cluster, with a mark for each problem and each recent change. */
+function lastDays() {
+  const range = RANGES[fittingRange(undefined, '2d')];
+  const span = { from: now() - range.ms, to: now() };
+  const query = { since: span.from, until: span.to, step: range.step };
+  const history = resource(`all ${range.ms}`, range.ms / 100, (signal) => fetchJson('history', query, signal)).value;
+  const steps = filledSteps(history, span);
+  const most = Math.max(0, ...steps.map((step) => step.requests));
+  const changes = latestEvents().filter((event) => event.kind === 'rollout' && event.component && event.at > span.from);
+  const changeMark = (event) => {
+    const title = `${when(event.at)} ${eventSentence(event)}`;
+    const href = link(['c', event.component], { at: event.at });
+    return h('a.change', { href, title, 'aria-label': title, style: { left: place(span, event.at) } });
+  };
+  const missing = history?.missing.length > 0 && `, without those of ${history.missing.join(', ')}`;
+  return h(
+    'section.days',
+    h('h2', `Requests in ${range.name}`, most > 0 && `, at most ${rate(most)} a second`, missing),
+    h(
+      'div.plot',
+      area(steps, span, (step) => step.requests / (most || 1)),
+      problemMarks(span),
+      changes.slice(0, 20).map(changeMark),
+    ),
+    axis(span),
+  );
+}
+
+/** The newest marks get a label, as far as there is room for it on their left. */
+function problemMarks(span) {
+  const length = span.to - span.from;
+  let labelledFrom = Infinity;
+  const inSpan = allProblems().filter((problem) => problem.since > span.from);
+  return inSpan.slice(0, 50).map((problem) => {
+    const hasRoom = problem.since < labelledFrom && problem.since > span.from + length / 4;
+    const isLabelled = problem.until && hasRoom;
+    if (isLabelled) labelledFrom = problem.since - length / 4;
+    const title = `${problem.title} ${clock(problem.since)}, ${day(problem.since)}`;
+    const style = {
+      left: place(span, problem.since),
+      width: place(span, span.from + (problem.until ?? span.to) - problem.since),
+    };
+    const label = isLabelled && h('span', h('b', problem.title), ` ${clock(problem.since)}`);
+    return h(
+      'a.trouble',
+      { class: problem.until && 'over', href: problemLink(problem), title, 'aria-label': title, style },
+      label,
+    );
+  });
+}
+
+function nextRuns() {
+  const schedules = named(cluster.overview.schedules).filter((schedule) => schedule.next);
+  schedules.sort((a, b) => Boolean(b.problem) - Boolean(a.problem) || a.next - b.next);
+  const item = (schedule) =>
+    h(
+      'li.entry',
+      h('span.soft', schedule.next - now() < DAY ? clock(schedule.next) : day(schedule.next)),
+      h('div', componentLink(schedule.component), ' ', lastRun(schedule)),
+    );
+  return schedules.length > 0 && section('Next runs', '#/schedules', h('ul.entries', schedules.slice(0, 4).map(item)));
+}
+
+function pastProblems() {
+  const recent = allProblems().filter((problem) => problem.until > now() - 2 * DAY);
+  const items = recent.slice(0, 3).map((problem) => pastProblem({ ...problem, text: '', before: null }));
+  return items.length > 0 && section('Problems that are over', '#/events', h('ul.stacked', items));
+}
+
+/** The latest events. A dead node causes a dozen that say the same, so these become one. */
+function happenings() {
+  const groups = new Map();
+  for (const event of latestEvents()) {
+    if (event.kind === 'starting' || event.kind === 'draining') continue;
+    const about = event.what === 'instance' ? '' : `${event.subject} ${event.text}`;
+    const key = `${event.kind} ${about} ${Math.floor(event.at / (2 * MINUTE))}`;
+    if (groups.has(key)) groups.get(key).more++;
+    else groups.set(key, { ...event, more: 0 });
+  }
+  const time = (at) => (now() - at < DAY ? clock(at) : day(at));
+  const items = [...groups.values()].slice(0, 8).map((event) => eventItem(event, time(event.at)));
+  return section('What happened', '#/events', h('ul.entries.brief', items));
+}
+
+function firstSteps() {
+  const step = (title, text, example) => h('li', h('p', h('b', title), ` ${text}`), command(example));
+  return [
+    h('div.answer', h('h1', `${cluster.overview.node} is ready. It has nothing to run yet.`)),
+    h(
+      'ol.steps',
+      step(
+        'Give it a program.',
+        'It starts when somebody asks for it.',
+        "maelctl comp put hello --command 'maelstromd hello'",
+      ),
+      step('Say which requests wake it.', '', 'maelctl es put hello --component hello --http-host hello.localhost'),
+      step('Send a request, and watch this page.', '', 'curl http://hello.localhost:8008/'),
+      step('Or run a compose file.', 'Each service becomes a component.', 'maelctl apply -f compose.yaml'),
+    ),
+  ];
+}

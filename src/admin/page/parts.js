@@ -1,0 +1,204 @@
+// The parts that several views have: links, commands, problems, events, log lines, tables and fields.
+
+import { redraw } from './cluster.js';
+import { h } from './dom.js';
+import { ago, clock, day, exactClock, parseTime, utcMinute, when } from './words.js';
+
+/** The address of a view, as in `link(['c', 'shop'], { at })`. */
+export function link(parts, { at, ...more } = {}) {
+  const query = Object.entries({ at: at && utcMinute(at), ...more })
+    .filter(([, value]) => value)
+    .map(([name, value]) => `${name}=${encodeURIComponent(value).replaceAll('%3A', ':')}`);
+  return `#/${parts.filter(Boolean).map(encodeURIComponent).join('/')}${query.length ? '?' : ''}${query.join('&')}`;
+}
+
+export const componentLink = (name, at) => h('a.name', { href: link(['c', name], { at }) }, name);
+
+/** The view that shows the time when a problem began. */
+export const problemLink = (problem) =>
+  link(problem.component ? ['c', problem.component] : ['events'], { at: problem.since });
+
+/** A symbol of `index.html`. Screen readers say the label, or nothing. */
+export function icon(name, label) {
+  const meaning = label ? { role: 'img', 'aria-label': label } : { 'aria-hidden': true };
+  return h('svg.icon', { class: name, ...meaning }, h('use', { href: `#${name}` }));
+}
+
+let copied = null;
+
+async function copy(text) {
+  await navigator.clipboard.writeText(text);
+  copied = text;
+  redraw();
+  setTimeout(() => {
+    copied = null;
+    redraw();
+  }, 1200);
+}
+
+/** A command with a button that copies it. Browsers have a clipboard only for loopback addresses and HTTPS. */
+export function command(text) {
+  const label = copied === text ? 'Copied' : `Copy ${text}`;
+  const button = h(
+    'button.plain',
+    { 'aria-label': label, onclick: () => copy(text) },
+    icon(copied === text ? 'good' : 'copy'),
+  );
+  return h('span.command', h('code', text), navigator.clipboard && button);
+}
+
+/** An open problem: what, since when, what changed just before, and what to do. */
+export function problemCard(problem, heading) {
+  const { before, commands } = problem;
+  return h(
+    'div.problem',
+    { key: problem.key, 'data-problem': problem.key },
+    h(
+      'div',
+      h(
+        heading,
+        icon('bad', 'Problem:'),
+        h('a', { href: link(problem.component ? ['c', problem.component] : ['nodes']) }, problem.title),
+      ),
+      h('p', 'Since ', h('b', when(problem.since)), `, ${ago(problem.since)}. ${problem.text}`),
+      before && h('p', `Just before, at ${when(before.at, exactClock)}: `, h('b', eventSentence(before))),
+    ),
+    commands.length > 0 && advice(commands),
+  );
+}
+
+export function advice(commands) {
+  const items = commands.map(([text, why]) => h('li', command(text), h('span.soft', why)));
+  return h('div.advice', h('b', 'What to do'), h('ul', items));
+}
+
+/** A problem that is over, with a link to its time. */
+export function pastProblem(problem) {
+  const { since, until, before } = problem;
+  return h(
+    'li.entry',
+    h('span.soft', `${when(since)} to ${day(until) === day(since) ? '' : `${day(until)} `}${clock(until)}`),
+    h(
+      'div',
+      h('a.name', { href: problemLink(problem) }, problem.title),
+      h('span.soft', problem.text && `. ${problem.text}`),
+      before && h('div.soft', `Just before, at ${clock(before.at)}: ${eventSentence(before)}`),
+    ),
+  );
+}
+
+const BAD_EVENTS = new Set(['crashed', 'failed', 'rollout-failed', 'rolled-back', 'down', 'exposed']);
+
+/** Whom an event concerns. Instances have names that nobody knows. */
+const eventSubject = (event) => (event.what === 'instance' && event.component) || event.subject;
+
+/** What happened and its details. The text of some events begins with what happened, as in `ready after 80 ms`. */
+function eventWords({ kind, text }) {
+  const [first] = text.match(/^\w*/);
+  if (first === kind) return [kind, text.slice(kind.length)];
+  if (kind === 'put' && text.startsWith('changed ')) return ['was changed', `: ${text.slice(first.length + 1)}`];
+  if (kind === 'put' && first.endsWith('ed')) return [`was ${first}`, text.slice(first.length)];
+  return [kind.replaceAll('-', ' '), text && `: ${text}`];
+}
+
+export const eventSentence = (event) => `${eventSubject(event)} ${eventWords(event).join('')}`;
+
+/** `event.more` counts further events that say the same. */
+export function eventItem(event, time = when(event.at)) {
+  const subject = eventSubject(event);
+  const [happened, details] = eventWords(event);
+  return h(
+    'li.entry',
+    { key: `${event.at} ${event.subject}`, title: `${event.what} ${event.subject}, reported by ${event.node}` },
+    h('span.soft', time),
+    h(
+      'div',
+      event.component
+        ? h('a.name', { href: link(['c', event.component], { at: event.at }) }, subject)
+        : h('b', subject),
+      h('span', { class: BAD_EVENTS.has(event.kind) && 'bad' }, ` ${happened}`),
+      h('span.soft', details, event.more > 0 && ` (and ${event.more} more)`),
+    ),
+  );
+}
+
+/** Programs write codes for colours, which only a terminal understands. */
+const withoutColours = (text) => text.replace(/\x1b\[[\d;:]*m/g, '');
+
+export function logItem(line, origin) {
+  return h(
+    'li',
+    {
+      key: line.number,
+      class: line.missing ? 'bad' : line.stream,
+      title: `${line.instance} on ${line.node}, ${line.stream}`,
+    },
+    h('span.soft', when(line.at, exactClock)),
+    origin,
+    h('span.text', withoutColours(line.text)),
+  );
+}
+
+/** `columns` has the title of each column; one that begins with `>` has numbers. `rows` has arrays of cells. */
+export function table(label, columns, rows) {
+  const align = (column) => ({ class: columns[column].startsWith('>') && 'number' });
+  const head = columns.map((title, column) => h('th', align(column), title.replace('>', '')));
+  const body = rows.map((cells) =>
+    h(
+      'tr',
+      cells.map((cell, column) => h('td', align(column), cell)),
+    ),
+  );
+  const scrolled = { tabindex: 0, role: 'group', 'aria-label': label };
+  return h('div.scroll', scrolled, h('table', h('thead', h('tr', head)), h('tbody', body)));
+}
+
+export function meter(share, isBad) {
+  return h('span.meter', { class: isBad && 'bad' }, h('i', { style: { width: `${Math.round(share * 100)}%` } }));
+}
+
+export const titleBar = (title, subtitle, ...controls) =>
+  h('div.title', h('h1', title), h('span.soft', subtitle), h('div.controls', controls));
+
+export const section = (title, href, ...content) =>
+  h('section', { key: title }, h('h2', title, href && h('a', { href, 'aria-label': `${title}: all` }, 'all')), content);
+
+/** What a view shows if the cluster has nothing of its kind. */
+export const emptyView = (title, text, example) => h('div.empty', h('h2', title), h('p', text), command(example));
+
+/** Shows a resource: its error, that it is on its way, that it is empty, or `show(value)`. */
+export function loaded({ value, error }, empty, show) {
+  if (error) return h('p.note.bad', `This could not be loaded: ${error}`);
+  if (!value || value.length === 0) return h('p.note.soft', value ? empty : 'Loading…');
+  return show(value);
+}
+
+/** A form with one field. `target(text)` returns the address to go to, or nothing if the text is wrong. */
+function field(attributes, target, hint) {
+  const onsubmit = (event) => {
+    event.preventDefault();
+    const input = event.target.elements[0];
+    const address = target(input.value);
+    if (address) location.hash = address;
+    input.setCustomValidity(address ? '' : hint);
+    input.reportValidity();
+  };
+  const oninput = (event) => event.target.setCustomValidity('');
+  return h('form', { key: attributes.id, onsubmit }, h('input', { ...attributes, oninput, autocomplete: 'off' }));
+}
+
+/** The field in which one types `yesterday 14:05`. Without a time the view shows the present again. */
+export function timeField({ parts, query, at }) {
+  const target = (text) => {
+    const time = text.trim() ? parseTime(text) : 0;
+    return time >= 0 && link(parts, { grep: query.grep, at: time });
+  };
+  const attributes = { id: 'time', placeholder: 'Go to: yesterday 14:05', 'aria-label': 'Go to a time' };
+  const hint = 'Write a time such as 14:05, yesterday 14:05, mon 9:00 or 3h.';
+  return field({ ...attributes, value: at ? when(at) : '' }, target, hint);
+}
+
+export function searchField({ parts, query, at }) {
+  const attributes = { id: 'find', type: 'search', placeholder: 'Find', 'aria-label': 'Find', value: query.grep ?? '' };
+  return field(attributes, (grep) => link(parts, { at, grep }));
+}

@@ -1,0 +1,79 @@
+//! Requests whose connection goes on with another protocol. A web page cannot ask for that: browsers set
+//! the header `Upgrade` only for WebSockets.
+
+use axum::extract::FromRequestParts;
+use axum::response::{IntoResponse as _, Response};
+use http::header::{CONNECTION, UPGRADE};
+use http::request::Parts;
+use http::{HeaderValue, StatusCode};
+use hyper::upgrade::{OnUpgrade, Upgraded};
+use hyper_util::rt::TokioIo;
+use tokio::sync::oneshot;
+
+use super::Lasting;
+use crate::admin::api::{ApiError, Code};
+use crate::telemetry;
+
+/// A request that may ask for another protocol. It counts as a [`Lasting`] one.
+#[derive(Debug)]
+pub struct Upgrade {
+    lasting: Lasting,
+    wanted: Option<(HeaderValue, OnUpgrade)>,
+}
+
+impl<S: Sync> FromRequestParts<S> for Upgrade {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, ApiError> {
+        let protocol = parts.headers.get(UPGRADE).cloned();
+        Ok(Self {
+            wanted: protocol.zip(parts.extensions.remove()),
+            lasting: Lasting::from_request_parts(parts, state).await?,
+        })
+    }
+}
+
+impl Upgrade {
+    /// Runs `serve` in a task of its own, and returns the answer that it gives. The task is cancelled when
+    /// the server stops, so it delays no upgrade of the daemon.
+    ///
+    /// # Errors
+    /// The client has not asked for this protocol, or `serve` has refused.
+    pub async fn serve<F: Future<Output = ()> + Send + 'static>(
+        self,
+        protocol: &'static str,
+        serve: impl FnOnce(Pending) -> F,
+    ) -> Result<Response, ApiError> {
+        let Some((_, upgraded)) = self.wanted.filter(|(wanted, _)| wanted == protocol) else {
+            let hint = format!("send the headers `Connection: upgrade` and `Upgrade: {protocol}`");
+            return Err(ApiError::invalid("the request asks for no upgrade").hint(hint));
+        };
+        let (answer, answered) = oneshot::channel();
+        let served = self.lasting.during(serve(Pending { answer, upgraded }));
+        telemetry::spawn("upgraded connection", served);
+        let stopping = |_| ApiError::new(Code::Unavailable, "this node is stopping");
+        answered.await.map_err(stopping)??;
+        let headers = [(CONNECTION, "upgrade"), (UPGRADE, protocol)];
+        Ok((StatusCode::SWITCHING_PROTOCOLS, headers).into_response())
+    }
+}
+
+/// An upgrade that has no answer yet.
+#[derive(Debug)]
+pub struct Pending {
+    answer: oneshot::Sender<Result<(), ApiError>>,
+    upgraded: OnUpgrade,
+}
+
+impl Pending {
+    /// The connection, unless the client has left.
+    pub async fn accept(self) -> Option<TokioIo<Upgraded>> {
+        self.answer.send(Ok(())).ok()?;
+        self.upgraded.await.ok().map(TokioIo::new)
+    }
+
+    pub fn refuse(self, error: ApiError) {
+        // It fails if the client has left.
+        let _ = self.answer.send(Err(error));
+    }
+}
