@@ -17,6 +17,7 @@ mod servers;
 mod shutdown;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::sync::oneshot;
 
@@ -26,6 +27,7 @@ use crate::connections::Server;
 use crate::node::status::NodeInfo;
 use crate::rng::Rng;
 use crate::runtime::Owner;
+use crate::runtime::disk::on_disk;
 
 pub use cluster::identity::IdentityError;
 pub use cluster::join_token::{new_token, token};
@@ -41,8 +43,12 @@ use clock::Clock;
 use cluster::saved_state::SavedState;
 use listeners::Sockets;
 use node::task::{InfoChange, Message};
-use servers::{Ports, Servers};
+use servers::{Calls, Ports, Servers};
 use shutdown::Shutdown;
+
+/// How long the last calls may take when this process leaves the cluster, and when it stops. A query takes
+/// milliseconds, and a worker that waits for its next message would never be done.
+const LAST_CALLS: Duration = Duration::from_secs(2);
 
 /// A running daemon.
 #[derive(Debug)]
@@ -52,6 +58,7 @@ pub struct Daemon {
     registry: registry::Registry,
     node: node::Running,
     servers: Servers,
+    calls: Calls,
     admin_api: Server,
 }
 
@@ -95,7 +102,7 @@ impl Daemon {
         let runtime = node::open_runtime(&config, owner, sockets.has_predecessor()).await?;
         let registry = registry::start(&config, saved, &cluster, clock, rng.child("replica"))?;
         let is_newcomer = joining.is_newcomer;
-        let (mut node, calls) = node::start(
+        let (mut node, peer_calls) = node::start(
             &config,
             (cluster, joining),
             &registry,
@@ -105,7 +112,13 @@ impl Daemon {
             rng,
         );
         let services = Arc::clone(&node.services);
-        let routers = api::start(&config, &services, calls, http);
+        let routers = api::start(
+            &config,
+            &services,
+            peer_calls,
+            http,
+            shutdown.sources.clone(),
+        );
         let api = admin_listener
             .as_ref()
             .and_then(|tcp| tcp.local_addr().ok());
@@ -126,7 +139,13 @@ impl Daemon {
         if is_newcomer {
             registry.first_copy(&services.cluster).await;
         }
-        let servers = servers::start(&config, ports, &services, routers.invoke, &shutdown.servers);
+        let (servers, calls) = servers::start(
+            &config,
+            ports,
+            &services,
+            (routers.invoke, routers.metrics),
+            &shutdown.servers,
+        );
         let api = api.map_or_else(|| "none".to_owned(), |address| address.to_string());
         let (me, runtime) = (services.me, services.runtime.name());
         tracing::info!(
@@ -139,6 +158,7 @@ impl Daemon {
             registry,
             node,
             servers,
+            calls,
             admin_api,
         })
     }
@@ -171,6 +191,7 @@ impl Daemon {
         );
         self.finish_peer_requests().await;
         self.end(self.config.on_shutdown).await;
+        let _ = tokio::time::timeout(LAST_CALLS, self.calls.end_local()).await;
         tracing::info!("stopped");
     }
 
@@ -191,12 +212,22 @@ impl Daemon {
     /// Ends everything except requests from outside: stops the instances or leaves them running,
     /// leaves the cluster, closes the store.
     async fn end(&mut self, instances: OnShutdown) {
+        self.node.services.sessions.close().await;
         self.send(Message::Drain).await;
         // A strict singleton must not run without a daemon that renews its lease.
         let (done, stopped) = oneshot::channel();
         let only_strict = instances != OnShutdown::Stop;
         self.send(Message::StopAll { done, only_strict }).await;
         let _ = stopped.await;
+        // Only now, because instances may call others until they have stopped.
+        self.node.services.forwarder.refuse_peers();
+        self.calls.stop_accepting();
+        if self.has_peers() {
+            self.node.peer_requests.close();
+            let ended =
+                async { tokio::join!(self.calls.end_remote(), self.node.peer_requests.wait()) };
+            let _ = tokio::time::timeout(LAST_CALLS, ended).await;
+        }
         // Instances that keep running belong to the next daemon from now on.
         self.node.services.runtime.detach();
         self.shutdown.tasks.cancel();
@@ -206,6 +237,8 @@ impl Daemon {
         let _ = (&mut self.node.task).await;
         self.shutdown.jobs.cancel();
         self.registry.close().await;
+        let logs = Arc::clone(&self.node.services.logs);
+        let _ = tokio::time::timeout(LAST_CALLS, on_disk(move || logs.flush())).await;
     }
 
     /// Changes what this node reports about itself.

@@ -26,7 +26,9 @@ const COPY: u8 = 78;
 const COMPLETE: &str = "MAELSTROMD_COMPLETE";
 
 fn main() -> ExitCode {
-    if std::env::var_os(supervisor::VARIABLE).is_some() {
+    let is_exec =
+        (std::env::args_os().nth(1)).is_some_and(|first| supervisor::exec::is_role(&first));
+    if is_exec || std::env::var_os(supervisor::VARIABLE).is_some() {
         // This process is the parent of a job, in place of the small program for that.
         return supervisor::run(std::env::args_os().skip(1));
     }

@@ -14,12 +14,13 @@ use axum::response::IntoResponse;
 use axum::{Router, middleware};
 use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Uri};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio_util::sync::CancellationToken;
 use utoipa::OpenApi;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use crate::admin::api::{API_VERSION, ApiError, Code, List, VersionView};
+use crate::admin::api::{API_VERSION, ApiError, Code, List, ProblemView, VersionView};
 use crate::admin::server::{Json, Query, deadline};
 use crate::config::Config;
 use crate::daemon::clock::Clock;
@@ -33,27 +34,35 @@ use crate::rollout::Turns;
 use crate::source::sqs::inspect::Queues;
 use crate::telemetry;
 use crate::time::Wall;
+use monitor::Monitor;
 
+mod alerts;
 mod backup;
+mod blobs;
 mod calls;
 mod change;
 mod components;
 mod deploys;
 mod events;
+mod exec;
 mod functions;
 mod instances;
 mod invoke;
 mod logs;
+mod monitor;
 mod nodes;
 mod peer_calls;
 mod placement;
 mod pollers;
+mod port_forward;
+mod projects;
 mod queue_service;
 mod queues;
 mod rollouts;
 mod schedules;
 mod settings;
 mod sources;
+mod volume_moves;
 mod volumes;
 
 /// What handlers can reach: these fields, and those of [`Services`].
@@ -69,6 +78,9 @@ struct ApiContext {
     /// Where a backup is written before it is sent. Only one is made at a time.
     backup_file: tokio::sync::Mutex<PathBuf>,
     queues: Queues,
+    monitor: Monitor,
+    /// The open problems of the cluster, and those that are over.
+    problems: watch::Sender<Arc<Vec<ProblemView>>>,
 }
 
 impl Deref for ApiContext {
@@ -79,20 +91,24 @@ impl Deref for ApiContext {
     }
 }
 
-/// The handlers of the two APIs, for their servers.
+/// The handlers, for their servers.
 pub(crate) struct Routers {
     pub(crate) admin: Router,
     /// AWS Lambda's Invoke API.
     pub(crate) invoke: Router,
+    /// For Prometheus.
+    pub(crate) metrics: Router,
 }
 
-/// Begins to answer the calls of other nodes. `http` is the address of the HTTP listener.
+/// Begins to answer the calls of other nodes, and to carry out releases until `stop`. `http` is the address of the HTTP listener.
 pub(crate) fn start(
     config: &Config,
     services: &Arc<Services>,
     calls: mpsc::Receiver<PeerCall>,
     http: SocketAddr,
+    stop: CancellationToken,
 ) -> Routers {
+    let (monitor, minutes) = Monitor::new(&config.data_dir);
     let context = Arc::new(ApiContext {
         services: Arc::clone(services),
         node: services.me.node,
@@ -102,11 +118,21 @@ pub(crate) fn start(
         turns: Mutex::default(),
         backup_file: tokio::sync::Mutex::new(config.data_dir.join("backup.tmp")),
         queues: Queues::default(),
+        monitor,
+        problems: watch::Sender::default(),
     });
+    monitor::start(&context, minutes, &stop);
     let answer = peer_calls::answer_peers(Arc::clone(&context), calls);
     telemetry::spawn("peer calls", answer);
+    let alerts = alerts::driver::run(Arc::clone(&context), stop.clone());
+    telemetry::spawn("alerts", alerts);
+    telemetry::spawn(
+        "releases",
+        projects::driver::run(Arc::clone(&context), stop),
+    );
     Routers {
         invoke: functions::invoke_router(Arc::clone(&context)),
+        metrics: monitor::prometheus::router(Arc::clone(&context)),
         admin: router(context),
     }
 }
@@ -148,6 +174,9 @@ fn routes() -> OpenApiRouter<Arc<ApiContext>> {
         .routes(routes!(rollouts::start_component))
         .routes(routes!(rollouts::list_revisions))
         .routes(routes!(rollouts::undo_component))
+        .routes(routes!(projects::list_projects))
+        .routes(routes!(projects::get_spec))
+        .routes(routes!(blobs::missing_blobs))
         .routes(routes!(sources::list_sources))
         .routes(routes!(
             sources::get_source,
@@ -165,6 +194,9 @@ fn routes() -> OpenApiRouter<Arc<ApiContext>> {
             settings::put_setting,
             settings::delete_setting
         ))
+        .routes(routes!(alerts::list_alerts))
+        .routes(routes!(alerts::put_alert, alerts::delete_alert))
+        .routes(routes!(alerts::test_alert))
         .routes(routes!(queues::list_queues))
         .routes(routes!(queues::peek_queue))
         .routes(routes!(queues::redrive_queue))
@@ -176,6 +208,7 @@ fn routes() -> OpenApiRouter<Arc<ApiContext>> {
         ))
         .routes(routes!(volumes::list_volumes))
         .routes(routes!(volumes::remove_volume))
+        .routes(routes!(volume_moves::get_move, volume_moves::move_volume))
         .routes(routes!(nodes::list_nodes))
         .routes(routes!(nodes::get_node, nodes::remove_node))
         .routes(routes!(nodes::drain_node))
@@ -183,21 +216,35 @@ fn routes() -> OpenApiRouter<Arc<ApiContext>> {
         .routes(routes!(nodes::uncordon_node))
         .routes(routes!(instances::list_instances))
         .routes(routes!(instances::stop_instance))
+        .routes(routes!(exec::exec))
         .routes(routes!(logs::get_logs))
+        .routes(routes!(logs::get_all_logs))
         .routes(routes!(events::get_events))
+        .routes(routes!(monitor::overview::get_overview))
+        .routes(routes!(monitor::overview::get_rates))
+        .routes(routes!(monitor::live::get_live))
+        .routes(routes!(monitor::history::get_history))
         .routes(routes!(backup::get_backup))
         .routes(routes!(get_version))
         .routes(routes!(get_openapi))
         .layer(middleware::from_fn(deadline))
-        // These may wait for a job, which takes as long as it takes.
+        // These may wait for a job or a start, which takes as long as it takes.
         .routes(routes!(
             components::get_component,
             components::put_component,
             components::patch_component,
             components::delete_component
         ))
+        .routes(routes!(
+            projects::get_project,
+            projects::put_project,
+            projects::delete_project
+        ))
+        .routes(routes!(projects::undo_project))
+        .routes(routes!(blobs::put_blob))
         .routes(routes!(calls::get_call, calls::end_call))
         .routes(routes!(invoke::invoke))
+        .routes(routes!(port_forward::connect_to_component))
 }
 
 /// The admin API of this node.
@@ -205,6 +252,7 @@ fn router(context: Arc<ApiContext>) -> Router {
     let (router, document) = routes().split_for_parts();
     let paths: Arc<[String]> = document.paths.paths.into_keys().collect();
     router
+        .merge(crate::admin::page::router())
         .fallback(move |uri: Uri| std::future::ready(unknown_path(uri.path(), &paths)))
         .with_state(context)
 }
@@ -273,11 +321,21 @@ impl ApiContext {
 
     fn unknown_component(&self, name: &ComponentName) -> ApiError {
         let definitions = self.catalog.read();
-        ApiError::not_found(
-            "component",
-            name.as_str(),
-            definitions.names().map(ComponentName::as_str),
-        )
+        let names = || definitions.names().map(ComponentName::as_str);
+        let error = ApiError::not_found("component", name.as_str(), names());
+        // The service `web` of a compose file is the component `PROJECT-web`.
+        let suffix = format!("-{name}");
+        let services: Vec<&str> = names()
+            .filter(|known| known.ends_with(&suffix))
+            .take(3)
+            .collect();
+        match services.first() {
+            Some(first) => ApiError {
+                suggestion: Some((*first).to_owned()),
+                ..error.hint(format!("did you mean {}?", services.join(" or ")))
+            },
+            None => error,
+        }
     }
 }
 

@@ -16,11 +16,13 @@ use crate::transport::{PeerInfo, Transport};
 
 pub(crate) mod copied;
 mod discovery;
+pub(crate) mod event_archive;
 pub(crate) mod event_log;
 pub(crate) mod identity;
 pub(crate) mod join_token;
 pub(crate) mod peer_logs;
 pub(crate) mod peer_request;
+pub(crate) mod peer_stream;
 pub(crate) mod saved_state;
 mod start;
 

@@ -9,10 +9,11 @@ use std::fmt;
 use std::fs::{self, File, Permissions};
 use std::io::{self, ErrorKind, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::{FileTypeExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use rustix::net::{self, AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, sockopt};
@@ -27,13 +28,19 @@ use crate::daemon::DaemonError;
 /// How many connections the kernel queues until the daemon accepts them. If a burst of a thousand
 /// clients overflowed the queue, they would wait a second for a retransmission. The kernel lowers
 /// the number to `net.core.somaxconn`.
-const BACKLOG: i32 = 4096;
+pub(crate) const BACKLOG: i32 = 4096;
 
-/// The most sockets in one message, many more than a daemon has. Linux allows 253.
-const SOCKETS_MAX: usize = 64;
+/// The most sockets in one message, which is the limit of Linux.
+const SOCKETS_MAX: usize = 253;
+
+/// The most event sources `tcp`: all sockets of a daemon fit into one message.
+pub(crate) const TCP_SOURCES_MAX: usize = 200;
+
+/// What stands in place of a flag for the socket of such a source.
+const SOURCE: &str = "--tcp";
 
 /// The longest list of their addresses. That of a unix socket has 108 bytes at most.
-const LIST_MAX: usize = 16 * 1024;
+const LIST_MAX: usize = 32 * 1024;
 
 /// How long to wait until a predecessor has closed a socket that keeps a changed address from being
 /// used, and how often to try. It closes them at once.
@@ -74,6 +81,14 @@ pub(crate) fn invoke_api(config: &Config) -> Option<Listener> {
     })
 }
 
+pub(crate) fn metrics(config: &Config) -> Option<Listener> {
+    config.metrics.map(|address| Listener {
+        flag: "--metrics",
+        what: "Prometheus",
+        address: Address::Tcp(address),
+    })
+}
+
 pub(crate) fn admin_api(config: &Config) -> Option<Listener> {
     config.api.map(|address| Listener {
         flag: "--api",
@@ -100,7 +115,7 @@ pub(crate) fn peers(config: &Config) -> Listener {
 
 fn all(config: &Config) -> Vec<Listener> {
     let always = [http(config), admin_socket(config), peers(config)];
-    let optional = [invoke_api(config), admin_api(config)];
+    let optional = [invoke_api(config), metrics(config), admin_api(config)];
     always
         .into_iter()
         .chain(optional.into_iter().flatten())
@@ -174,16 +189,60 @@ impl Open {
 #[derive(Debug)]
 pub(crate) struct Sockets {
     open: Vec<Open>,
+    pub(crate) sources: SourcePorts,
     has_predecessor: bool,
+}
+
+/// The sockets of the event sources `tcp`, which come and go while the daemon runs. They have the IP
+/// address of the HTTP listener.
+#[derive(Debug, Clone)]
+pub(crate) struct SourcePorts {
+    ip: IpAddr,
+    open: Arc<Mutex<Vec<Open>>>,
+}
+
+impl SourcePorts {
+    /// A copy of the socket at a port, which is opened if this process has none.
+    pub(crate) fn open(&self, port: u16) -> io::Result<TcpListener> {
+        let (address, mut all) = (SocketAddr::new(self.ip, port), self.lock());
+        let known = all
+            .iter()
+            .find(|open| open.address == Address::Tcp(address));
+        if let Some(known) = known {
+            return TcpListener::from_std(known.socket.try_clone()?.into());
+        }
+        let socket = bind_tcp(address)?;
+        all.push(Open {
+            flag: SOURCE.to_owned(),
+            address: Address::Tcp(address),
+            socket: socket.try_clone()?,
+        });
+        TcpListener::from_std(socket.into())
+    }
+
+    /// Closes the sockets at other ports.
+    pub(crate) fn retain(&self, is_wanted: impl Fn(u16) -> bool) {
+        let is_kept = |at: &SocketAddr| at.ip() == self.ip && is_wanted(at.port());
+        (self.lock()).retain(|open| matches!(&open.address, Address::Tcp(at) if is_kept(at)));
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Vec<Open>> {
+        self.open.lock().unwrap_or_else(PoisonError::into_inner)
+    }
 }
 
 impl Sockets {
     /// Takes over the sockets of a predecessor, if there is one, and closes those that the settings
     /// no longer want.
     pub(crate) fn inherited(config: &Config) -> io::Result<Self> {
-        let open = given()?;
+        let mut open = given()?;
         let has_predecessor = !open.is_empty();
+        let sources = open.extract_if(.., |open| open.flag == SOURCE).collect();
         let mut sockets = Self {
+            sources: SourcePorts {
+                ip: config.http.ip(),
+                open: Arc::new(Mutex::new(sources)),
+            },
             open,
             has_predecessor,
         };
@@ -263,6 +322,7 @@ impl Sockets {
     /// Closes the copies of this process, so that a port is closed with its user. The unix socket
     /// stays until this is dropped.
     pub(crate) fn close_ports(&mut self) {
+        self.sources.retain(|_| false);
         self.close(|open| !matches!(open.address, Address::Unix(_)));
     }
 
@@ -285,9 +345,11 @@ impl Sockets {
             SocketFlags::CLOEXEC,
             None,
         )?;
-        let list = self.open.iter().map(|open| (&open.flag, &open.address));
+        let sources = self.sources.lock();
+        let all = || self.open.iter().chain(&*sources).take(SOCKETS_MAX);
+        let list = all().map(|open| (&open.flag, &open.address));
         let list = serde_json::to_vec(&list.collect::<Vec<_>>())?;
-        let sockets: Vec<_> = self.open.iter().map(|open| open.socket.as_fd()).collect();
+        let sockets: Vec<_> = all().map(|open| open.socket.as_fd()).collect();
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(SOCKETS_MAX))];
         let mut rights = SendAncillaryBuffer::new(&mut space);
         if !rights.push(SendAncillaryMessage::ScmRights(&sockets)) {
@@ -302,6 +364,7 @@ impl Sockets {
     pub(crate) fn leave(mut self) {
         // Not with `close`: the files of unix sockets stay.
         self.open.clear();
+        self.sources.retain(|_| false);
     }
 }
 
@@ -488,6 +551,10 @@ mod tests {
         let tcp = bind_tcp(address).expect("bound");
         let udp = bind_udp(address).expect("bound");
         Sockets {
+            sources: SourcePorts {
+                ip: Ipv4Addr::LOCALHOST.into(),
+                open: Arc::default(),
+            },
             open: vec![
                 open("--http", Address::Tcp(address), tcp),
                 open("--peer", Address::Udp(address), udp),

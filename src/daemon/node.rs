@@ -1,14 +1,20 @@
 //! The node task, and everything that carries out what the node decides.
 
 pub(crate) mod admission;
+pub(crate) mod blobs;
 pub(crate) mod cron_store;
 pub(crate) mod deliveries;
+pub(crate) mod global_jobs;
 pub mod guard;
+pub(crate) mod host_ports;
 pub(crate) mod images;
 pub(crate) mod instance_worker;
+pub(crate) mod log_keeper;
 pub(crate) mod memory;
+pub(crate) mod moves;
 pub(crate) mod orphans;
 pub(crate) mod runtime_events;
+pub(crate) mod sessions;
 pub(crate) mod source_workers;
 mod start;
 pub(crate) mod streams;

@@ -1,23 +1,34 @@
-//! The servers that clients reach: requests to components, and calls of the Invoke API. All of them begin
-//! when the node can serve, and end in the same way at a stop or an upgrade. The admin API is not among
-//! them, because it begins earlier and ends later.
+//! The servers that clients reach: requests and connections to components, and calls of the Invoke API.
+//! All of them begin when the node can serve, and end in the same way at a stop or an upgrade. The admin API is not among
+//! them, because it begins earlier and ends later. Calls between components end later too.
+
+mod calls;
+mod tcp;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 use axum::Router;
 use futures_util::future::join_all;
-use tokio::net::TcpListener;
+use tokio::io::Interest;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 
 use super::DaemonError;
-use super::listeners::{self, Sockets};
+use super::listeners::{self, Sockets, SourcePorts};
 use super::node::Services;
+use super::node::log_keeper::SourceLogs;
 use crate::admin::server as admin;
 use crate::config::Config;
-use crate::connections::Server;
+use crate::connections::{ACCEPT_PAUSE, Server};
+use crate::endpoints::EndpointSet;
+use crate::failure::Failure;
+use crate::model::Component;
+use crate::proxy::{self, Forwarder};
 use crate::source::{HttpSource, Options};
 use crate::telemetry;
+pub(crate) use calls::Calls;
 
 /// The sockets of the servers. Connections wait there until [`start`].
 pub(crate) struct Ports {
@@ -25,6 +36,8 @@ pub(crate) struct Ports {
     /// The address that `http` got.
     pub(crate) http_address: SocketAddr,
     invoke_api: Option<TcpListener>,
+    metrics: Option<TcpListener>,
+    sources: SourcePorts,
 }
 
 impl Ports {
@@ -35,32 +48,94 @@ impl Ports {
         Ok(Self {
             http_address: http.local_addr().unwrap_or(config.http),
             http,
+            sources: sockets.sources.clone(),
             invoke_api: sockets.tcp_if_set(listeners::invoke_api(config)).await?,
+            metrics: sockets.tcp_if_set(listeners::metrics(config)).await?,
         })
     }
 }
 
-/// Serves until `stop`. `invoke` has the handlers of the Invoke API.
+/// Serves until `stop`. The routers have the handlers of the Invoke API, and of Prometheus.
 pub(crate) fn start(
     config: &Config,
     ports: Ports,
-    services: &Services,
-    invoke: Router,
+    services: &Arc<Services>,
+    (invoke, metrics): (Router, Router),
     stop: &CancellationToken,
-) -> Servers {
+) -> (Servers, Calls) {
     let forwarder = || Arc::clone(&services.forwarder);
     telemetry::spawn("pool", forwarder().maintain(stop.clone()));
     let options = Options {
         drain: config.drain_timeout,
         trusted_proxies: config.trusted_proxies.clone(),
         proxy_protocol: config.proxy_protocol,
+        logs: Some(SourceLogs::sink(&services.logs, services.clock)),
         ..Options::default()
     };
     let table = Arc::clone(&services.catalog.table);
     let http = HttpSource::serve(ports.http, table, forwarder(), options, stop.clone());
     let options = admin::Options::public("Invoke API", config.drain_timeout);
-    let invoke_api = admin::serve(ports.invoke_api, None, invoke, options, stop.clone());
-    Servers(vec![http.server, invoke_api])
+    let invoke_api = admin::serve(
+        ports.invoke_api,
+        None,
+        invoke.clone(),
+        options,
+        stop.clone(),
+    );
+    let options = admin::Options::public("metrics", config.drain_timeout);
+    let metrics = admin::serve(ports.metrics, None, metrics, options, stop.clone());
+    let sources = tcp::serve(Arc::clone(services), ports.sources, stop.clone());
+    telemetry::spawn("tcp sources", sources);
+    let calls = Calls::start(Arc::clone(services), invoke, config.drain_timeout);
+    (Servers(vec![http.server, invoke_api, metrics]), calls)
+}
+
+/// Accepts connections while there is room. `serve` gets each with its client's address, and with its place
+/// in the room.
+async fn accept(
+    socket: &TcpListener,
+    room: &Arc<Semaphore>,
+    serve: impl Fn(TcpStream, SocketAddr, OwnedSemaphorePermit),
+) {
+    loop {
+        match socket.accept().await {
+            Ok((stream, client)) => {
+                proxy::tcp::keep_alive(&stream);
+                // The semaphore is never closed.
+                if let Ok(place) = Arc::clone(room).acquire_owned().await {
+                    serve(stream, client, place);
+                }
+            }
+            Err(error) => {
+                tracing::warn!(%error, "cannot accept a connection");
+                tokio::time::sleep(ACCEPT_PAUSE).await;
+            }
+        }
+    }
+}
+
+/// Passes a connection on to a port of a component, until it ends.
+///
+/// # Errors
+/// No instance has accepted it.
+async fn pass_on(
+    forwarder: &Forwarder,
+    client: &mut TcpStream,
+    live: (Arc<Component>, Arc<EndpointSet>),
+    port: Option<u16>,
+) -> Result<(), Failure> {
+    proxy::tcp::set_reset(client, true);
+    let connected = Box::pin(async move { forwarder.connect(&live, port).await });
+    let callee = tokio::select! {
+        biased;
+        callee = connected => callee?,
+        // The client has given up. One that has only closed its half may still wait for an answer.
+        _ = client.ready(Interest::ERROR) => return Ok(()),
+    };
+    if callee.join(&mut *client).await.is_ok() {
+        proxy::tcp::set_reset(client, false);
+    }
+    Ok(())
 }
 
 /// The running servers. Each method calls that of [`Server`] for all of them.

@@ -6,7 +6,7 @@ use tokio_util::sync::CancellationToken;
 /// One token for each step, which is cancelled when the step begins.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Shutdown {
-    /// Event sources and rollbacks end on this node.
+    /// Event sources, rollbacks and moves of volumes end on this node.
     pub(crate) sources: CancellationToken,
     /// The public servers accept no more connections.
     pub(crate) servers: CancellationToken,

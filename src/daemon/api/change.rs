@@ -9,9 +9,12 @@ use crate::daemon::registry::rows::Entry;
 
 impl ApiContext {
     pub(super) async fn edit(&self, edit: Edit) -> Result<Edited, ApiError> {
-        let (writer, catalog) = (&self.registry_writer, &self.catalog);
-        let edited = audit::edit(edit, writer, catalog, &self.event_log);
-        edited.await.map_err(refusal)
+        self.try_edit(edit).await.map_err(refusal)
+    }
+
+    /// The same for a caller that tells the errors apart.
+    pub(super) async fn try_edit(&self, edit: Edit) -> Result<Edited, EditError> {
+        audit::edit(edit, &self.registry_writer, &self.catalog, &self.event_log).await
     }
 }
 
@@ -58,6 +61,8 @@ pub(super) fn refusal(error: EditError) -> ApiError {
             };
             ApiError::conflict(text, current.as_deref())
         }
+        EditError::Overtaken => ApiError::new(Code::Conflict, text)
+            .hint("nothing was changed; run the command again for a new plan"),
         EditError::Refused(_) => ApiError::invalid(text),
         EditError::Disk(_) => ApiError::new(Code::Unavailable, text)
             .hint("free disk space on this node, or use another node"),

@@ -5,12 +5,11 @@ use std::sync::Arc;
 
 use axum::extract::State;
 use axum::response::IntoResponse;
-use bytes::Bytes;
-use http::{HeaderMap, HeaderValue, Method};
+use http::HeaderMap;
 use serde_json::Value;
 
 use super::deploys::delivery_before;
-use super::{Answer, ApiContext, Context, change, stopping};
+use super::{Answer, ApiContext, Context, change};
 use crate::admin::api::{
     ApiError, Code, ComponentView, ConflictView, Expect, HomeView, List, Problem, PutAnswer,
     PutQuery, Removed, rfc3339,
@@ -24,12 +23,10 @@ use crate::daemon::registry::rows::{Definitions, Entry, components, orders, revi
 use crate::daemon::registry::workers;
 use crate::id::{ComponentName, NodeId};
 use crate::model::Component;
-use crate::model::component::{Home, Kind};
+use crate::model::component::{Home, Kind, Use};
 use crate::model::units::format_duration;
 use crate::placement::scheduler;
-use crate::proxy::EVENT;
 use crate::rollout::ChangeReason;
-use crate::source::event_sender::{AT_MOST_ONCE, Event};
 use crate::time::Wall;
 
 /// Lists the components by name.
@@ -285,21 +282,37 @@ impl ApiContext {
     }
 
     /// The component with what stays of the definition in force, and the home that it gets if that is
-    /// known before its first start.
-    fn bind(&self, mut new: Component) -> Result<(Component, Option<Home>), ApiError> {
-        let is_new_name = {
+    /// known before its first start. `coming` are components that are about to be put with it.
+    pub(super) fn bind(
+        &self,
+        mut new: Component,
+        coming: &[Component],
+    ) -> Result<(Component, Option<Home>), ApiError> {
+        let (is_new_name, is_new_volume, sharers) = {
             let definitions = self.catalog.read();
             let before = definitions.component(&new.name);
             if let Some(before) = before {
                 new = new.bound_like(&before.value);
             }
             new.home = definitions.homes.of(&new);
-            before.and_then(|before| before.value.named_node()) != new.named_node()
+            new.moves = definitions.volume_moves.of(&new);
+            (
+                before.and_then(|before| before.value.named_node()) != new.named_node(),
+                before.is_none_or(|before| before.value.volumes != new.volumes),
+                definitions.future_sharers(&new, coming),
+            )
         };
-        let (home, named) = self.homes.with(|places| {
+        let placement = self.view.placement();
+        let (shared, first, named) = self.homes.with(|places| {
             let named = new.named_node().map(|name| places.named(name));
-            (places.first_home(&new), named.unwrap_or_default())
+            let shared = places.shared_home(&new, &sharers, &placement);
+            (shared, places.first_home(&new), named.unwrap_or_default())
         });
+        let home = match shared {
+            Err(apart) if is_new_volume => return Err(self.volumes_apart(&apart)),
+            Ok(Some(home)) => Some(home),
+            Ok(None) | Err(_) => first,
+        };
         if let Some(home) = &home {
             new.home = Some(Arc::new(home.clone()));
         } else if is_new_name && new.home.is_none() && named.len() > 1 {
@@ -317,7 +330,7 @@ impl ApiContext {
     }
 
     /// Whether instances of the definition in force serve.
-    fn serves(&self, name: &ComponentName) -> bool {
+    pub(super) fn serves(&self, name: &ComponentName) -> bool {
         let fingerprint = {
             let definitions = self.catalog.read();
             let current = definitions.component(name);
@@ -352,11 +365,11 @@ impl ApiContext {
         let says_kind = workers::says_kind(&doc);
         let new =
             workers::checked(&self.catalog.read(), new, says_kind).map_err(change::refusal)?;
-        let (mut new, home) = self.bind(new)?;
+        let (mut new, home) = self.bind(new, &[])?;
         new.orders = self.catalog.read().orders.of(name);
         let notes = self.notes(&new, &doc, dry_run);
         Ok(Checked {
-            notes: note.into_iter().chain(notes).collect(),
+            notes: note.map(|why| why.note).into_iter().chain(notes).collect(),
             new,
             says_kind,
             home,
@@ -434,25 +447,8 @@ impl ApiContext {
             let hint = format!("`maelctl logs {job}` shows its output");
             ApiError::new(Code::Upstream, message).hint(hint)
         };
-        let (delivery, once) = AT_MOST_ONCE;
-        let event_headers = [(EVENT, HeaderValue::from_static("call")), (delivery, once)];
-        let event = Event {
-            source: "before".parse().map_err(|_| stopping())?,
-            component: job.clone(),
-            method: Method::POST,
-            path: "/".to_owned(),
-            headers: HeaderMap::new(),
-            event_headers: event_headers.into_iter().collect(),
-            body: Bytes::new(),
-            timeout: None,
-            delivery: Some(delivery_before(component)),
-        };
-        match self.event_sender.send(event, 0).await {
-            Ok(answer) => answer
-                .problem()
-                .map_or(Ok(()), |problem| Err(failed(problem))),
-            Err(failure) => Err(failed(failure.to_string())),
-        }
+        let ran = (self.event_sender).run_job(job, delivery_before(component), false);
+        ran.await.map_err(failed)
     }
 
     /// What may be unexpected about a definition.
@@ -464,6 +460,22 @@ impl ApiContext {
                 new.name
             );
             notes.push(text);
+        }
+        for Use { component, .. } in new.uses.iter().filter(|one| one.component != new.name) {
+            let kind = self
+                .catalog
+                .read()
+                .component(component)
+                .map(|one| one.value.kind);
+            notes.extend(match kind {
+                None => Some(format!(
+                    "component {component} does not exist yet, so calls to it fail"
+                )),
+                Some(Kind::Worker) => Some(format!(
+                    "component {component} is a worker, so calls to it fail"
+                )),
+                Some(Kind::Service | Kind::Job | Kind::Function) => None,
+            });
         }
         let (placement, needs) = (self.view.placement(), scheduler::needs(new));
         if !placement.fits_anywhere(&needs) {
@@ -556,6 +568,10 @@ impl ApiContext {
                 });
             }
         }
+        let nodes = cluster.nodes.values();
+        let exposed =
+            nodes.filter(|info| entry.value.uses_host_network() && info.exposed.contains(name));
+        let exposed_on = exposed.map(|info| info.name.clone()).collect();
         drop(cluster);
         let sources = definitions
             .sources
@@ -569,6 +585,7 @@ impl ApiContext {
         });
         ComponentView {
             home,
+            exposed_on,
             name: name.to_string(),
             version: entry.version.to_string(),
             definition: entry.value.redacted(),
@@ -642,7 +659,7 @@ impl ApiContext {
         format!("{what} {at} on {}", self.name_of(other.dot.by))
     }
 
-    fn name_of(&self, node: NodeId) -> String {
+    pub(super) fn name_of(&self, node: NodeId) -> String {
         match node == self.node {
             true => self.name.to_string(),
             false => self.cluster.name(node),

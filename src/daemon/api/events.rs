@@ -2,25 +2,34 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::extract::State;
 use axum::response::Response;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::mpsc;
 
+use super::logs::{check_range, gather};
 use super::nodes::ambiguous;
 use super::{ApiContext, Context, STREAM_QUEUE};
-use crate::admin::api::{ApiError, EventQuery, EventView, rfc3339};
+use crate::admin::api::{ApiError, EVENTS_MAX, EventQuery, EventView, LogLine, rfc3339};
 use crate::admin::server::{Lasting, Query};
 use crate::daemon::clock::Clock;
+use crate::daemon::cluster::event_archive;
+use crate::daemon::cluster::peer_logs::{self, LogRequest};
 use crate::id::{ComponentName, NodeId, NodeName};
+use crate::runtime::logs::Selection;
 use crate::time::Wall;
 use crate::timeline::{EventRecord, Filter};
 
 /// Events that the view of a component has: what fits below it on a screen.
 const OF_COMPONENT: usize = 8;
 
-/// Sends the events of the cluster, oldest first, one in a line.
+/// How long the latest events wait for older ones from the disk. They are needed most when it hangs.
+const DISK_WAIT: Duration = Duration::from_secs(2);
+
+/// Sends the events of the cluster, oldest first, one in a line. With a range of time, all nodes search
+/// their disks. An event of the kind `gap` says what is missing.
 #[utoipa::path(
     get,
     path = "/v1/events",
@@ -38,21 +47,38 @@ pub(super) async fn get_events(
     let filter = Filter {
         component: query.component.map(|name| name.to_string()),
         nodes: nodes.unwrap_or_default(),
-        since: query.since_ms.map(|since| Wall(now.saturating_sub(since))),
+        since: (query.since).max(query.since_ms.map(|since| Wall(now.saturating_sub(since)))),
+        until: query.until,
     };
-    let (all, mut news) = context.event_log.follow(&filter);
-    let skip = query
-        .tail
-        .map_or(0, |tail| all.len().saturating_sub(tail as usize));
+    check_range(query.since, query.until)?;
+    let tail = query.tail.unwrap_or(EVENTS_MAX) as usize;
+    let (mut all, mut news) = context.event_log.follow(&filter);
+    let mut views = Vec::new();
+    for line in context.stored_events(&filter, tail, all.len()).await {
+        match event_archive::parse(&line.text) {
+            Some(record) => all.extend(filter.takes(&record).then(|| Arc::new(record))),
+            None => views.push(gap(
+                line.at,
+                line.node,
+                line.text
+                    .replace("its lines are", "some of its events may be"),
+            )),
+        }
+    }
+    // Several nodes have stored an entry, and several have written one about the same thing.
+    all.sort_by_key(|record| (record.entry.at, identity(record)));
+    let mut sent = BTreeSet::new();
+    all.retain(|record| sent.insert(key(record)));
+    let last = &all[all.len().saturating_sub(tail)..];
+    views.extend(last.iter().map(|record| view(record, &shared)));
     let (sender, receiver) = mpsc::channel(STREAM_QUEUE);
     crate::telemetry::spawn("events", async move {
-        for record in &all[skip..] {
-            if sender.send(view(record, &shared)).await.is_err() {
+        for view in views {
+            if sender.send(view).await.is_err() {
                 return;
             }
         }
-        drop(all);
-        if !query.follow {
+        if !query.follow || query.until.is_some() {
             return;
         }
         loop {
@@ -61,9 +87,16 @@ pub(super) async fn get_events(
                 next = news.recv() => next,
             };
             let view = match next {
-                Ok(record) if filter.takes(&record) => view(&record, &shared),
+                // An entry may have reached a disk while that was read.
+                Ok(record) if filter.takes(&record) && !sent.contains(&key(&record)) => {
+                    view(&record, &shared)
+                }
                 Ok(_) => continue,
-                Err(RecvError::Lagged(count)) => lost(count),
+                Err(RecvError::Lagged(count)) => {
+                    let text =
+                        format!("{count} events are missing because the client was too slow");
+                    gap(rfc3339(Clock::wall()), String::new(), text)
+                }
                 Err(RecvError::Closed) => return,
             };
             if sender.send(view).await.is_err() {
@@ -74,7 +107,56 @@ pub(super) async fn get_events(
     Ok(lasting.lines(receiver))
 }
 
+/// The node that wrote an entry, its incarnation, and the number of the entry.
+type Identity = (NodeId, u64, u64);
+
+fn identity(record: &EventRecord) -> Identity {
+    (record.node, record.incarnation, record.number)
+}
+
+/// Of the entries with the same key, one is shown.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Key {
+    Shared(String),
+    Own(Identity),
+}
+
+fn key(record: &EventRecord) -> Key {
+    let once = record.entry.once.clone();
+    once.map_or_else(|| Key::Own(identity(record)), Key::Shared)
+}
+
 impl ApiContext {
+    /// The lines of stored entries, and lines that say what is missing. All nodes are asked for a range of
+    /// time. Otherwise the disk of this node adds to the `known` entries in memory, if these are too few.
+    async fn stored_events(&self, filter: &Filter, tail: usize, known: usize) -> Vec<LogLine> {
+        // The disk is not searched by node.
+        let most = if filter.nodes.is_empty() {
+            tail
+        } else {
+            EVENTS_MAX as usize
+        };
+        let selection = event_archive::selection(filter, most);
+        if filter.since.is_some() || filter.until.is_some() {
+            let mut found = gather(self, selection, false).await;
+            found.notes.append(&mut found.lines);
+            return found.notes;
+        }
+        if known >= tail {
+            return Vec::new();
+        }
+        let selection = Selection {
+            bytes: Some(LogRequest::byte_limit(1)),
+            ..selection
+        };
+        let request = LogRequest {
+            selection,
+            follow: false,
+        };
+        let own = tokio::time::timeout(DISK_WAIT, peer_logs::own(&self.logs, &self.name, &request));
+        own.await.map(|(lines, _)| lines).unwrap_or_default()
+    }
+
     /// What events call a node that is given by its name or ID.
     fn names_of(&self, name: &NodeName) -> Result<BTreeSet<String>, ApiError> {
         let name = name.as_str();
@@ -120,14 +202,15 @@ fn view(record: &Arc<EventRecord>, shared: &BTreeSet<String>) -> EventView {
     }
 }
 
-fn lost(count: u64) -> EventView {
+/// Says that events are missing.
+fn gap(at: String, node: String, text: String) -> EventView {
     EventView {
-        at: rfc3339(Clock::wall()),
-        node: String::new(),
+        at,
+        node,
         kind: "gap".to_owned(),
         what: String::new(),
         subject: String::new(),
         component: None,
-        text: format!("{count} events are missing because the client was too slow"),
+        text,
     }
 }

@@ -179,7 +179,7 @@ impl ApiContext {
     }
 }
 
-fn refused(failure: &Failure) -> ApiError {
+pub(super) fn refused(failure: &Failure) -> ApiError {
     let code = match failure {
         Failure::NoRoute | Failure::NoComponent(_) => Code::NotFound,
         Failure::QueueFull { .. }

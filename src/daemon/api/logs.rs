@@ -1,4 +1,6 @@
-//! The log of a component: the lines of all nodes as one.
+//! The logs of components: the lines of all nodes as one. Each node selects among its own lines.
+
+mod runs;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -9,18 +11,21 @@ use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use tokio::sync::mpsc;
 
-use super::{Context, STREAM_QUEUE};
-use crate::admin::api::{ApiError, LogLine, LogQuery};
+use super::{ApiContext, Context, STREAM_QUEUE};
+use crate::admin::api::{ApiError, LogLine, LogQuery, TAIL_MAX};
 use crate::admin::server::{Lasting, Name, Query};
 use crate::daemon::cluster::Cluster;
 use crate::daemon::cluster::peer_logs::{self, LogRequest, PeerLines};
 use crate::gossip::{Member, Peer, State as MemberState};
 use crate::id::{ComponentName, NodeId, NodeName};
-use crate::runtime::logs::Follow;
+use crate::runtime::logs::{Follow, LogKind, Search, Selection, Stream};
 use crate::time::Wall;
 
 /// Lines if the request does not say how many: what fits on a large terminal.
 const TAIL: u32 = 100;
+
+/// The longest `grep` in bytes. The time of a search grows with it.
+const GREP_MAX: usize = 1024;
 
 /// Between two looks for nodes that have come: an instance takes about as long to write its first
 /// line.
@@ -39,35 +44,172 @@ pub(super) async fn get_logs(
     Name(component): Name<ComponentName>,
     Query(query): Query<LogQuery>,
 ) -> Result<Response, ApiError> {
+    if query.components.is_some() {
+        let error =
+            ApiError::invalid("query parameter components: the path names the component already");
+        return Err(error.hint("use /v1/logs for several components"));
+    }
+    send(&context, lasting, [component].into(), query).await
+}
+
+/// Sends the logs of several components, or of all, oldest line first, one JSON object in a line.
+#[utoipa::path(
+    get,
+    path = "/v1/logs",
+    params(LogQuery),
+    responses((status = 200, body = LogLine, content_type = "application/jsonl"))
+)]
+pub(super) async fn get_all_logs(
+    State(context): Context,
+    lasting: Lasting,
+    Query(query): Query<LogQuery>,
+) -> Result<Response, ApiError> {
+    let name = |name: &str| {
+        let wrong =
+            |error| ApiError::invalid(format!("query parameter components: {name:?} {error}"));
+        name.parse::<ComponentName>().map_err(wrong)
+    };
+    let names = query.components.iter().flat_map(|names| names.split(','));
+    let names = names.map(name).collect::<Result<_, _>>()?;
+    send(&context, lasting, names, query).await
+}
+
+async fn send(
+    context: &ApiContext,
+    lasting: Lasting,
+    names: BTreeSet<ComponentName>,
+    query: LogQuery,
+) -> Result<Response, ApiError> {
+    let mut selection = selection(names.clone(), &query)?;
+    if let Some(run) = &query.run {
+        runs::select(context, run, &mut selection).await?;
+    }
+    let Gathered {
+        notes,
+        lines,
+        seen,
+        rest,
+    } = gather(context, selection, query.follow && query.until.is_none()).await;
+    for name in names.iter().filter(|name| !seen.contains(name.as_str())) {
+        let is_known = context.catalog.read().component(name).is_some();
+        if !is_known && !has_lines(context, name).await {
+            return Err(context.unknown_component(name));
+        }
+    }
+    let (sender, receiver) = mpsc::channel(STREAM_QUEUE);
+    crate::telemetry::spawn("logs", async move {
+        for line in notes.into_iter().chain(lines) {
+            if sender.send(line).await.is_err() {
+                return;
+            }
+        }
+        if let Some((following, follow, peers)) = rest {
+            following.run(follow, peers, sender).await;
+        }
+    });
+    Ok(lasting.lines(receiver))
+}
+
+/// Whether any node has lines of a component, which may have been removed.
+async fn has_lines(context: &ApiContext, name: &ComponentName) -> bool {
+    let last = Selection {
+        names: [name.clone()].into(),
+        tail: 1,
+        ..Selection::default()
+    };
+    !gather(context, last, false).await.lines.is_empty()
+}
+
+fn selection(names: BTreeSet<ComponentName>, query: &LogQuery) -> Result<Selection, ApiError> {
+    check_range(query.since, query.until)?;
+    let is_range = query.since.is_some() || query.run.is_some();
+    let stream = query.stream.as_deref();
+    let streams = [Stream::Stdout, Stream::Stderr, Stream::System];
+    let selection = Selection {
+        kind: if stream == Some("access") {
+            LogKind::Access
+        } else {
+            LogKind::Output
+        },
+        names,
+        instance: query.instance.clone(),
+        stream: streams
+            .into_iter()
+            .find(|one| stream == Some(one.to_string().as_str())),
+        since: query.since,
+        until: query.until,
+        grep: query.grep.clone(),
+        tail: query.tail.unwrap_or(if is_range { TAIL_MAX } else { TAIL }) as usize,
+        ..Selection::default()
+    };
+    let grep = query.grep.as_deref().unwrap_or_default();
+    if grep.len() > GREP_MAX {
+        return Err(ApiError::invalid(format!(
+            "grep is too long; use at most {GREP_MAX} bytes"
+        )));
+    }
+    match Search::new(selection.clone()) {
+        Ok(_) => Ok(selection),
+        Err(error) => Err(ApiError::invalid(format!(
+            "grep: {grep:?} is not a regular expression: {error}"
+        ))
+        .hint("put a backslash before a character such as ( or [ to search for it")),
+    }
+}
+
+pub(super) fn check_range(since: Option<Wall>, until: Option<Wall>) -> Result<(), ApiError> {
+    match since.zip(until).filter(|(since, until)| since > until) {
+        Some((since, until)) => Err(ApiError::invalid(format!(
+            "query parameter since: {since} is later than until, {until}"
+        ))),
+        None => Ok(()),
+    }
+}
+
+/// The other nodes with their names, and their new lines.
+type PeerStreams = Vec<(Peer, String, PeerLines)>;
+
+/// What all nodes have found.
+pub(super) struct Gathered {
+    /// What is missing, and why.
+    pub(super) notes: Vec<LogLine>,
+    /// The last lines of all nodes, by time.
+    pub(super) lines: Vec<LogLine>,
+    /// The components of which a node has sent a line.
+    seen: BTreeSet<String>,
+    /// The new lines, if they were asked for.
+    rest: Option<(Following, Follow, PeerStreams)>,
+}
+
+/// Asks all nodes at once. With events, every line of every node is returned, because nodes have copies.
+pub(super) async fn gather(context: &ApiContext, selection: Selection, follow: bool) -> Gathered {
     let (there, down) = nodes(&context.cluster);
+    let bytes = Some(LogRequest::byte_limit(there.len() + 1));
+    let most = if selection.kind == LogKind::Events {
+        usize::MAX
+    } else {
+        selection.tail
+    };
     let ask = LogRequest {
-        component: component.clone(),
-        instance: query.instance.map(|instance| instance.to_string()),
-        stream: query.stream.clone(),
-        tail: query.tail.unwrap_or(TAIL),
-        after: None,
-        follow: query.follow,
-        bytes: LogRequest::byte_limit(there.len() + 1),
+        selection: Selection { bytes, ..selection },
+        follow,
     };
     let transport = &context.cluster.transport;
     let asked = there
         .iter()
         .map(|(peer, _)| PeerLines::ask(transport, *peer, &ask));
-    let (own, asked) = tokio::join!(
+    let ((own, follow), asked) = tokio::join!(
         peer_logs::own(&context.logs, &context.name, &ask),
         futures_util::future::join_all(asked)
     );
-    let (own, follow) = own;
-    let most = ask.tail as usize;
     let mut following = Following {
         cluster: context.cluster.clone(),
         node: context.name.clone(),
         ask,
-        stream: query.stream,
         active: BTreeSet::new(),
         last: BTreeMap::new(),
     };
-    let (mut tails, mut words, mut peers) = (vec![own], Vec::new(), Vec::new());
+    let (mut tails, mut notes, mut peers) = (vec![own], Vec::new(), Vec::new());
     for ((peer, name), answer) in there.into_iter().zip(asked) {
         match answer {
             Ok((tail, lines)) => {
@@ -78,31 +220,24 @@ pub(super) async fn get_logs(
             Err(problem) => {
                 tracing::debug!(node = name, problem, "a node did not give its lines");
                 let text = format!("node {name} did not answer; its lines are missing");
-                words.push(peer_logs::missing(&name, text));
+                notes.push(peer_logs::missing(&name, text));
             }
         }
     }
-    let is_known = context.catalog.read().component(&component).is_some();
-    if !is_known && tails.iter().all(Vec::is_empty) {
-        return Err(context.unknown_component(&component));
-    }
-    words.extend(down.into_iter().map(|name| {
+    notes.extend(down.into_iter().map(|name| {
         let text = format!("node {name} is down; its lines are missing");
         peer_logs::missing(&name, text)
     }));
-    let tail = peer_logs::merge(tails, most);
-    let (sender, receiver) = mpsc::channel(STREAM_QUEUE);
-    crate::telemetry::spawn("logs", async move {
-        for line in words.into_iter().chain(tail) {
-            if following.wants(&line) && sender.send(line).await.is_err() {
-                return;
-            }
-        }
-        if let Some(follow) = follow {
-            following.run(follow, peers, sender).await;
-        }
-    });
-    Ok(lasting.lines(receiver))
+    for tail in &mut tails {
+        notes.extend(tail.extract_if(.., |line| line.component.is_empty()));
+    }
+    let seen: BTreeSet<&String> = tails.iter().flatten().map(|line| &line.component).collect();
+    Gathered {
+        seen: seen.into_iter().cloned().collect(),
+        notes,
+        lines: peer_logs::merge(tails, most),
+        rest: follow.map(|follow| (following, follow, peers)),
+    }
 }
 
 /// The other nodes that can be asked, with their names, and the names of those that are down.
@@ -135,8 +270,6 @@ struct Following {
     /// This one.
     node: NodeName,
     ask: LogRequest,
-    /// Only lines of this origin.
-    stream: Option<String>,
     /// Nodes whose lines come, or are asked for.
     active: BTreeSet<NodeId>,
     /// When the last line of each was written.
@@ -151,26 +284,18 @@ struct Ended {
     last: Option<Wall>,
 }
 
-impl Following {
-    fn wants(&self, line: &LogLine) -> bool {
-        line.missing
-            || self
-                .stream
-                .as_ref()
-                .is_none_or(|stream| line.stream == *stream)
-    }
+/// `None` for a line about the answer itself.
+fn written_at(line: &LogLine) -> Option<Wall> {
+    Wall::parse(&line.at).filter(|_| !line.component.is_empty())
+}
 
+impl Following {
     fn saw(&mut self, node: NodeId, lines: &[LogLine]) {
-        let last = lines.iter().filter_map(|line| Wall::parse(&line.at)).max();
+        let last = lines.iter().filter_map(written_at).max();
         self.last.extend(last.map(|last| (node, last)));
     }
 
-    async fn run(
-        mut self,
-        mut follow: Follow,
-        peers: Vec<(Peer, String, PeerLines)>,
-        sender: mpsc::Sender<LogLine>,
-    ) {
+    async fn run(mut self, mut follow: Follow, peers: PeerStreams, sender: mpsc::Sender<LogLine>) {
         let mut attended = FuturesUnordered::new();
         for (peer, name, lines) in peers {
             self.active.insert(peer.node);
@@ -181,7 +306,7 @@ impl Following {
         loop {
             let line = tokio::select! {
                 () = sender.closed() => return,
-                line = peer_logs::next(&mut follow, &self.node) => match line {
+                line = peer_logs::next(&mut follow, self.ask.selection.kind, &self.node) => match line {
                     Some(line) => line,
                     None => return,
                 },
@@ -204,7 +329,7 @@ impl Following {
                     continue;
                 }
             };
-            if self.wants(&line) && sender.send(line).await.is_err() {
+            if sender.send(line).await.is_err() {
                 return;
             }
         }
@@ -221,11 +346,9 @@ impl Following {
     ) -> impl Future<Output = Ended> + Send + use<> {
         let (transport, sender) = (self.cluster.transport.clone(), sender.clone());
         let mut last = self.last.get(&peer.node).copied();
-        let ask = LogRequest {
-            after: last,
-            ..self.ask.clone()
-        };
-        let stream = self.stream.clone();
+        let mut ask = self.ask.clone();
+        let after = last.map(|last| last.after(Duration::from_millis(1)));
+        ask.selection.since = ask.selection.since.max(after);
         let node = peer.node;
         async move {
             let (tail, mut lines) = match lines {
@@ -256,10 +379,8 @@ impl Following {
                         last,
                     };
                 };
-                last = Wall::parse(&line.at).max(last);
-                if stream.as_ref().is_none_or(|stream| line.stream == *stream)
-                    && sender.send(line).await.is_err()
-                {
+                last = written_at(&line).max(last);
+                if sender.send(line).await.is_err() {
                     return Ended {
                         node,
                         name,

@@ -147,7 +147,10 @@ impl ApiContext {
     }
 
     /// The node of this name or id, and the others.
-    async fn find_node(&self, name: &NodeName) -> Result<(NodeView, Vec<NodeView>), ApiError> {
+    pub(super) async fn find_node(
+        &self,
+        name: &NodeName,
+    ) -> Result<(NodeView, Vec<NodeView>), ApiError> {
         let name = name.as_str();
         let nodes = self.nodes().await?.into_iter();
         let (mut found, others): (Vec<_>, Vec<_>) =
@@ -244,10 +247,12 @@ impl ApiContext {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             age_ms,
             runtime: self.runtime.name().to_owned(),
+            processor: self.runtime.processor().to_owned(),
             instances: u32::try_from(totals.instances).unwrap_or(u32::MAX),
             components: u32::try_from(components).unwrap_or(u32::MAX),
             load: load(),
             memory: memory(totals.reserved),
+            disk: self.monitor.disk(),
             peer: self.me.address.to_string(),
             own: true,
             since_ms: age_ms,
@@ -313,7 +318,7 @@ impl ApiContext {
         info.is_some_and(|info| info.is_runtime_lost)
     }
 
-    fn mode(&self, node: NodeId) -> NodeMode {
+    pub(super) fn mode(&self, node: NodeId) -> NodeMode {
         let modes = self.catalog.modes.borrow();
         modes.get(&node).map(|set| set.mode).unwrap_or_default()
     }
@@ -329,10 +334,12 @@ fn silent(name: String) -> NodeView {
         version: String::new(),
         age_ms: 0,
         runtime: String::new(),
+        processor: String::new(),
         instances: 0,
         components: 0,
         load: None,
         memory: None,
+        disk: None,
         peer: String::new(),
         own: false,
         since_ms: 0,
@@ -360,7 +367,7 @@ fn id(node: &NodeView) -> Result<NodeId, ApiError> {
 }
 
 /// The load of the last minute.
-fn load() -> Option<f64> {
+pub(super) fn load() -> Option<f64> {
     std::fs::read_to_string("/proc/loadavg")
         .ok()?
         .split(' ')

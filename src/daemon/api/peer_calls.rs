@@ -10,12 +10,13 @@ use serde::de::DeserializeOwned;
 use tokio::sync::mpsc;
 
 use super::{ApiContext, PEER_TIMEOUT};
+use crate::daemon::clock::Clock;
 use crate::daemon::cluster::peer_request::{GRANTED, PeerCall, PeerRequest};
 use crate::daemon::node::cron_store::WARM;
 use crate::id::NodeId;
 use crate::telemetry;
 
-/// How long another node may take to list its volumes: a container engine that was busy with a hundred
+/// How long another node may take to read its history, or to list its volumes: a container engine that was busy with a hundred
 /// starts needed 2 s.
 const LIST_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -23,12 +24,17 @@ const LIST_TIMEOUT: Duration = Duration::from_secs(3);
 /// engine for a minute.
 const REMOVE_TIMEOUT: Duration = Duration::from_secs(65);
 
+/// How long another node may take to begin a move: it waits for its turn, and for its disk.
+const MOVE_TIMEOUT: Duration = Duration::from_secs(8);
+
 /// How long another node may take to answer.
 fn time_limit(request: &PeerRequest) -> Duration {
-    if matches!(request, PeerRequest::Volumes) {
+    if matches!(request, PeerRequest::Volumes | PeerRequest::History(_)) {
         LIST_TIMEOUT
     } else if matches!(request, PeerRequest::RemoveVolume(_)) {
         REMOVE_TIMEOUT
+    } else if matches!(request, PeerRequest::MoveVolume(..)) {
+        MOVE_TIMEOUT
     } else {
         PEER_TIMEOUT
     }
@@ -87,6 +93,12 @@ impl ApiContext {
                 Ok(()) => granted(true),
                 Err(error) => error.to_string().into(),
             },
+            PeerRequest::MoveVolume(name, to) => json(&self.begin_move(&name, to).await),
+            PeerRequest::VolumeMove(name) => json(&self.move_view(&name)),
+            PeerRequest::Blobs(digests) => json(&self.blobs.here(digests).await),
+            PeerRequest::Sample(span) => json(&self.sample(span).await),
+            PeerRequest::History(range) => json(&self.own_history(range).await),
+            PeerRequest::Time => json(&Clock::wall()),
             // The node task answers them.
             PeerRequest::Node(_) => Bytes::new(),
         }

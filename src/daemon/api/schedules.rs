@@ -30,11 +30,7 @@ pub(super) async fn list_runs(
     Name(name): Name<SourceName>,
     _: Query<()>,
 ) -> Answer<List<RunView>> {
-    let (_, _, ledger) = context.schedule(&name)?;
-    let open = ledger.open().iter().map(|run| context.open_run(&name, run));
-    let ended = ledger.ended().iter();
-    let ended = ended.map(|ended| context.ended_run(&name, ended));
-    let mut views: Vec<RunView> = open.chain(ended).collect();
+    let mut views = context.runs(&name)?;
     views.sort_by(|a, b| {
         (&b.planned_at, &b.run, b.attempt).cmp(&(&a.planned_at, &a.run, a.attempt))
     });
@@ -167,6 +163,16 @@ impl ApiContext {
         };
         let (cron, ledger) = (cron.clone(), definitions.ledger(name).unwrap_or_default());
         Ok((source, cron, ledger))
+    }
+
+    /// The attempts that the ledger of a schedule has.
+    pub(super) fn runs(&self, name: &SourceName) -> Result<Vec<RunView>, ApiError> {
+        let (_, _, ledger) = self.schedule(name)?;
+        let open = ledger.open().iter().map(|run| self.open_run(name, run));
+        let ended = ledger.ended().iter();
+        Ok(open
+            .chain(ended.map(|ended| self.ended_run(name, ended)))
+            .collect())
     }
 
     /// The run that is under way, else the last one that ended, without its output.

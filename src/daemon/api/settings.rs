@@ -147,7 +147,7 @@ impl ApiContext {
     }
 
     /// The row that keeps a value, and a warning if it stays a secret.
-    fn setting_row(
+    pub(super) fn setting_row(
         &self,
         key: &CfgKey,
         value: &[u8],

@@ -156,7 +156,7 @@ impl ApiContext {
         let path = match &source.trigger {
             Trigger::Cron(cron) => &cron.request.path,
             Trigger::Once(once) => &once.request.path,
-            Trigger::Http(_) | Trigger::Sqs(_) => return None,
+            Trigger::Http(_) | Trigger::Tcp(_) | Trigger::Sqs(_) => return None,
         };
         let definitions = self.catalog.read();
         let component = &definitions.component(&source.component)?.value;
@@ -182,6 +182,8 @@ impl ApiContext {
         let shadowed = winner.map(|winner| {
             format!("event source {winner} has the same host and path, and gets the requests")
         });
+        let problems = self.tcp_problems.lock();
+        let closed = problems.ok().and_then(|all| all.get(&source.name).cloned());
         let component = &source.component;
         let is_stopped = definitions.orders.of(component).is_stopped;
         SourceView {
@@ -202,7 +204,9 @@ impl ApiContext {
                 .pop()
                 .filter(|_| !is_stopped),
             next: Vec::new(),
-            problem: shadowed.or_else(|| ledger.as_ref().and_then(schedules::problem)),
+            problem: shadowed
+                .or(closed)
+                .or_else(|| ledger.as_ref().and_then(schedules::problem)),
             last_run: ledger
                 .as_ref()
                 .and_then(|ledger| self.last_run(&source.name, ledger)),

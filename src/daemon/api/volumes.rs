@@ -12,6 +12,8 @@ use crate::daemon::cluster::peer_request::{GRANTED, PeerRequest};
 use crate::daemon::registry::rows::{homes, image_volumes};
 use crate::id::NodeId;
 use crate::model::component::VolumeKind;
+use crate::model::volume_move::Access;
+use crate::node::home::Apart;
 use crate::telemetry;
 
 /// Lists the volumes on all nodes.
@@ -23,7 +25,7 @@ pub(super) async fn list_volumes(
     Ok(context.list(context.volumes().await))
 }
 
-/// Removes a volume with its data. No component may use it.
+/// Removes a volume with its data. No component may use it, unless it is the old copy that a move has left.
 #[utoipa::path(
     delete,
     path = "/v1/volumes/{name}",
@@ -54,12 +56,25 @@ pub(super) async fn remove_volume(
         let name = name.parse().ok()?;
         context.catalog.read().component(&name).map(|_| name)
     };
-    if let Some(user) = volume.components.iter().find_map(existing) {
+    let last = context.catalog.read().volume_moves.get(&name).cloned();
+    if volume.moving || last.is_some_and(|last| last.is_under_way()) {
+        let message = format!("volume {name} is being moved");
+        return Err(ApiError::new(Code::Conflict, message));
+    }
+    let user = volume.components.iter().find_map(existing);
+    if let Some(user) = user.filter(|_| !volume.stale) {
         let message = format!("component {user} keeps its data in volume {name}");
         let hint = format!("`maelctl comp rm {user}` first, if the data is not needed any more");
         return Err(ApiError::new(Code::Conflict, message).hint(hint));
     }
-    let is_last = !others.iter().any(|other| other.name == name);
+    let mut copies = others.iter().filter(|other| other.name == name);
+    let is_last = !volume.stale && copies.clone().next().is_none();
+    // Otherwise the old copy would be all that is left, and nothing would say that it is old.
+    if let Some(old) = copies.find(|other| other.stale && !volume.stale) {
+        let message = format!("node {} has an old copy of volume {name}", old.node);
+        let hint = format!("`maelctl volume rm {name} --on {}` first", old.node);
+        return Err(ApiError::new(Code::Conflict, message).hint(hint));
+    }
     // In a task of its own: a removal that outlasts the request must still be completed.
     let removal = telemetry::spawn("remove volume", async move {
         let removed = context.remove_volume(&volume, is_last).await;
@@ -72,6 +87,16 @@ pub(super) async fn remove_volume(
 }
 
 impl ApiContext {
+    /// The refusal of a definition whose volumes are on several nodes.
+    pub(super) fn volumes_apart(&self, Apart(nodes): &Apart) -> ApiError {
+        let names: Vec<String> = nodes.iter().map(|node| self.homes.name(*node)).collect();
+        let names = names.join(" and ");
+        let message = format!("volumes: they must be on one node, but are on the nodes {names}");
+        ApiError::invalid(message).hint(
+            "`maelctl volume ls` shows where each one is, and `maelctl volume move` moves one",
+        )
+    }
+
     async fn volumes(&self) -> Vec<VolumeView> {
         let nodes: BTreeSet<_> = self.view.status().nodes.keys().copied().collect();
         let request = PeerRequest::Volumes;
@@ -90,7 +115,11 @@ impl ApiContext {
         let found = found.inspect_err(|error| tracing::debug!(%error, "cannot list the volumes"));
         let mut users = self.volume_users();
         let volumes = found.unwrap_or_default().into_iter();
+        let definitions = self.catalog.read();
+        let moves = &definitions.volume_moves;
         let volumes = volumes.map(|(name, in_use)| VolumeView {
+            stale: (moves.get(&name)).is_some_and(|last| last.access(self.node) == Access::Stale),
+            moving: moves.get(&name).is_some_and(|last| last.is_under_way()),
             components: users
                 .remove(&name)
                 .unwrap_or_default()
@@ -107,7 +136,7 @@ impl ApiContext {
     }
 
     /// The components that use each volume, and the removed ones that had it.
-    fn volume_users(&self) -> BTreeMap<String, BTreeSet<String>> {
+    pub(super) fn volume_users(&self) -> BTreeMap<String, BTreeSet<String>> {
         let definitions = self.catalog.read();
         let mut users: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
         let mut add = |volume: &str, component: &str| {
@@ -120,6 +149,15 @@ impl ApiContext {
         for (name, home) in definitions.homes.iter() {
             for volume in &home.volumes {
                 add(volume, homes::component_of(name));
+            }
+        }
+        // A release that has failed may have filled a volume for a component that never ran.
+        for content in definitions.releases.all() {
+            for (name, wanted) in &content.components {
+                let mounts = wanted.doc["volumes"].as_array().into_iter().flatten();
+                let volumes = mounts.filter_map(|mount| mount["source"].as_str());
+                let filled = volumes.filter(|volume| content.seeds.contains_key(*volume));
+                filled.for_each(|volume| add(volume, name.as_str()));
             }
         }
         for entry in definitions.components() {

@@ -2,7 +2,7 @@
 //! report, and gives both to readers.
 //!
 //! Blocks of entries are replicated as rows of the node status, which the node task publishes.
-//! Decides nothing: `timeline` says what is kept.
+//! Decides nothing: `timeline` says what is kept in memory, and `event_archive` what is kept on disk.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -12,6 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::{Notify, broadcast};
 
+use super::event_archive::Archive;
 use super::peer_request::PeerRequest;
 use crate::crdt::{Key, Kind, Row};
 use crate::daemon::clock::Clock;
@@ -19,6 +20,7 @@ use crate::gossip::Peer;
 use crate::id::{ComponentName, InstanceId, NodeId};
 use crate::model::event_kind::EventKind;
 use crate::node::status::FORMAT;
+use crate::runtime::logs::LogBook;
 use crate::telemetry;
 use crate::time::Wall;
 use crate::timeline::{Block, Entry, EventRecord, Filter, Ring, Subject, Timeline};
@@ -64,6 +66,7 @@ struct Contents {
 pub(crate) struct EventLog {
     me: NodeId,
     contents: Mutex<Contents>,
+    archive: Archive,
     new_records: broadcast::Sender<Arc<EventRecord>>,
     /// Rows that must still be published. There are as many as the ring has blocks, at most.
     rows: Mutex<BTreeMap<Key, Row>>,
@@ -72,14 +75,19 @@ pub(crate) struct EventLog {
 }
 
 impl EventLog {
-    pub(crate) fn new(me: NodeId, epoch: u64, name: &str) -> Self {
+    pub(crate) fn new(me: Peer, name: &str, logs: &Arc<LogBook>) -> Self {
         let contents = Contents {
-            ring: Ring::new(epoch, name),
+            ring: Ring::new(me.start, name),
             timeline: Timeline::default(),
             lost: BTreeMap::new(),
         };
         Self {
-            me,
+            me: me.node,
+            archive: Archive {
+                logs: Arc::clone(logs),
+                me: me.node,
+                started: Clock::wall(),
+            },
             contents: Mutex::new(contents),
             new_records: broadcast::Sender::new(FOLLOW_LAG),
             rows: Mutex::default(),
@@ -104,13 +112,19 @@ impl EventLog {
         // There may be no receiver. Sent under the lock, so that a new follower gets each entry
         // exactly once.
         for record in timeline.take(self.me, block.clone()) {
-            let _ = self.new_records.send(record);
+            self.announce(record);
         }
         // A number is a valid key.
         if let Ok(key) = Key::new(Kind::EVENTS, &place.to_string()) {
             self.rows().insert(key, row);
             self.has_rows.notify_one();
         }
+    }
+
+    /// Hands a new entry to the disk and to followers.
+    fn announce(&self, record: Arc<EventRecord>) {
+        self.archive.store(&record);
+        let _ = self.new_records.send(record);
     }
 
     fn rows(&self) -> MutexGuard<'_, BTreeMap<Key, Row>> {
@@ -141,7 +155,7 @@ impl EventLog {
         let new_records = blocks
             .into_iter()
             .flat_map(|block| contents.timeline.take(owner, block));
-        new_records.for_each(|record| drop(self.new_records.send(record)));
+        new_records.for_each(|record| self.announce(record));
     }
 
     /// Records that a node is gone, and how many instances of each component it had.

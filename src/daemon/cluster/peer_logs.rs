@@ -1,39 +1,48 @@
-//! Reads the log of a component from all nodes: requests the lines of other nodes over one stream
+//! Reads logs from all nodes: requests the lines of other nodes over one stream
 //! each, and serves such requests.
 //!
 //! A stream carries the request as its first frame. The answer is log lines as JSON, one per line:
-//! the last ones, an empty line, and then new ones as they are written if that was requested, with
+//! a line with one space from time to time while the node searches, the last ones, an empty line, and then new ones as they are written if that was requested, with
 //! an empty line from time to time. Knows nothing of who reads the logs.
 
 use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::BytesMut;
 use futures_util::StreamExt as _;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncWrite, AsyncWriteExt as _, BufWriter};
 use tokio_util::codec::{FramedRead, LinesCodec};
 
+use super::peer_stream::StreamRequest;
 use crate::admin::api::{LogLine, rfc3339};
 use crate::daemon::clock::Clock;
 use crate::gossip::Peer;
-use crate::id::{ComponentName, InstanceId, NodeName};
+use crate::id::NodeName;
 use crate::model::terminal::sanitized;
-use crate::proxy::{Question, put_question};
+use crate::proxy::PeerStream;
 use crate::runtime::disk::on_disk;
-use crate::runtime::logs::{Follow, Followed, Line, LogBook};
-use crate::time::Wall;
+use crate::runtime::logs::{
+    Follow, Followed, Found, Line, LogBook, LogKind, Search, Selection, Stream,
+};
+use crate::time::Mono;
 use crate::transport::{DataIncoming, Transport};
-use crate::wire;
 
-/// The timeout for a stream to another node, including its connection, and for each of its last
-/// lines: some round trips, and a busy disk.
+/// The timeout for each of the last lines of another node: some round trips, and a busy disk.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The timeout for all last lines of a node: 8 MiB at a megabyte per second, well below the
-/// deadline of the admin API.
-const TAIL_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a node searches. Plain text is found in a gigabyte within seconds.
+const SEARCH_MAX: Duration = Duration::from_secs(10);
+
+/// How often a node that searches says so.
+const SEARCHING: Duration = Duration::from_millis(500);
+
+/// How long a node waits for its disk: a search, and the last file of it.
+const DISK_TIMEOUT: Duration = Duration::from_secs(12);
+
+/// The timeout for all last lines of a node: a search, and 8 MiB at a megabyte per second. That is below
+/// the deadline of the admin API.
+const TAIL_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// How often an empty line is sent while there are no new ones: a data connection without traffic
 /// ends after 30 s.
@@ -42,8 +51,8 @@ const KEEP_ALIVE: Duration = Duration::from_secs(10);
 /// After this time without a line, not even an empty one, the stream of a node counts as ended.
 const SILENCE_MAX: Duration = Duration::from_secs(25);
 
-/// How many bytes of last lines are held at once, for all nodes together. A whole log has 8 MiB, so
-/// eight nodes can send theirs; with more nodes each sends less.
+/// How many bytes of last lines are held at once, for all nodes together: 100,000 usual lines of each of
+/// two nodes. With more nodes each sends less.
 const TAILS_MAX: usize = 64 << 20;
 
 /// How many bytes each node may send in any case: some thousand lines, also with a hundred nodes.
@@ -56,24 +65,12 @@ const CHUNK: usize = 16 * 1024;
 /// longer if it escapes all of it, and the other fields.
 const LINE_MAX: usize = 128 * 1024;
 
-/// The maximum length of a request in bytes: two names and some numbers.
-const REQUEST_MAX: usize = 1024;
-
 /// Selects log lines of a node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct LogRequest {
-    pub(crate) component: ComponentName,
-    pub(crate) instance: Option<String>,
-    /// Only lines of this stream.
-    pub(crate) stream: Option<String>,
-    /// The maximum number of last lines.
-    pub(crate) tail: u32,
-    /// Only lines later than this, by the clock of the node that has them.
-    pub(crate) after: Option<Wall>,
+    pub(crate) selection: Selection,
     /// Whether to continue with new lines as they are written.
     pub(crate) follow: bool,
-    /// The maximum size of the last lines in bytes.
-    pub(crate) bytes: u64,
 }
 
 impl LogRequest {
@@ -89,123 +86,137 @@ pub(crate) async fn own(
     node: &NodeName,
     request: &LogRequest,
 ) -> (Vec<LogLine>, Option<Follow>) {
-    logs.catch_up().await;
-    let (logs, request, node) = (Arc::clone(logs), request.clone(), node.clone());
-    // Reading a whole log takes milliseconds of disk time, so not on a thread that serves requests.
+    let kind = request.selection.kind;
+    if kind == LogKind::Output {
+        logs.catch_up().await;
+    }
+    let search = match Search::new(request.selection.clone()) {
+        Ok(search) => search,
+        Err(error) => {
+            return (
+                vec![missing(
+                    node.as_str(),
+                    format!("node {node} cannot search: {error}"),
+                )],
+                None,
+            );
+        }
+    };
+    let (logs, name, follow) = (Arc::clone(logs), node.clone(), request.follow);
     let read = on_disk(move || {
-        let most = usize::try_from(request.tail).unwrap_or(usize::MAX);
-        // The lines of one stream may be far apart, so the whole log is read.
-        let tail = if request.stream.is_some() {
-            usize::MAX
-        } else {
-            most
-        };
-        let instance = match request.instance.as_deref().map(str::parse::<InstanceId>) {
-            Some(Err(_)) => return (Vec::new(), None),
-            Some(Ok(instance)) => Some(instance),
-            None => None,
-        };
-        let (lines, follow) = match request.follow {
+        let clock = Clock::new();
+        let go_on = || clock.mono().since(Mono(0)) < SEARCH_MAX;
+        let (found, follow) = match follow {
             true => {
-                let (lines, follow) = logs.follow(&request.component, tail, instance.as_ref());
-                (lines, Some(follow))
+                let (found, follow) = logs.search_and_follow(&search, go_on);
+                (found, Some(follow))
             }
-            false => (logs.tail(&request.component, tail, instance.as_ref()), None),
+            false => (logs.search(&search, go_on), None),
         };
-        let is_wanted = |line: &&Line| {
-            request.after.is_none_or(|after| line.at > after)
-                && request
-                    .stream
-                    .as_ref()
-                    .is_none_or(|stream| *stream == line.stream.to_string())
-        };
-        let mut lines: Vec<&Line> = lines.iter().filter(is_wanted).collect();
-        lines.drain(..lines.len().saturating_sub(most));
-        (
-            fitting(
-                lines
-                    .into_iter()
-                    .map(|line| log_line(line, &node))
-                    .collect(),
-                request.bytes,
-                &node,
-            ),
-            follow,
-        )
+        let mut lines = notes(&found, kind, name.as_str());
+        lines.extend(found.lines.iter().map(|line| log_line(line, kind, &name)));
+        (lines, follow)
     });
-    read.await.unwrap_or_default()
+    let read = tokio::time::timeout(DISK_TIMEOUT, read)
+        .await
+        .ok()
+        .flatten();
+    read.unwrap_or_else(|| {
+        let text = format!("the disk of node {node} does not answer; its lines are missing");
+        (vec![missing(node.as_str(), text)], None)
+    })
 }
 
-/// The last lines that fit into `bytes`. If some do not, the first line says how many.
-fn fitting(lines: Vec<LogLine>, bytes: u64, node: &NodeName) -> Vec<LogLine> {
-    let mut held = 0;
-    let fit = lines.iter().rev().take_while(|line| {
-        held += line.text.len() as u64 + 100;
-        held <= bytes
-    });
-    let left_out = lines.len() - fit.count();
-    let mut fit: Vec<LogLine> = lines.into_iter().skip(left_out).collect();
-    if left_out > 0 {
-        let text =
-            format!("{left_out} lines before this one were left out, because there are too many");
-        let at = fit
-            .first()
-            .map_or_else(|| rfc3339(Clock::wall()), |line| line.at.clone());
-        fit.insert(
-            0,
-            LogLine {
-                at,
-                ..system(node, text)
-            },
-        );
+/// Lines that say what a search has not found, although it was asked for.
+fn notes(found: &Found, kind: LogKind, node: &str) -> Vec<LogLine> {
+    let mut notes = Vec::new();
+    if let Some((at, name)) = &found.begins {
+        let what = match kind {
+            LogKind::Output => format!("the log of {name} begins"),
+            LogKind::Access => format!("the access log of {name} begins"),
+            LogKind::Events => format!("the events about {name} begin"),
+        };
+        let text = format!("on node {node} {what} at {at}; what is older was removed");
+        notes.push(LogLine {
+            at: rfc3339(*at),
+            ..note(node, text)
+        });
     }
-    fit
+    if let Some(first) = found.lines.first().filter(|_| found.is_too_large) {
+        let text = format!(
+            "node {node} has too many lines for one answer; those before {} are left out",
+            first.at
+        );
+        notes.push(LogLine {
+            at: rfc3339(first.at),
+            ..missing(node, text)
+        });
+    }
+    if found.is_stopped {
+        let text = format!(
+            "node {node} stopped its search after {SEARCH_MAX:?}; ask for a shorter time or fewer components"
+        );
+        notes.push(missing(node, text));
+    }
+    let damaged = found.damaged.iter();
+    notes.extend(damaged.map(|file| missing(node, format!("node {node} cannot read {file}"))));
+    notes
 }
 
 /// The next line that is written on this node, or `None` at the end.
-pub(crate) async fn next(follow: &mut Follow, node: &NodeName) -> Option<LogLine> {
+pub(crate) async fn next(follow: &mut Follow, kind: LogKind, node: &NodeName) -> Option<LogLine> {
     Some(match follow.next().await? {
-        Followed::Line(line) => log_line(&line, node),
-        Followed::Gap(count) => system(
-            node,
+        Followed::Line(line) => log_line(&line, kind, node),
+        Followed::Gap(count) => note(
+            node.as_str(),
             format!("{count} lines were skipped, because the client reads too slowly"),
         ),
     })
 }
 
-fn log_line(line: &Line, node: &NodeName) -> LogLine {
+fn log_line(line: &Line, kind: LogKind, node: &NodeName) -> LogLine {
+    let (instance, stream, text) = match kind {
+        LogKind::Output => (
+            line.instance.to_string(),
+            line.stream.to_string(),
+            sanitized(&line.text).into_owned(),
+        ),
+        LogKind::Access | LogKind::Events if line.stream == Stream::System => {
+            (String::new(), line.stream.to_string(), line.text.clone())
+        }
+        // The node itself has written and escaped these.
+        LogKind::Access => (String::new(), "access".to_owned(), line.text.clone()),
+        LogKind::Events => (String::new(), "event".to_owned(), line.text.clone()),
+    };
     LogLine {
         at: rfc3339(line.at),
         node: node.to_string(),
-        instance: line.instance.to_string(),
-        stream: line.stream.to_string(),
-        text: sanitized(&line.text).into_owned(),
-        missing: false,
-    }
-}
-
-fn system(node: &NodeName, text: String) -> LogLine {
-    let (at, stream) = (rfc3339(Clock::wall()), "system".to_owned());
-    LogLine {
-        at,
-        node: node.to_string(),
-        instance: String::new(),
+        component: line.instance.component().to_string(),
+        instance,
         stream,
         text,
         missing: false,
     }
 }
 
-/// A line that says why the lines of a node are missing.
-pub(crate) fn missing(node: &str, text: String) -> LogLine {
-    let (at, stream) = (rfc3339(Clock::wall()), "system".to_owned());
+/// A line about the answer itself.
+fn note(node: &str, text: String) -> LogLine {
     LogLine {
-        at,
+        at: rfc3339(Clock::wall()),
         node: node.to_owned(),
+        component: String::new(),
         instance: String::new(),
-        stream,
+        stream: Stream::System.to_string(),
         text,
+        missing: false,
+    }
+}
+
+/// A line that says why lines of a node are missing.
+pub(crate) fn missing(node: &str, text: String) -> LogLine {
+    LogLine {
         missing: true,
+        ..note(node, text)
     }
 }
 
@@ -233,18 +244,13 @@ pub(crate) fn merge(nodes: Vec<Vec<LogLine>>, tail: usize) -> Vec<LogLine> {
 }
 
 /// Answers the request of another node, until it has all lines or closes the stream.
-pub(crate) async fn serve<A>(logs: Arc<LogBook>, node: NodeName, question: Question<A>)
-where
-    A: Future<Output = ()>,
-{
-    let Question {
-        bytes,
-        send,
-        abandoned,
-    } = question;
-    let Ok(request) = wire::decode::<LogRequest, REQUEST_MAX>(&bytes) else {
-        return tracing::debug!("cannot read the request of another node");
-    };
+pub(crate) async fn serve(
+    logs: Arc<LogBook>,
+    node: NodeName,
+    request: LogRequest,
+    send: Box<dyn AsyncWrite + Send + Unpin>,
+    abandoned: impl Future<Output = ()>,
+) {
     tokio::select! {
         () = abandoned => {}
         written = write(&logs, &node, &request, send) => {
@@ -264,7 +270,14 @@ async fn write(
     send: Box<dyn AsyncWrite + Send + Unpin>,
 ) -> std::io::Result<()> {
     let mut send = BufWriter::with_capacity(CHUNK, send);
-    let (lines, follow) = own(logs, node, request).await;
+    let mut searching = std::pin::pin!(own(logs, node, request));
+    let (lines, follow) = loop {
+        if let Ok(found) = tokio::time::timeout(SEARCHING, &mut searching).await {
+            break found;
+        }
+        send.write_all(b" \n").await?;
+        send.flush().await?;
+    };
     for line in lines {
         send.write_all(&encoded(&line)).await?;
     }
@@ -274,7 +287,8 @@ async fn write(
         return send.shutdown().await;
     };
     loop {
-        let bytes = match tokio::time::timeout(KEEP_ALIVE, next(&mut follow, node)).await {
+        let next = next(&mut follow, request.selection.kind, node);
+        let bytes = match tokio::time::timeout(KEEP_ALIVE, next).await {
             Ok(Some(line)) => encoded(&line),
             Ok(None) => return send.shutdown().await,
             Err(_) => b"\n".to_vec(),
@@ -306,18 +320,8 @@ impl PeerLines {
     ) -> Result<(Vec<LogLine>, Self), String> {
         let late = |_| "it did not answer in time".to_owned();
         let asking = async {
-            let stream = transport
-                .open_data(peer.node, peer.address, ANSWER_TIMEOUT)
-                .await;
-            let (receive, mut send) = stream.map_err(|error| error.to_string())?.into_halves();
-            let mut question = BytesMut::new();
-            put_question(
-                &mut question,
-                &wire::encode(request).map_err(|error| error.to_string())?,
-            );
-            send.write_all(&question)
-                .await
-                .map_err(|error| error.to_string())?;
+            let question = StreamRequest::Logs(request.clone());
+            let PeerStream { mut send, receive } = question.send(transport, peer).await?;
             send.shutdown().await.map_err(|error| error.to_string())?;
             let mut peer = Self {
                 lines: FramedRead::new(receive, LinesCodec::new_with_max_length(LINE_MAX)),
@@ -341,9 +345,13 @@ impl PeerLines {
             if line.is_empty() {
                 return Ok(tail);
             }
+            if line == " " {
+                continue;
+            }
             bytes += line.len() as u64;
             // Twice the limit, for the other fields and for the characters that JSON escapes.
-            if bytes > request.bytes.saturating_mul(2).max(LINE_MAX as u64 * 2) {
+            let limit = request.selection.bytes.unwrap_or(TAILS_MAX as u64);
+            if bytes > limit.saturating_mul(2).max(LINE_MAX as u64 * 2) {
                 return Err("it sent more than was requested".to_owned());
             }
             tail.push(serde_json::from_str(&line).map_err(|error| error.to_string())?);
@@ -367,6 +375,7 @@ impl PeerLines {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::time::Wall;
 
     fn lines(node: &str, times: &[u64]) -> Vec<LogLine> {
         let line = |at: &u64| LogLine {
@@ -399,22 +408,5 @@ mod tests {
     fn a_clock_that_was_set_back_does_not_turn_the_lines_of_its_node_around() {
         let merged = merge(vec![lines("a", &[7, 3, 8]), lines("b", &[5])], 9);
         assert_eq!(texts(&merged), ["b 5", "a 7", "a 3", "a 8"]);
-    }
-
-    #[test]
-    fn what_does_not_fit_is_left_out_at_the_beginning_and_said() {
-        let node: NodeName = "n1".parse().expect("a name");
-        let all = lines("a", &[1, 2, 3]);
-        assert_eq!(fitting(all.clone(), 1000, &node), all);
-        let fit = fitting(all.clone(), 250, &node);
-        assert_eq!(texts(&fit)[1..], ["a 2", "a 3"]);
-        assert!(
-            fit[0]
-                .text
-                .contains("1 lines before this one were left out"),
-            "{}",
-            fit[0].text
-        );
-        assert!(fitting(all, 0, &node)[0].text.starts_with("3 lines"));
     }
 }

@@ -7,6 +7,9 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::id::{ComponentName, InstanceId, NodeId, SourceName};
+use crate::metrics::Span;
+use crate::metrics::blocks::Range;
+use crate::model::blob::Digest;
 use crate::rollout::Deploy;
 use crate::runtime::delivery::EndSignal;
 use crate::time::Wall;
@@ -95,6 +98,19 @@ pub(crate) enum PeerRequest {
     /// Asks to remove a volume. The answer is [`GRANTED`] when it is gone, else a sentence that says why
     /// not.
     RemoveVolume(String),
+    /// Asks to begin the move of a volume to a node. The answer is a `MoveView` or an `ApiError`, as the
+    /// JSON of a `Result`.
+    MoveVolume(String, NodeId),
+    /// Asks for the last move of a volume. The answer is a `MoveView` as JSON, or `null`.
+    VolumeMove(String),
+    /// Asks which of these blobs the node has. The answer is a list as JSON.
+    Blobs(Vec<Digest>),
+    /// Asks for the numbers of the node in the last seconds or minutes. The answer is a `Sample` as JSON.
+    Sample(Span),
+    /// Asks for the numbers of the node in the past. The answer is a list of times and steps as JSON.
+    History(Range),
+    /// Asks for the time on the clock of the node. The answer is a number of milliseconds as JSON.
+    Time,
 }
 
 impl PeerRequest {

@@ -64,7 +64,12 @@ impl AdmissionHandle {
 
     /// An event may wait here only if this node runs an instance or could run one.
     fn check_can_run(&self, component: &Component) -> Result<(), Failure> {
-        if self.view.can_wait(component) {
+        // Its volume may have moved here since the event arrived.
+        let can_now = || {
+            let live = self.catalog.live(&component.name);
+            live.is_some_and(|(current, _)| self.view.can_wait(&current))
+        };
+        if self.view.can_wait(component) || can_now() {
             return Ok(());
         }
         Err(Failure::Nowhere {

@@ -13,7 +13,10 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
+use super::blobs::ClusterBlobs;
 use super::guard::Guards;
+use super::host_ports::{self, HostPorts};
+use super::moves::Moves;
 use super::task::Message;
 use crate::activation::Fact;
 use crate::daemon::clock::Clock;
@@ -26,15 +29,19 @@ use crate::daemon::registry::writer::RegistryWriter;
 use crate::failure::Phase;
 use crate::id::{ComponentName, InstanceId};
 use crate::model::Component;
+use crate::model::blob::Artifact;
 use crate::model::component::{Kind, PORT_VARIABLE, Singleton, Workload};
 use crate::model::instance::InstanceState;
+use crate::model::volume_move::{Access, VolumeMove};
 use crate::node::ClusterView;
 use crate::proxy::Forwarder;
 use crate::runtime::disk::on_disk;
-use crate::runtime::listening::{Advice, advise};
+use crate::runtime::listening::{Advice, advise, first_port};
 use crate::runtime::logs::LogBook;
 use crate::runtime::probe::Subject;
-use crate::runtime::{InstanceSpec, Progress, Runtime, RuntimeError, probe};
+use crate::runtime::{
+    Blobs as _, InstanceSpec, OnProgress, Progress, Runtime, RuntimeError, probe,
+};
 use crate::telemetry;
 use crate::time::{Backoff, Mono};
 
@@ -119,6 +126,9 @@ pub(crate) struct WorkerContext {
     pub(crate) guards: Arc<Guards>,
     pub(crate) registry_writer: RegistryWriter,
     pub(crate) event_log: Arc<EventLog>,
+    pub(crate) host_ports: Arc<HostPorts>,
+    pub(crate) blobs: Arc<ClusterBlobs>,
+    pub(crate) moves: Arc<Moves>,
 }
 
 impl WorkerContext {
@@ -142,12 +152,14 @@ impl WorkerContext {
         telemetry::spawn("health check", async move {
             let subject = worker_context.subject(&component, address);
             let _no_idle_connections = worker_context.forwarder.pool().pause(&id);
-            let result = if component.kind == Kind::Worker {
-                worker_context.check_worker(&id, &component, &subject).await
-            } else {
-                let result = probe::check(subject).await;
-                result.map_err(|error| error.to_string())
+            let result = async {
+                if component.kind != Kind::Worker {
+                    let result = probe::check(subject.clone()).await;
+                    result.map_err(|error| error.to_string())?;
+                }
+                worker_context.run_check(&id, &component, &subject).await
             };
+            let result = result.await;
             worker_context
                 .report(&id, Fact::Checked(id.clone(), result))
                 .await;
@@ -159,30 +171,57 @@ impl WorkerContext {
         });
     }
 
-    /// Runs the command that checks a worker. Without one it is healthy as long as it runs.
-    async fn check_worker(
+    /// Runs the command that checks an instance, if its component has one.
+    async fn run_check(
         &self,
         id: &InstanceId,
         component: &Arc<Component>,
         subject: &Subject,
     ) -> Result<(), String> {
         let health = &subject.health;
-        if health.command.is_empty() {
+        if !health.has_command() {
             return Ok(());
         }
-        // Before the other fields: two read locks in one statement would be held together, and a change
-        // of the registry that waits between them would block all three for ever.
         let cfg = self.catalog.decrypted_settings(component)?;
-        let spec = InstanceSpec {
-            id: id.clone(),
-            component: Arc::clone(component),
-            version: self.catalog.read().fingerprint(component),
-            cfg,
-        };
-        let check =
-            self.runtime
-                .run_beside(&spec, subject.address, &health.command, health.timeout);
+        let version = self.catalog.read().fingerprint(component);
+        let spec = InstanceSpec::new(id.clone(), Arc::clone(component), version, cfg);
+        let command = &spec.component.health.command;
+        let check = self
+            .runtime
+            .run_beside(&spec, subject.address, command, health.timeout);
         check.await
+    }
+
+    /// Whether the volumes of a component may be mounted now. A move may have begun since the node task
+    /// decided to start an instance.
+    fn may_mount(&self, component: &Component) -> bool {
+        let moves = self.catalog.read().volume_moves.of(component);
+        let is_open = |last: &Arc<VolumeMove>| last.access(self.view.me()) == Access::Open;
+        moves.iter().all(is_open)
+    }
+
+    /// Fills the new volumes of a component with what a release has brought for them.
+    async fn fill_volumes(
+        &self,
+        component: &Component,
+        progress: &OnProgress,
+    ) -> Result<(), RuntimeError> {
+        for name in component.named_volumes().map(|volume| &volume.source) {
+            let Some(digest) = self.catalog.read().seed(name) else {
+                continue;
+            };
+            (self
+                .blobs
+                .fetch(Artifact::Archive(digest), Arc::clone(progress)))
+            .await?;
+            let filled = self
+                .moves
+                .fill(name, &self.blobs.store().path(digest))
+                .await;
+            let failed = |why| format!("cannot fill volume {name}: {why}");
+            filled.map_err(|why| RuntimeError::new(Phase::Pull, failed(why)))?;
+        }
+        Ok(())
     }
 
     /// The kind of a component according to its current definition.
@@ -241,6 +280,7 @@ impl WorkerContext {
     pub(crate) fn forget(&self, id: &InstanceId) {
         self.forwarder.pool().forget(id);
         self.guards.end(id);
+        self.host_ports.forget(id);
     }
 
     /// Answers `done` when all these workers have carried out their commands.
@@ -312,6 +352,14 @@ impl InstanceWorker {
     }
 }
 
+/// The advice for a program that listens on another port than the expected one.
+fn other_port(found: SocketAddr, expected: SocketAddr) -> String {
+    let (found, expected) = (found.port(), expected.port());
+    format!(
+        "the program listens on port {found}, not on {expected}: set --port {found} on the component"
+    )
+}
+
 struct Work {
     id: InstanceId,
     worker_context: Arc<WorkerContext>,
@@ -373,6 +421,10 @@ impl Work {
     }
 
     async fn start(&self, component: Arc<Component>, fingerprint: String) {
+        if !self.worker_context.may_mount(&component) {
+            // The node task is about to learn of the move, and decides anew.
+            return self.report(Fact::Stopped(self.id.clone(), Ok(()))).await;
+        }
         // These settings are at least as new as the fingerprint. If they are newer, the next
         // fingerprint replaces this instance.
         let cfg = match self.worker_context.catalog.decrypted_settings(&component) {
@@ -389,16 +441,14 @@ impl Work {
                 )
                 .await;
         }
-        let spec = InstanceSpec {
-            id: self.id.clone(),
-            component: Arc::clone(&component),
-            version: fingerprint,
-            cfg,
-        };
+        let spec = InstanceSpec::new(self.id.clone(), Arc::clone(&component), fingerprint, cfg);
+        self.worker_context.host_ports.starts(&self.id);
         // In its own task, so that the node task gets an answer even if the runtime panics.
-        let (runtime, progress) = (Arc::clone(&self.worker_context.runtime), self.progress());
-        let mut starting =
-            telemetry::spawn("start", async move { runtime.start(&spec, progress).await });
+        let (context, progress) = (Arc::clone(&self.worker_context), self.progress());
+        let mut starting = telemetry::spawn("start", async move {
+            context.fill_volumes(&spec.component, &progress).await?;
+            context.runtime.start(&spec, progress).await
+        });
         let started = tokio::select! {
             biased;
             () = self.abandoned.cancelled() => {
@@ -455,7 +505,14 @@ impl Work {
     async fn watch(&self, component: &Arc<Component>, address: SocketAddr, limit: Duration) {
         let ready = self.until_ready(component, address, limit);
         match self.abandoned.run_until_cancelled(ready).await {
-            Some(Ok(())) => self.report(Fact::Ready(self.id.clone())).await,
+            Some(Ok(())) => {
+                self.report(Fact::Ready(self.id.clone())).await;
+                let (context, id) = (Arc::clone(&self.worker_context), self.id.clone());
+                let component = Arc::clone(component);
+                telemetry::spawn("host ports", async move {
+                    host_ports::inspect(&context, &id, &component, address).await;
+                });
+            }
             // The node task answers with a command to stop the instance.
             Some(Err(reason)) => self.start_failed(Phase::Ready, reason).await,
             None => {
@@ -515,7 +572,8 @@ impl Work {
             return Err(match advice {
                 Ok(Advice::Tell(text)) if component.kind == Kind::Function => text,
                 Ok(Advice::Tell(text) | Advice::Refuse(text)) => format!("{error}; {text}"),
-                Ok(Advice::Wait | Advice::Use(_)) | Err(_) => error.to_string(),
+                Ok(Advice::Use(found)) => format!("{error}; {}", other_port(found, address)),
+                Ok(Advice::Wait) | Err(_) => error.to_string(),
             });
         }
         // Jobs and functions have our supervisor in front of them, which accepts at once.
@@ -524,9 +582,7 @@ impl Work {
             self.until_accepting(address, &left).await?;
         }
         let mut failures = 0;
-        while component.health.path.is_none()
-            && let Some(Err(problem)) = self.worker_context.runtime.check(&self.id).await
-        {
+        while let Err(problem) = self.last_checks(component, address).await {
             if left().is_zero() {
                 return Err(problem);
             }
@@ -537,6 +593,27 @@ impl Work {
         Ok(())
     }
 
+    /// The checks of an instance that has opened its port: the command of its definition, or else what its
+    /// image or its kind of server offers.
+    async fn last_checks(
+        &self,
+        component: &Arc<Component>,
+        address: SocketAddr,
+    ) -> Result<(), String> {
+        let context = &self.worker_context;
+        if !component.health.command.is_empty() {
+            let subject = context.subject(component, address);
+            return context.run_check(&self.id, component, &subject).await;
+        }
+        if component.health.path.is_some() {
+            return Ok(());
+        }
+        if probe::is_postgres(component, address) {
+            probe::postgres(address).await?;
+        }
+        context.runtime.check(&self.id).await.unwrap_or(Ok(()))
+    }
+
     /// Waits until a worker has run for a while, or until the command that checks it succeeds.
     async fn until_steady(
         &self,
@@ -544,14 +621,14 @@ impl Work {
         address: SocketAddr,
         limit: Duration,
     ) -> Result<(), String> {
-        if component.health.command.is_empty() {
+        if !component.health.has_command() {
             tokio::time::sleep(STEADY_AFTER.min(limit)).await;
             return Ok(());
         }
         let (clock, context) = (Clock::new(), &self.worker_context);
         for failures in 1.. {
             let subject = context.subject(component, address);
-            let result = context.check_worker(&self.id, component, &subject).await;
+            let result = context.run_check(&self.id, component, &subject).await;
             if result.is_ok() || clock.mono().since(Mono(0)) >= limit {
                 return result;
             }
@@ -639,6 +716,13 @@ impl Work {
         loop {
             tokio::time::sleep(PORT_CHECK).await;
             waited += PORT_CHECK;
+            let is_free = !component.port_variable && component.named_port().is_none();
+            if is_free && waited >= OTHER_PORT_AFTER {
+                let listening = self.worker_context.runtime.listening(&self.id).await;
+                if let Some(found) = first_port(address, &listening.unwrap_or_default()) {
+                    return found;
+                }
+            }
             match self.advise(component, address).await {
                 Advice::Use(found) if found.port() == address.port() => return found,
                 // A program may open the port of a debugger or of its metrics first.
@@ -655,6 +739,12 @@ impl Work {
                 }
                 Advice::Tell(text) if waited >= TOLD_AFTER && !is_told => {
                     is_told = true;
+                    self.report(Fact::Obstacle(self.id.clone(), text)).await;
+                }
+                // It does not speak HTTP, as a database does not.
+                Advice::Use(found) if waited >= TOLD_AFTER && !is_told => {
+                    is_told = true;
+                    let text = other_port(found, address);
                     self.report(Fact::Obstacle(self.id.clone(), text)).await;
                 }
                 Advice::Refuse(text) if waited >= OTHER_PORT_AFTER && !is_refused => {
@@ -769,7 +859,7 @@ impl Work {
 
     /// Reports to the node task when the phase of the start changes. The bytes of a pull are only
     /// for the log.
-    fn progress(&self) -> crate::runtime::OnProgress {
+    fn progress(&self) -> OnProgress {
         let (id, worker_context) = (self.id.clone(), Arc::clone(&self.worker_context));
         let pulling = AtomicBool::new(false);
         Arc::new(move |progress| {

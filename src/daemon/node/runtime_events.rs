@@ -5,28 +5,23 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::mpsc;
-use tokio_util::sync::CancellationToken;
 
 use super::instance_worker::WorkerContext;
+use super::sessions;
 use super::task::{InfoChange, Message};
 use crate::activation::Fact;
 use crate::config::{Config, RuntimeChoice};
 use crate::daemon::DaemonError;
-use crate::daemon::clock::Clock;
 use crate::daemon::registry::alone;
-use crate::daemon::registry::catalog::Catalog;
 use crate::daemon::registry::edit::EditError;
 use crate::id::{ComponentName, InstanceId};
 use crate::runtime::docker::DockerRuntime;
-use crate::runtime::logs::LogBook;
+use crate::runtime::logs::{LogBook, Retention};
 use crate::runtime::process::ProcessRuntime;
-use crate::runtime::reserve::Reserve;
 use crate::runtime::{Found, Owner, Runtime, RuntimeEvent};
+use crate::source::event_sender::Components as _;
 use crate::telemetry;
 use crate::time::{Backoff, Mono};
-
-/// How often logs of removed components are cleaned up.
-const LOG_CLEANUP_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// The pause between attempts to list the instances of a runtime that is reachable again.
 const ADOPT_RETRY: Duration = Duration::from_secs(2);
@@ -56,14 +51,18 @@ pub(crate) async fn open_runtime(
     owner: Owner,
     has_predecessor: bool,
 ) -> Result<OpenRuntime, DaemonError> {
-    let logs = LogBook::open(&config.data_dir);
+    let retention = Retention {
+        age: config.log_retention,
+        bytes: config.log_max_size,
+    };
+    let logs = LogBook::open_with(&config.data_dir, retention);
     let logs = Arc::new(logs.map_err(DaemonError::io("open the logs in the data directory"))?);
     let (sender, events) = mpsc::channel(RUNTIME_EVENTS);
     let runtime = connect(config, owner, &logs, sender).await?;
     if config.alone {
         alone::check_machine(&*runtime).await?;
     }
-    let (name, found) = (runtime.name(), runtime.adopt().await);
+    let (name, found) = (runtime.name(), sessions::adopt(&runtime).await);
     Ok(OpenRuntime {
         found: found.map_err(|source| DaemonError::Runtime { name, source })?,
         shared_for: config.drain_timeout * u32::from(has_predecessor),
@@ -163,6 +162,9 @@ pub(crate) async fn follow_runtime(
         match event {
             RuntimeEvent::Exited(id, exit) => {
                 let log = worker_context.last_lines(&id).await;
+                if let Some((component, _)) = worker_context.catalog.live(&id.component()) {
+                    worker_context.host_ports.exited(&component, &log);
+                }
                 worker_context
                     .report(
                         &id,
@@ -206,7 +208,7 @@ async fn adopt_again(worker_context: Arc<WorkerContext>) {
     // The number of attempts is limited: if the runtime is lost and comes back again, this task is
     // started again.
     for _ in 0..30 {
-        match worker_context.runtime.adopt().await {
+        match sessions::adopt(&worker_context.runtime).await {
             Ok(found) => {
                 let found = Message::Adopt(adopted(found, Mono(0)));
                 // The channel is only closed when the daemon stops.
@@ -216,28 +218,5 @@ async fn adopt_again(worker_context: Arc<WorkerContext>) {
             Err(error) => tracing::warn!(%error, "cannot list the instances of the runtime yet"),
         }
         tokio::time::sleep(ADOPT_RETRY).await;
-    }
-}
-
-/// Removes old logs, and then takes the reserve of the disk again if it was used.
-pub(crate) async fn sweep_logs(
-    reserve: Reserve,
-    logs: Arc<LogBook>,
-    catalog: Arc<Catalog>,
-    leave: CancellationToken,
-) {
-    let mut tick = tokio::time::interval(LOG_CLEANUP_INTERVAL);
-    while leave.run_until_cancelled(tick.tick()).await.is_some() {
-        let known = catalog.read().names().cloned().collect();
-        let (reserve, logs) = (reserve.clone(), Arc::clone(&logs));
-        let sweep = move || {
-            let swept = logs.sweep(Clock::wall(), &known);
-            reserve.take();
-            swept
-        };
-        let swept = tokio::task::spawn_blocking(sweep).await;
-        if let Ok(Err(error)) = swept {
-            tracing::warn!(%error, "cannot remove old logs");
-        }
     }
 }

@@ -29,9 +29,10 @@ use crate::timeline::Subject;
 /// How many reports of source workers can wait. Each worker has two at most under way.
 const REPORTS: usize = 256;
 
-/// How long a partition is kept after its finished source was removed while another node waits for it:
-/// until that node knows of the removal. It would do the same work again. News of the registry reach all
-/// nodes within some ten milliseconds, and a partition that is released even sooner.
+/// How long a partition is kept after its finished source was removed: until the other nodes know of the
+/// removal. One of them may want the partition, even if this node does not know that yet, and would do the same
+/// work again. News of the registry reach all nodes within some ten milliseconds, and a partition that is released
+/// even sooner.
 const REMOVAL_TIME: Duration = Duration::from_secs(1);
 
 /// A report of a source worker.
@@ -212,12 +213,10 @@ impl SourceWorkers {
         let (registry_writer, catalog) = (self.registry_writer.clone(), Arc::clone(&self.catalog));
         let (of, until) = (name.clone(), stop.clone());
         telemetry::spawn("source worker", async move {
-            supervise(work, &of, partition, wanted_seen, until.clone(), &reports).await;
+            supervise(work, &of, partition, wanted_seen, until, &reports).await;
             if let Some(done) = finished.get() {
                 remove(&registry_writer, &catalog, done).await;
-                if until.is_cancelled() {
-                    tokio::time::sleep(REMOVAL_TIME).await;
-                }
+                tokio::time::sleep(REMOVAL_TIME).await;
             }
             let _ = reports.send(Report::Ended(of, partition)).await;
         });

@@ -1,25 +1,32 @@
 //! Starts the node: the way of an event, the workers of event sources, the node task, and the tasks that
 //! look after the machine.
 
+use std::collections::BTreeMap;
 use std::num::NonZeroUsize;
-use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, Mutex};
 
 use tokio::sync::{RwLock, mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio_util::task::TaskTracker;
 
 use super::admission::AdmissionHandle;
+use super::blobs::{ClusterBlobs, repair};
 use super::cron_store::CronStore;
 use super::deliveries::JobSearch;
 use super::guard::{GuardConfig, Guards};
+use super::host_ports::HostPorts;
 use super::instance_worker::WorkerContext;
+use super::log_keeper::{SourceLogs, Sweeper};
+use super::moves::{self, Moves};
 use super::runtime_events::{self, OpenRuntime};
+use super::sessions::Sessions;
 use super::source_workers::{Leaving, SourceWorkers};
 use super::streams::{self, Streams};
 use super::task::{MESSAGES, Message, NodeContext, NodeTask, RegistryNews};
-use super::{images, memory, orphans, volumes};
+use super::{global_jobs, images, memory, orphans, volumes};
 use crate::admission::Admission;
+use crate::blobs::BlobStore;
 use crate::config::Config;
 use crate::daemon::clock::Clock;
 use crate::daemon::cluster::event_log::EventLog;
@@ -31,7 +38,7 @@ use crate::daemon::registry::writer::RegistryWriter;
 use crate::daemon::registry::{Registry, rollback};
 use crate::daemon::shutdown::Shutdown;
 use crate::gossip::Peer;
-use crate::id::ComponentName;
+use crate::id::{ComponentName, SourceName};
 use crate::model::event_kind::EventKind;
 use crate::node::status::NodeInfo;
 use crate::node::{ClusterView, Node, Start};
@@ -72,13 +79,19 @@ pub(crate) struct Services {
     pub(crate) messages: mpsc::Sender<Message>,
     pub(crate) view: Arc<ClusterView>,
     pub(crate) homes: HomeFinder,
+    pub(crate) moves: Arc<Moves>,
+    pub(crate) blobs: Arc<ClusterBlobs>,
     pub(crate) admission: Arc<dyn Admission>,
     pub(crate) forwarder: Arc<Forwarder>,
     pub(crate) files: Arc<KeptFiles>,
     pub(crate) jobs: Arc<JobSearch>,
+    pub(crate) sessions: Arc<Sessions>,
     pub(crate) event_sender: EventSender,
     pub(crate) cron_store: Arc<CronStore>,
     pub(crate) queue_statuses: Arc<QueueStatuses>,
+    pub(crate) host_ports: Arc<HostPorts>,
+    /// Why this node cannot open the port of an event source `tcp`.
+    pub(crate) tcp_problems: Mutex<BTreeMap<SourceName, String>>,
     /// Deploys that run a job share this lock, and an upgrade takes it alone.
     pub(crate) deploys: Arc<RwLock<()>>,
 }
@@ -153,9 +166,12 @@ pub(crate) fn start(
         Arc::clone(&forwarder),
         Arc::clone(catalog) as Arc<_>,
         Arc::clone(&jobs) as Arc<_>,
+        SourceLogs::sink(&runtime.logs, clock),
         shutdown.jobs.clone(),
     );
+    let event_log = Arc::new(EventLog::new(me, config.name.as_str(), &runtime.logs));
     let services = Services {
+        sessions: Sessions::new(&runtime.runtime, catalog, &admission, &messages, &event_log),
         cron_store: Arc::new(CronStore {
             clock,
             catalog: Arc::clone(catalog),
@@ -169,13 +185,17 @@ pub(crate) fn start(
             cluster: cluster.clone(),
             removed: catalog.removed.subscribe(),
         },
+        moves: Moves::new(catalog, &view, &*runtime.runtime, shutdown),
+        blobs: ClusterBlobs::new(BlobStore::new(&config.data_dir), &cluster, catalog, &view),
         catalog: Arc::clone(catalog),
         registry_writer: registry.writer.clone(),
-        event_log: Arc::new(EventLog::new(me.node, me.start, config.name.as_str())),
+        event_log,
         runtime: runtime.runtime,
         logs: runtime.logs,
         queue_statuses: Arc::default(),
         deploys: Arc::default(),
+        host_ports: Arc::default(),
+        tcp_problems: Mutex::default(),
         me,
         clock,
         cluster,
@@ -291,10 +311,13 @@ impl Services {
         let task = telemetry::spawn("node", NodeTask::new(node, context, planned).run());
         let peer_requests = self.cluster.transport.peer_streams();
         let server = Arc::new(streams::Server {
+            blobs: Arc::clone(&self.blobs),
             catalog: Arc::clone(&self.catalog),
             forwarder: Arc::clone(&self.forwarder),
             logs: Arc::clone(&self.logs),
+            moves: Arc::clone(&self.moves),
             name: config.name.clone(),
+            sessions: Arc::clone(&self.sessions),
         });
         let serve = streams::serve(self.cluster.clone(), server, peer_requests.clone());
         telemetry::spawn("peer requests", serve);
@@ -306,6 +329,16 @@ impl Services {
             peer_requests,
             source_workers: leaving,
         };
+        let look_after = moves::source::look_after(Arc::clone(&running.services));
+        telemetry::spawn("volume moves", look_after);
+        let (services, file) = (
+            Arc::clone(&running.services),
+            config.data_dir.join("global-jobs"),
+        );
+        telemetry::spawn(
+            "global jobs",
+            global_jobs::run(services, file, shutdown.sources.clone()),
+        );
         (running, calls)
     }
 
@@ -353,6 +386,9 @@ impl Services {
             messages: self.messages.clone(),
             registry_writer: self.registry_writer.clone(),
             event_log: Arc::clone(&self.event_log),
+            host_ports: Arc::clone(&self.host_ports),
+            blobs: Arc::clone(&self.blobs),
+            moves: Arc::clone(&self.moves),
         })
     }
 
@@ -360,11 +396,23 @@ impl Services {
     fn look_after_machine(&self, config: &Config, shutdown: &Shutdown) {
         let (runtime, catalog) = (|| Arc::clone(&self.runtime), || Arc::clone(&self.catalog));
         let (messages, stop) = (|| self.messages.clone(), || shutdown.tasks.clone());
-        let (reserve, logs) = (Reserve::new(&config.data_dir), Arc::clone(&self.logs));
-        let sweep = runtime_events::sweep_logs(reserve, logs, catalog(), stop());
-        telemetry::spawn("log clean-up", sweep);
+        let sweeper = Sweeper {
+            node: config.name.clone(),
+            logs: Arc::clone(&self.logs),
+            reserve: Reserve::new(&config.data_dir),
+            catalog: catalog(),
+            event_log: Arc::clone(&self.event_log),
+            clock: self.clock,
+        };
+        telemetry::spawn("log clean-up", sweeper.run(stop()));
         let images = images::watch(runtime(), catalog(), messages(), self.clock, stop());
         telemetry::spawn("images", images);
+        self.runtime
+            .set_blobs(Arc::<ClusterBlobs>::downgrade(&self.blobs));
+        telemetry::spawn(
+            "blobs",
+            repair::run(Arc::clone(&self.blobs), self.clock, stop()),
+        );
         let orphans = orphans::clear(runtime(), self.catalog.removed.subscribe(), stop());
         telemetry::spawn("orphans", orphans);
         let volumes = volumes::watch(runtime(), catalog(), self.homes.clone(), messages(), stop());

@@ -1,15 +1,20 @@
 //! Streams between nodes: opens them for the proxy, and passes those of other nodes to it. A stream
-//! without a forwarded request asks for logs.
+//! without a forwarded event begins with a [`StreamRequest`].
 //!
 //! Knows nothing of what the streams contain.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::blobs::ClusterBlobs;
+use super::moves::{self, Moves};
+use super::sessions::Sessions;
+use crate::daemon::cluster::peer_stream::StreamRequest;
 use crate::daemon::cluster::{Cluster, peer_logs};
 use crate::daemon::registry::catalog::Catalog;
 use crate::id::{NodeId, NodeName};
-use crate::proxy::{Forwarder, Opening, PeerStream, Peers};
+use crate::proxy::{Forwarder, Opening, PeerStream, Peers, Question, Unfinished};
+use crate::runtime::exec::Pipes;
 use crate::runtime::logs::LogBook;
 use crate::source::event_sender::Components as _;
 use crate::telemetry;
@@ -47,10 +52,13 @@ impl Peers for Streams {
 /// that does not end cannot keep the writer from ending.
 #[derive(Debug)]
 pub(crate) struct Server {
+    pub(crate) blobs: Arc<ClusterBlobs>,
     pub(crate) catalog: Arc<Catalog>,
     pub(crate) forwarder: Arc<Forwarder>,
     pub(crate) logs: Arc<LogBook>,
+    pub(crate) moves: Arc<Moves>,
     pub(crate) name: NodeName,
+    pub(crate) sessions: Arc<Sessions>,
 }
 
 /// Serves the requests of other nodes until the transport ends. `requests` tracks those under way.
@@ -62,18 +70,50 @@ pub(crate) async fn serve(cluster: Cluster, server: Arc<Server>, requests: TaskT
             let abandoned = stream.abandoned();
             let (receive, send) = stream.into_halves();
             let stream = PeerStream { send, receive };
-            let question = server
+            let unfinished = server
                 .forwarder
                 .serve_peer(|name| server.catalog.live(name), stream, abandoned)
                 .await;
-            if let Some(question) = question {
-                // Not tracked: a node that stops does not wait for it.
-                telemetry::spawn(
-                    "peer logs",
-                    peer_logs::serve(Arc::clone(&server.logs), server.name.clone(), question),
-                );
+            match unfinished {
+                Some(Unfinished::Question(question)) => {
+                    telemetry::spawn("peer stream", answer(server, question));
+                }
+                Some(Unfinished::Connection(accepted, peer)) => {
+                    let forwarder = Arc::clone(&server.forwarder);
+                    let join = async move { forwarder.join_peer(accepted, peer).await };
+                    telemetry::spawn("peer connection", join);
+                }
+                None => {}
             }
         });
         telemetry::spawn("peer request", requests.track_future(request));
+    }
+}
+
+/// Serves a stream that carries no event.
+async fn answer(server: Arc<Server>, question: Question<impl Future<Output = ()>>) {
+    let Question {
+        bytes,
+        stream,
+        abandoned,
+    } = question;
+    match StreamRequest::decode(&bytes) {
+        Some(StreamRequest::Logs(request)) => {
+            let (logs, name) = (Arc::clone(&server.logs), server.name.clone());
+            peer_logs::serve(logs, name, request, stream.send, abandoned).await;
+        }
+        Some(StreamRequest::Exec(request)) => {
+            let PeerStream { send, receive } = stream;
+            server
+                .sessions
+                .serve(request, Pipes { send, receive })
+                .await;
+        }
+        Some(StreamRequest::Volumes(offer)) => {
+            moves::target::serve(Arc::clone(&server.moves), offer, stream, abandoned).await;
+        }
+        Some(StreamRequest::Blob(digest)) => server.blobs.serve(digest, stream).await,
+        Some(StreamRequest::KeepBlobs(artifact)) => server.blobs.keep(artifact, stream).await,
+        None => tracing::debug!("cannot read the request of another node"),
     }
 }

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::daemon::node::task::Message;
-use crate::daemon::servers::Servers;
+use crate::daemon::servers::{Calls, Servers};
 use crate::daemon::{Daemon, OnShutdown};
 use crate::gossip::State;
 
@@ -29,12 +29,21 @@ const ANNOUNCE_TIME: Duration = Duration::from_millis(200);
 
 /// The rest of a daemon that has released its resources: requests under way.
 #[derive(Debug)]
-pub struct Retired(Servers);
+pub struct Retired {
+    servers: Servers,
+    calls: Calls,
+    drain_timeout: Duration,
+}
 
 impl Retired {
     /// Waits until the requests under way have ended, at most for the drain timeout.
     pub async fn finished(mut self) {
-        self.0.drained().await;
+        let ended = async {
+            // The requests first: each may be in the middle of a transaction.
+            self.servers.drained().await;
+            self.calls.end_local().await;
+        };
+        let _ = tokio::time::timeout(self.drain_timeout, ended).await;
     }
 }
 
@@ -55,7 +64,10 @@ impl Daemon {
         );
         let limit = self.config.drain_timeout;
         self.send(Message::KeepInstances).await;
-        self.servers.close_connections().await;
+        tokio::join!(
+            self.servers.close_connections(),
+            self.calls.close_connections()
+        );
         let has_peers = self.has_peers();
         // Without peers this node must still start instances for requests, so it only gives up the
         // event sources.
@@ -75,7 +87,7 @@ impl Daemon {
             tokio::time::sleep(ANNOUNCE_TIME).await;
             self.finish_peer_requests().await;
             let ended = async {
-                self.servers.early_ended().await;
+                tokio::join!(self.servers.early_ended(), self.calls.early_ended());
                 self.node.services.forwarder.tunnels_ended().await;
             };
             let _ = tokio::time::timeout(limit, ended).await;
@@ -92,15 +104,20 @@ impl Daemon {
         if self.has_peers() {
             let _ = tokio::time::timeout(LAST_WAIT, self.servers.drained()).await;
         }
+        self.calls.stop_accepting();
         self.wait_for_queued_requests(LAST_WAIT).await;
         self.end(OnShutdown::Leave).await;
         if let Err(error) = self.node.services.cluster.transport.release_port() {
             tracing::warn!(%error, "packets of other nodes may get lost until this process has ended");
         }
-        Retired(self.servers)
+        Retired {
+            drain_timeout: self.config.drain_timeout,
+            servers: self.servers,
+            calls: self.calls,
+        }
     }
 
-    fn has_peers(&self) -> bool {
+    pub(in crate::daemon) fn has_peers(&self) -> bool {
         let members = self.node.services.cluster.members.load();
         members
             .all

@@ -15,6 +15,7 @@ use crate::crdt::Key;
 use crate::endpoints::{EndpointSet, EndpointSets};
 use crate::id::{ComponentName, NodeId, SourceName};
 use crate::model::Component;
+use crate::model::blob::Artifact;
 use crate::model::cfg::SettingValue;
 use crate::node::ComponentDefinitions;
 use crate::router::Table;
@@ -161,6 +162,25 @@ impl Catalog {
                 SettingValue::new(one.to.to, &value).map_err(|error| format!("{key} {error}"))
             });
         given.collect()
+    }
+
+    /// What definitions need from the blob store, with their revisions and the releases of projects. Blocks
+    /// for some milliseconds per hundred components.
+    pub(crate) fn artifacts(&self) -> BTreeSet<Artifact> {
+        let names = Vec::from_iter(self.read().names().cloned());
+        let mut all = self.read().project_artifacts();
+        for name in names {
+            // Locked for one component at a time, because changes wait for it.
+            let definitions = self.read();
+            let current = definitions.component(&name);
+            all.extend(current.into_iter().flat_map(|one| one.value.artifacts()));
+            for revision in definitions.revisions(&name).unwrap_or_default().iter() {
+                let docs = revision.doc.iter();
+                let earlier = docs.filter_map(|doc| Component::parse_stored(&name, doc, &[]).ok());
+                all.extend(earlier.flat_map(|one| one.artifacts()));
+            }
+        }
+        all
     }
 
     /// The source that gets the requests of this one, because both have the same host and path.

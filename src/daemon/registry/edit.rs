@@ -98,6 +98,8 @@ pub(crate) enum EditError {
     RunsBefore { users: Vec<ComponentName> },
     #[error("{0}")]
     Stale(PutError),
+    #[error("somebody else has changed the project since the plan was made")]
+    Overtaken,
     #[error("{0}")]
     Refused(String),
     #[error("the change was not made, because it cannot be written to disk: {0}")]

@@ -12,15 +12,23 @@ use crate::model::Component;
 use crate::model::component::{Image, PullPolicy, Workload};
 use crate::runtime::Runtime;
 
-/// Adds the digest of the image to the document of a component. The second value is a note for the
-/// user if the digest could not be found out. An invalid document is returned unchanged, because it
-/// is refused later.
+/// No registry has told the digest of an image.
+#[derive(Debug)]
+pub(crate) struct Unresolved {
+    /// For the user.
+    pub(crate) note: String,
+    /// Whether the digest of the definition in force stays.
+    pub(crate) is_kept: bool,
+}
+
+/// Adds the digest of the image to the document of a component. An invalid document is returned
+/// unchanged, because it is refused later.
 pub(crate) async fn pin(
     runtime: &Arc<dyn Runtime>,
     catalog: &Catalog,
     name: &ComponentName,
     mut doc: Value,
-) -> (Value, Option<String>) {
+) -> (Value, Option<Unresolved>) {
     let Ok(Component {
         workload: Workload::Image(image),
         ..
@@ -32,6 +40,7 @@ pub(crate) async fn pin(
     if image.pinned.is_some() || image.reference.contains('@') || image.pull == PullPolicy::Never {
         return (doc, None);
     }
+    let mut is_kept = false;
     let (digest, note) = match runtime.digest(&image).await {
         Ok(found) => {
             let note = found.is_local.then(|| {
@@ -45,6 +54,7 @@ pub(crate) async fn pin(
         Err(why) => match pinned_before(catalog, name, &image) {
             Some(digest) => {
                 let note = format!("image {} stays pinned to {digest}: {why}", image.reference);
+                is_kept = true;
                 (Some(digest), Some(note))
             }
             None => (
@@ -62,12 +72,14 @@ pub(crate) async fn pin(
             format!("{}@{digest}", image.reference).into(),
         );
     }
-    (doc, note)
+    (doc, note.map(|note| Unresolved { note, is_kept }))
 }
 
 /// The digest to which the definition in force pins the same tag.
 fn pinned_before(catalog: &Catalog, name: &ComponentName, image: &Image) -> Option<String> {
     match &catalog.read().component(name)?.value.workload {
+        // The digest of an image that was sent to the cluster means nothing to a registry.
+        Workload::Image(before) if before.pull == PullPolicy::Cluster => None,
         Workload::Image(before) if before.reference == image.reference => before.pinned.clone(),
         Workload::Image(_) | Workload::Command(_) => None,
     }
@@ -143,6 +155,7 @@ mod tests {
         let engine: Arc<dyn Runtime> =
             Arc::new(Engine(engine.map(str::to_owned).map_err(str::to_owned)));
         let (doc, note) = pin(&engine, catalog, &name(), doc).await;
+        let note = note.map(|unresolved| unresolved.note);
         (Component::parse(&name(), &doc).expect("a component"), note)
     }
 

@@ -19,16 +19,22 @@ use crate::daemon::clock::Clock;
 use crate::daemon::cluster::event_log::EventLog;
 use crate::id::{ComponentName, NodeId};
 use crate::node::ClusterView;
-use crate::rollout::{CHECK_INTERVAL, Decision, Outcome, Revision, Trials, decide};
-use crate::time::Mono;
+use crate::rollout::{CHECK_INTERVAL, Decision, Revision, Trials, decide};
+use crate::time::Now;
+
+/// A component whose revision has started.
+struct Settled {
+    /// The versions of the definition and of the revisions, and the mark of the settings, for which that is known.
+    versions: (Version, Option<Version>, Option<String>),
+    /// The fingerprint of the revision, as long as its answers may take it back.
+    on_trial: Option<String>,
+}
 
 /// The state of all rollouts.
 struct Watch {
     view: Arc<ClusterView>,
     catalog: Arc<Catalog>,
-    /// Components whose rollout was successful, with the versions and settings for which that is
-    /// known.
-    settled: BTreeMap<ComponentName, (Version, Option<Version>, Option<String>)>,
+    settled: BTreeMap<ComponentName, Settled>,
     trials: Trials,
     homes: HomeFinder,
 }
@@ -59,7 +65,7 @@ pub(crate) async fn run(
         if watch.trials.are_outdated(view.current_since(now)) {
             continue;
         }
-        for edit in watch.check(now.mono) {
+        for edit in watch.check(now) {
             let edited = audit::edit(edit, &registry_writer, &catalog, &event_log);
             if let Err(error) = edited.await {
                 tracing::info!(
@@ -72,7 +78,7 @@ pub(crate) async fn run(
 }
 
 impl Watch {
-    fn check(&mut self, now: Mono) -> Vec<Edit> {
+    fn check(&mut self, now: Now) -> Vec<Edit> {
         let names: Vec<ComponentName> = self.view.status().loads.keys().cloned().collect();
         self.settled
             .retain(|name, _| names.binary_search(name).is_ok());
@@ -106,48 +112,71 @@ impl Watch {
         {
             return None;
         }
-        let home = self.homes.with(|places| places.new_home(&component))?;
+        let (sharers, placement) = (
+            self.catalog.read().sharers(&component),
+            self.view.placement(),
+        );
+        let home = self.homes.with(|places| {
+            let shared = places.shared_home(&component, &sharers, &placement);
+            shared
+                .ok()
+                .flatten()
+                .or_else(|| places.new_home(&component))
+        })?;
         let from = component.home.as_ref().map(|home| home.node);
         self.acts_for(name)
             .then(|| homes::bind(name.clone(), from, home))
     }
 
-    fn check_component(&mut self, name: ComponentName, now: Mono) -> Option<Edit> {
+    fn check_component(&mut self, name: ComponentName, now: Now) -> Option<Edit> {
         let definitions = self.catalog.read();
         let (version, revisions) = definitions.versions(&name)?;
-        let versions = (
-            version,
-            revisions,
-            definitions
-                .settings
-                .mark(&definitions.component(&name)?.value),
-        );
-        if self.settled.get(&name) == Some(&versions) {
+        let component = Arc::clone(&definitions.component(&name)?.value);
+        let versions = (version, revisions, definitions.settings.mark(&component));
+        drop(definitions);
+        if let Some(settled) = self
+            .settled
+            .get(&name)
+            .filter(|one| one.versions == versions)
+            && !self
+                .view
+                .status()
+                .evidence(&name, settled.on_trial.as_ref()?)
+                .is_decisive()
+        {
             return None;
         }
-        let revision = revisions::in_force(&definitions, &name)?;
-        if revision.is_healthy() {
+        let definitions = self.catalog.read();
+        let (revision, all) = (
+            revisions::in_force(&definitions, &name)?,
+            definitions.revisions(&name)?,
+        );
+        drop(definitions);
+        let (number, fingerprint) = (revision.number, &revision.fingerprint);
+        let age = now.wall.since(revision.at());
+        self.settled.remove(&name);
+        if revision.is_healthy() || revision.has_errors() {
             self.trials.retain(|open| *open != name);
-            self.settled.insert(name, versions);
-            return None;
+            let on_trial = all.is_on_trial(number, age).then(|| fingerprint.clone());
+            self.settled
+                .insert(name.clone(), Settled { versions, on_trial });
         }
         if !self.acts_for(&name) {
             return None;
         }
-        let rollout = definitions.component(&name)?.value.rollout;
-        let all = definitions.revisions(&name)?;
-        drop(definitions);
-        let (status, fingerprint) = (self.view.status(), &revision.fingerprint);
+        let status = self.view.status();
         let (instances, failures) = (status.instance_reports(&name), status.start_failures(&name));
         let observed = self
             .trials
-            .observe(&name, fingerprint, instances, failures, now)?;
+            .observe(&name, fingerprint, instances, failures, now.mono);
+        let evidence = status.evidence(&name, fingerprint);
         drop(status);
         let is_other =
             |good: &Revision| revisions::is_other(&self.catalog.read(), &name, good, fingerprint);
-        let number = revision.number;
-        let Decision { outcome, back_to } = decide(&all, number, &observed, rollout, is_other)?;
-        if let Outcome::Failed { problem } = &outcome {
+        let Decision { outcome, back_to } = evidence
+            .decide(&all, (number, age), component.rollout, is_other)
+            .or_else(|| decide(&all, number, &observed?, component.rollout, is_other))?;
+        if let Some(problem) = outcome.problem() {
             tracing::warn!(component = %name, revision = number, back_to, problem, "a rollout failed");
         }
         Some(components::judge(name, number, outcome, back_to))

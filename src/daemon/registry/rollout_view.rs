@@ -7,7 +7,8 @@ use std::sync::Arc;
 
 use super::catalog::Catalog;
 use super::rows::{Definitions, revisions};
-use crate::admin::api::{RevisionView, RolloutNode, RolloutView, rfc3339};
+use crate::admin::api::{RevisionView, RolloutNode, RolloutView, TrialView, rfc3339};
+use crate::daemon::clock::Clock;
 use crate::id::ComponentName;
 use crate::model::Component;
 use crate::node::ClusterView;
@@ -23,9 +24,14 @@ pub(crate) fn status(
     let revision = revisions::in_force(&definitions, name)?;
     let component = Arc::clone(&definitions.component(name)?.value);
     let min = component.min_instances;
+    let age = Clock::wall().since(revision.at());
+    let is_on_trial = definitions
+        .revisions(name)?
+        .is_on_trial(revision.number, age);
     drop(definitions);
     let view = cluster.status();
-    let (state, nodes) = progress(
+    let evidence = view.evidence(name, &revision.fingerprint);
+    let (mut state, nodes) = progress(
         &revision,
         (!component.orders.is_stopped).then_some(min),
         view.instance_reports(name),
@@ -60,7 +66,15 @@ pub(crate) fn status(
         sum(|node| node.old),
     );
     let problem = problem(&revision, &shown);
+    if revision.has_errors() && evidence.is_bad() && state != State::Stopped {
+        state = State::Failed;
+    }
     Some(RolloutView {
+        trial: (is_on_trial && !component.rollout.trial.is_zero()).then(|| TrialView {
+            answers: evidence.all.answers(),
+            failed: evidence.all.failed,
+            in_doubt: evidence.is_in_doubt(),
+        }),
         name: name.to_string(),
         state: state.to_string(),
         message: message(state, &revision, (ready, coming, old), problem.as_deref()),
@@ -80,13 +94,12 @@ pub(crate) fn status(
 
 fn problem(revision: &Revision, nodes: &[RolloutNode]) -> Option<String> {
     let now = nodes.iter().find_map(|node| node.problem.clone());
-    let failed = match (&revision.outcome, &revision.why) {
-        (Some(Outcome::Failed { problem }), _) | (_, ChangeReason::Rollback { problem, .. }) => {
-            Some(problem.clone())
-        }
-        (None | Some(Outcome::Healthy), ChangeReason::Put | ChangeReason::Undo { .. }) => None,
+    let before = match &revision.why {
+        ChangeReason::Rollback { problem, .. } => Some(problem),
+        ChangeReason::Put | ChangeReason::Undo { .. } => None,
     };
-    failed.or(now)
+    let failed = revision.outcome.as_ref().and_then(Outcome::problem);
+    failed.or(before).cloned().or(now)
 }
 
 fn message(
@@ -142,11 +155,17 @@ pub(crate) fn history(
     };
     let revisions = definitions.revisions(name)?;
     let views = revisions.iter().rev().map(|revision| {
-        let (outcome, problem) = match &revision.outcome {
-            None => (None, None),
-            Some(Outcome::Healthy) => (Some("healthy".to_owned()), None),
-            Some(Outcome::Failed { problem }) => (Some("failed".to_owned()), Some(problem.clone())),
+        let problem = revision
+            .outcome
+            .as_ref()
+            .and_then(Outcome::problem)
+            .cloned();
+        let word = if problem.is_some() {
+            "failed"
+        } else {
+            "healthy"
         };
+        let outcome = revision.outcome.as_ref().map(|_| word.to_owned());
         let definition = revision
             .doc
             .as_ref()

@@ -18,15 +18,20 @@ use crate::crdt::{Expect, Key, Kind, PutError, Register, Registry, Row, Sibling,
 use crate::id::ComponentName;
 use crate::time::Wall;
 
+pub(crate) mod alert_ledgers;
+pub(crate) mod alerts;
 pub(crate) mod components;
 pub(crate) mod homes;
 pub(crate) mod image_volumes;
 pub(crate) mod nodes;
 pub(crate) mod orders;
+pub(crate) mod projects;
+pub(crate) mod releases;
 pub(crate) mod revisions;
 pub(crate) mod runs;
 pub(crate) mod settings;
 pub(crate) mod sources;
+pub(crate) mod volume_moves;
 
 /// The format of the rows that this version writes.
 const ROW_FORMAT: u16 = 1;
@@ -34,7 +39,7 @@ const ROW_FORMAT: u16 = 1;
 /// One kind of row. The type that implements this is the view of all rows of the kind, and a field of
 /// [`Definitions`].
 pub(crate) trait Rows: Default {
-    /// Stored in each key, so it never changes. A new kind writes `Kind(N)` with an N from 16 on; two
+    /// Stored in each key, so it never changes. A new kind writes `Kind(N)` with an N from 20 on; two
     /// kinds with one number do not compile. Messages show it as `kind-N`, unless [`Kind`] has a name for it.
     const KIND: Kind;
 
@@ -147,6 +152,11 @@ kinds! {
     homes: HomeRows,
     orders: OrderRows,
     image_volumes: ImageVolumeRows,
+    volume_moves: MoveRows,
+    projects: ProjectRows,
+    releases: ReleaseRows,
+    alerts: AlertRows,
+    alert_ledgers: AlertLedgerRows,
 }
 
 impl Definitions {

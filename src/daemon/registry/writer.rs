@@ -325,11 +325,11 @@ impl Thread {
                     let parsed = std::mem::take(&mut self.parsed);
                     self.define(parsed, &keys);
                     self.announce(&keys);
-                    self.routes.stale |= !are_runs(&keys);
+                    self.routes.stale |= !are_ledgers(&keys);
                 }
                 Output::Acknowledge { keys, edits } => {
                     self.announce(&keys);
-                    if !are_runs(&keys) {
+                    if !are_ledgers(&keys) {
                         self.route();
                     }
                     for (reply, edited) in edits {
@@ -412,7 +412,7 @@ impl Thread {
     /// Replaces definitions in the catalog. Readers are blocked no longer than that takes.
     fn define(&self, read: Vec<Option<Definition>>, keys: &[Key]) {
         let set = |all: &mut Definitions| read.into_iter().flatten().for_each(|one| all.set(one));
-        match are_runs(keys) {
+        match are_ledgers(keys) {
             true => self.catalog.note(set),
             false => self.catalog.change(set),
         }
@@ -451,8 +451,9 @@ impl Thread {
 
 /// Runs of schedules begin and end many times a second. They are no definitions, and no route depends on
 /// them.
-fn are_runs(keys: &[Key]) -> bool {
-    keys.iter().all(|key| key.kind() == Kind::RUNS)
+fn are_ledgers(keys: &[Key]) -> bool {
+    keys.iter()
+        .all(|key| [Kind::RUNS, Kind::ALERT_LEDGER].contains(&key.kind()))
 }
 
 /// Parses the rows under these keys.

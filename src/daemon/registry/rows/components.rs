@@ -73,6 +73,7 @@ pub(crate) struct LazyComponent {
     register: Register,
     /// Whether a minimum number of instances runs without any events.
     has_minimum: bool,
+    is_global_job: bool,
     /// The settings that the definition names.
     uses: Vec<CfgName>,
     /// The named volumes that the definition mounts.
@@ -98,6 +99,7 @@ struct ComponentSummary {
 #[serde(default)]
 struct Instances {
     min: Option<u32>,
+    global: bool,
 }
 
 #[derive(Deserialize)]
@@ -115,7 +117,8 @@ impl LazyComponent {
                 |error| tracing::warn!(%name, %error, "ignoring a component that cannot be read"),
             )
             .ok()?;
-        let is_worker = summary.kind == "worker";
+        let is_global_job = summary.instances.global && summary.kind == "job";
+        let is_kept = summary.kind == "worker" || (summary.instances.global && !is_global_job);
         let uses = summary.cfg.iter();
         let constraints = summary.constraints.iter();
         let mut constraints = constraints.filter_map(|text| text.parse::<Constraint>().ok());
@@ -124,7 +127,8 @@ impl LazyComponent {
         let mounts = named.filter_map(|volume| volume["source"].as_str());
         Some(Self {
             register: register.clone(),
-            has_minimum: summary.instances.min.map_or(is_worker, |min| min > 0),
+            has_minimum: summary.instances.min.map_or(is_kept, |min| min > 0),
+            is_global_job,
             uses: uses.filter_map(|named| named.name.parse().ok()).collect(),
             mounts: mounts.map(str::to_owned).collect(),
             named_node: constraints
@@ -140,6 +144,7 @@ impl LazyComponent {
             let mut component = Component::parse_stored(name, doc, all.image_volumes.of(name))?;
             component.orders = all.orders.of(name);
             component.home = all.homes.of(&component);
+            component.moves = all.volume_moves.of(&component);
             Ok::<_, Invalid>(component)
         };
         self.entry
@@ -188,6 +193,16 @@ impl Definitions {
             home.is_none_or(|home| is_lost(home.node))
         });
         without.map(|(name, _)| name)
+    }
+
+    /// The jobs that run once on each node.
+    pub(crate) fn global_jobs(&self) -> impl Iterator<Item = &Arc<Entry<Component>>> {
+        let jobs = self
+            .components
+            .0
+            .iter()
+            .filter(|(_, lazy)| lazy.is_global_job);
+        jobs.filter_map(|(name, lazy)| lazy.entry(name, self))
     }
 
     /// The names of all components, in order.

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use tokio::sync::watch;
 
-use super::{Definitions, Rows, json_row};
+use super::{Definitions, Rows, json_row, values};
 use crate::crdt::{Kind, Register, Write};
 use crate::daemon::cluster::Cluster;
 use crate::daemon::registry::audit::AuditEntry;
@@ -20,6 +20,10 @@ use crate::model::Component;
 use crate::model::component::Home;
 use crate::node::ClusterView;
 use crate::node::home::Places;
+
+mod group;
+
+pub(crate) use group::Group;
 
 /// The homes by component, and the components by volume: a change of one home must not look at all
 /// components, of which there may be 100,000.
@@ -42,7 +46,7 @@ impl Rows for HomeRows {
     type Value = Home;
 
     fn read(_: &ComponentName, register: &Register) -> Option<Home> {
-        serde_json::from_slice(&register.winner()?.bytes).ok()
+        register.winner().and_then(|_| Home::read(values(register)))
     }
 
     fn set(definitions: &mut Definitions, name: ComponentName, home: Option<Home>) {
@@ -115,6 +119,11 @@ impl HomeRows {
         Ok(writes)
     }
 
+    /// Notes a component for the next announcement.
+    pub(super) fn note_changed(&mut self, name: ComponentName) {
+        self.changed.insert(name);
+    }
+
     pub(super) fn take_changed(&mut self) -> BTreeSet<ComponentName> {
         std::mem::take(&mut self.changed)
     }
@@ -153,6 +162,12 @@ impl HomeRows {
     /// The home that was stored for this component itself.
     pub(super) fn own(&self, name: &ComponentName) -> Option<&Home> {
         self.all.get(name).map(|home| &**home)
+    }
+
+    /// The homes that have a volume, by row.
+    pub(crate) fn having(&self, volume: &str) -> impl Iterator<Item = (ComponentName, Arc<Home>)> {
+        let rows = self.having.get(volume).into_iter().flatten();
+        rows.filter_map(|row| Some((row.clone(), Arc::clone(self.all.get(row)?))))
     }
 
     /// Whether a component mounts this volume or has it at its home.
@@ -216,14 +231,8 @@ impl HomeRows {
     /// only one node is known to have that.
     pub(crate) fn of(&self, component: &Component) -> Option<Arc<Home>> {
         let is_home = |home: &&Arc<Home>| component.has_home(home);
-        // A higher maximum does not take a component away from the data that it has.
-        let has_data = |home: &&Arc<Home>| {
-            let mut volumes = component.named_volumes();
-            component.named_node().is_none()
-                && volumes.any(|one| home.volumes.contains(&one.source))
-        };
         let own = self.all.get(&component.name);
-        if let Some(own) = own.filter(|own| is_home(own) || has_data(own)) {
+        if let Some(own) = own.filter(is_home) {
             return Some(Arc::clone(own));
         }
         if component.volumes.is_empty() || component.named_node().is_some() {
@@ -274,6 +283,12 @@ pub(crate) struct HomeFinder {
 }
 
 impl HomeFinder {
+    /// The name of a node, or its ID if that is not known.
+    pub(crate) fn name(&self, node: NodeId) -> String {
+        let name = self.with(|places| places.name(node));
+        name.unwrap_or_else(|| node.to_string())
+    }
+
     /// Calls `find` with what is known of the nodes.
     pub(crate) fn with<T>(&self, find: impl FnOnce(Places<'_>) -> T) -> T {
         let members = self.cluster.members.load();
@@ -339,7 +354,7 @@ mod tests {
         let elsewhere = json!({"volumes": ["data:/data"], "constraints": ["node=n2"]});
         assert_eq!(of(&homes, "db", &written), Some(1));
         assert_eq!(of(&homes, "backup", &read), Some(1));
-        assert_eq!(of(&homes, "cache", &many), None);
+        assert_eq!(of(&homes, "cache", &many), Some(1));
         assert_eq!(of(&homes, "db", &many), Some(1), "it has data there");
         assert_eq!(of(&homes, "db", &elsewhere), None);
 

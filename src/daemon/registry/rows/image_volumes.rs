@@ -77,6 +77,7 @@ pub(crate) fn declare(name: ComponentName, volumes: BTreeMap<String, String>) ->
 pub(crate) fn forget(volume: String, node: NodeId) -> Edit {
     Edit::new(move |definitions, _| {
         let mut writes = definitions.homes.without(&volume, node)?;
+        writes.extend(definitions.volume_moves.without(&volume)?);
         let all = &definitions.image_volumes;
         for (name, _) in all.iter().filter(|(_, one)| one.source == volume) {
             let others = all.of(name).iter().filter(|one| one.source != volume);
@@ -93,6 +94,7 @@ fn volume((target, source): (String, String)) -> Volume {
         source,
         target,
         read_only: false,
+        options: String::new(),
     }
 }
 

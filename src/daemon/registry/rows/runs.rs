@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use super::{Definitions, Rows, row, values};
-use crate::crdt::{Kind, Register, Write};
+use crate::crdt::{Kind, Register, Version, Write};
 use crate::daemon::cluster::peer_request::RunClaim;
 use crate::daemon::registry::catalog::Catalog;
 use crate::daemon::registry::edit::{Edit, EditError, Edited};
@@ -35,6 +35,12 @@ impl Rows for RunRows {
 
     fn announce(catalog: &Catalog, name: SourceName, _: &mut Vec<ComponentName>) {
         catalog.tell_runs(&name);
+    }
+}
+
+impl RunRows {
+    pub(crate) fn version(&self, name: &SourceName) -> Option<Version> {
+        self.0.get(name).map(Register::version)
     }
 }
 

@@ -2,16 +2,19 @@
 
 use std::collections::BTreeMap;
 use std::ops::Deref;
+use std::sync::Arc;
 
 use super::{Definitions, Entry, Rows, entry, json_row, runs};
 use crate::crdt::{Expect, Kind, Register, Write};
+use crate::daemon::listeners::TCP_SOURCES_MAX;
 use crate::daemon::registry::audit::{AuditEntry, verb};
 use crate::daemon::registry::edit::{Edit, EditError, Edited, not_found};
 use crate::daemon::registry::workers;
 use crate::id::{ComponentName, SourceName};
 use crate::model::Source;
+use crate::model::component::Kind as ComponentKind;
 use crate::model::event_kind::EventKind;
-use crate::model::source::Trigger;
+use crate::model::source::{Http, Tcp, Trigger};
 use crate::router::table::conflict;
 use crate::time::Wall;
 use crate::timeline::Subject;
@@ -22,6 +25,8 @@ pub(crate) struct SourceRows {
     all: BTreeMap<SourceName, Entry<Source>>,
     /// The hosts in the routes of each component.
     hosts: BTreeMap<ComponentName, BTreeMap<SourceName, String>>,
+    /// The sources that open a port.
+    tcp: BTreeMap<SourceName, Arc<Source>>,
 }
 
 impl Deref for SourceRows {
@@ -42,7 +47,8 @@ impl Rows for SourceRows {
     }
 
     fn set(definitions: &mut Definitions, name: SourceName, entry: Option<Entry<Source>>) {
-        let Self { all, hosts } = &mut definitions.sources;
+        let Self { all, hosts, tcp } = &mut definitions.sources;
+        tcp.remove(&name);
         if let Some(before) = all.remove(&name)
             && let Some(own) = hosts.get_mut(&before.value.component)
         {
@@ -58,6 +64,9 @@ impl Rows for SourceRows {
             let host = host.strip_prefix("*.").unwrap_or(host).to_owned();
             let own = hosts.entry(entry.value.component.clone());
             own.or_default().insert(name.clone(), host);
+        }
+        if entry.value.tcp_port().is_some() {
+            tcp.insert(name.clone(), Arc::clone(&entry.value));
         }
         all.insert(name, entry);
     }
@@ -81,6 +90,14 @@ impl SourceRows {
     pub(crate) fn host(&self, name: &ComponentName) -> Option<&str> {
         let hosts = self.hosts.get(name)?;
         hosts.values().next().map(String::as_str)
+    }
+
+    /// The sources `tcp` by their port. If two were put for one port at the same time, the one whose name
+    /// sorts first has it.
+    pub(crate) fn tcp(&self) -> BTreeMap<u16, Arc<Source>> {
+        let sources = self.tcp.values().rev();
+        let by_port = sources.filter_map(|source| Some((source.tcp_port()?, Arc::clone(source))));
+        by_port.collect()
     }
 
     /// The source for an edit, which is refused if there is none.
@@ -150,9 +167,54 @@ fn replaced(
     if let Some(other) = conflict(source, all).cloned() {
         return Err(EditError::Taken { other });
     }
+    check_port(definitions, source)?;
+    check_tcp(definitions, source)?;
     let begun = runs::begun(definitions, source, now)?;
     let put = SourceRows::write_if(&source.name, Some(json_row(&source.to_doc())), expect)?;
     Ok(Edited::of(begun.into_iter().chain([put])))
+}
+
+/// In the network of a node, a port that the component has not declared may belong to any program.
+fn check_port(definitions: &Definitions, source: &Source) -> Result<(), EditError> {
+    let (Trigger::Http(Http {
+        port: Some(port), ..
+    })
+    | Trigger::Tcp(Tcp {
+        port: Some(port), ..
+    })) = &source.trigger
+    else {
+        return Ok(());
+    };
+    let component = definitions.require_component(&source.component)?;
+    let is_declared = component.declared_ports().any(|one| one == port.get());
+    if is_declared || !component.uses_host_network() || !source.enabled {
+        return Ok(());
+    }
+    let name = &component.name;
+    Err(EditError::Refused(format!(
+        "port {port} of the node may belong to another program than {name}; if it is its own: \
+         `maelctl comp set {name} --expose {port}`"
+    )))
+}
+
+fn check_tcp(definitions: &Definitions, source: &Source) -> Result<(), EditError> {
+    let Some(port) = source.tcp_port() else {
+        return Ok(());
+    };
+    let mut others = definitions.sources.tcp();
+    others.retain(|_, other| other.name != source.name);
+    let component = definitions.require_component(&source.component)?;
+    Err(EditError::Refused(if let Some(other) = others.get(&port) {
+        let other = &other.name;
+        format!("event source {other} already has port {port}; change or disable one of the two")
+    } else if others.len() >= TCP_SOURCES_MAX {
+        format!("the cluster has {TCP_SOURCES_MAX} event sources tcp, which is the limit")
+    } else if component.kind != ComponentKind::Service {
+        let name = &component.name;
+        format!("only a service accepts connections, and component {name} is none")
+    } else {
+        return Ok(());
+    }))
 }
 
 fn audit(what: EventKind, source: &Source, text: &str) -> AuditEntry {

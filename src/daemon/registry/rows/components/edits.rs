@@ -6,7 +6,7 @@ use crate::daemon::registry::audit::{AuditEntry, verb};
 use crate::daemon::registry::edit::{Edit, EditError, Edited};
 use crate::daemon::registry::rows::{
     Definitions, OrderRows, RevisionRows, Rows as _, SettingRows, homes, json_row, orders,
-    revisions, sources,
+    revisions, sources, volume_moves,
 };
 use crate::daemon::registry::workers;
 use crate::id::ComponentName;
@@ -41,6 +41,7 @@ impl From<Put> for Edit {
             let mut writes = put(definitions, &component, new.expect, why, new.serves, now)?;
             if let Some(home) = &new.home {
                 writes.splice(..0, definitions.homes.replaced(name, home)?);
+                writes.splice(..0, volume_moves::revived(definitions, &component, home)?);
             }
             let orders = orders::write(name, definitions.orders.of(name).end(now))?;
             if new.ends && writes.iter().all(|write| write.key != orders.key) {
@@ -49,7 +50,9 @@ impl From<Put> for Edit {
             let before = definitions.component(name).map(|entry| &*entry.value);
             let warnings = before.and_then(|before| component.left_data(before));
             let created = before.is_none();
-            let entry = AuditEntry::put(definitions, name, verb(created));
+            let fields = before.map(|before| changed_fields(before, &component));
+            let text = format!("{}{}", verb(created), fields.unwrap_or_default());
+            let entry = AuditEntry::put(definitions, name, text);
             Ok(Edited {
                 created,
                 warnings: warnings.into_iter().collect(),
@@ -57,6 +60,20 @@ impl From<Put> for Edit {
             })
         })
     }
+}
+
+/// The names of the fields that differ, for the event log: ` env, image`. Values may be secret.
+fn changed_fields(before: &Component, after: &Component) -> String {
+    let (before, after) = (before.to_doc(), after.to_doc());
+    let all = [&before, &after]
+        .into_iter()
+        .filter_map(|doc| doc.as_object())
+        .flatten();
+    let changed = all
+        .map(|(field, _)| field)
+        .filter(|field| before[field] != after[field]);
+    let names = std::collections::BTreeSet::from_iter(changed.map(|field| format!(" {field}")));
+    Vec::from_iter(names).join(",")
 }
 
 /// Restores an earlier definition: that of a revision, or the last one that did not fail.
@@ -84,36 +101,44 @@ pub(crate) fn judge(
             // Another node was faster.
             return Ok(Edited::default());
         }
-        let (what, text) = judged(number, &outcome, back_to);
+        let event = judged(number, &outcome, back_to);
         let edited = match outcome {
-            Outcome::Failed { problem } if back_to.is_some() => {
+            Outcome::Failed { problem } | Outcome::Errors { problem } if back_to.is_some() => {
                 let of = number;
                 let why = |to| ChangeReason::Rollback { of, to, problem };
                 Edited::of(go_back(definitions, &name, back_to, why, now)?)
             }
-            Outcome::Failed { .. } | Outcome::Healthy => {
+            Outcome::Failed { .. }
+            | Outcome::Errors { .. }
+            | Outcome::Healthy
+            | Outcome::Proven => {
                 Edited::of(revisions::marked(definitions, &name, number, outcome)?)
             }
         };
-        Ok(edited.logged(AuditEntry::component(what, &name, text)))
+        Ok(match event {
+            Some((what, text)) => edited.logged(AuditEntry::component(what, &name, text)),
+            None => edited,
+        })
     })
 }
 
-fn judged(number: u32, outcome: &Outcome, back_to: Option<u32>) -> (EventKind, String) {
-    match (outcome, back_to) {
-        (Outcome::Healthy, _) => (
+/// What the event log says of an outcome. That a healthy revision stays is no news.
+fn judged(number: u32, outcome: &Outcome, back_to: Option<u32>) -> Option<(EventKind, String)> {
+    Some(match (outcome.problem(), back_to) {
+        (None, _) if *outcome == Outcome::Proven => return None,
+        (None, _) => (
             EventKind::RolledOut,
             format!("revision {number} is healthy"),
         ),
-        (Outcome::Failed { problem }, Some(to)) => (
+        (Some(problem), Some(to)) => (
             EventKind::RolledBack,
             format!("revision {number} failed and revision {to} is in force again: {problem}"),
         ),
-        (Outcome::Failed { problem }, None) => (
+        (Some(problem), None) => (
             EventKind::RolloutFailed,
             format!("revision {number} failed: {problem}"),
         ),
-    }
+    })
 }
 
 /// Makes a service that never listened on a port a worker, unless something shows that it is a server.

@@ -1,0 +1,186 @@
+//! Alerts: listed, changed, removed and tested. No answer, error or log line has the URL of one.
+
+use std::time::Duration;
+
+use axum::extract::State;
+use serde::{Deserialize, Serialize};
+
+use super::{Answer, ApiContext, Context, change, millis};
+use crate::admin::api::{
+    AlertSpec, AlertTested, AlertView, ApiError, Change, Code, Expect, List, PutAnswer, rfc3339,
+};
+use crate::admin::server::{Document, Json, Name, Query};
+use crate::alerts::Message;
+use crate::crdt::Row;
+use crate::daemon::clock::Clock;
+use crate::daemon::registry::rows::alerts::{self, AlertRows};
+use crate::daemon::registry::rows::{Entry, Rows as _};
+use crate::id::{AlertName, NodeId};
+use crate::model::alert::{Alert, AlertFormat};
+use crate::model::units::format_duration;
+
+pub(super) mod driver;
+mod receiver;
+
+use receiver::Receiver;
+
+/// What the row of an alert has, when it is decrypted. It has no `Debug`, because of the URL.
+#[derive(PartialEq, Eq, Serialize, Deserialize)]
+struct Definition {
+    url: String,
+    alert: Alert,
+}
+
+/// Lists the alerts by name, without their URLs.
+#[utoipa::path(get, path = "/v1/alerts", responses((status = 200, body = List<AlertView>)))]
+pub(super) async fn list_alerts(State(context): Context, _: Query<()>) -> Answer<List<AlertView>> {
+    let names = Vec::from_iter(context.catalog.read().alerts.0.keys().cloned());
+    let views = names
+        .iter()
+        .filter_map(|name| context.alert_view(name).ok());
+    Ok(context.list(views.collect()))
+}
+
+/// Creates or replaces an alert. If it is already as wanted, no precondition is checked.
+#[utoipa::path(
+    put,
+    path = "/v1/alerts/{name}",
+    params(Expect),
+    request_body = AlertSpec,
+    responses((status = 200, body = PutAnswer), (status = 201, body = PutAnswer))
+)]
+pub(super) async fn put_alert(
+    State(context): Context,
+    Name(name): Name<AlertName>,
+    _: Query<()>,
+    expect: Expect,
+    document: Document,
+) -> Result<PutAnswer, ApiError> {
+    let definition = Definition::of(document.read()?)?;
+    let receiver = definition.receiver()?;
+    receiver.check().await.map_err(ApiError::invalid)?;
+    let current = context.alert(&name).ok();
+    if let Some((entry, _)) = current.filter(|(_, current)| *current == definition) {
+        return Ok(PutAnswer {
+            name: name.to_string(),
+            version: entry.version.to_string(),
+            changed: Change::Unchanged,
+            warnings: Vec::new(),
+            notes: Vec::new(),
+        });
+    }
+    let key = AlertRows::key(&name).map_err(change::refusal)?;
+    let plain = serde_json::json!(definition).to_string();
+    let row = context.catalog.cluster_key.encrypt(&key, plain.as_bytes());
+    let row =
+        row.map_err(|error| ApiError::new(Code::Internal, format!("alert {name} {error}")))?;
+    let edit = alerts::put(name.clone(), row, change::expected(expect)?);
+    Ok(change::answer(name.as_str(), context.edit(edit).await?))
+}
+
+/// Removes an alert, and returns what it was.
+#[utoipa::path(delete, path = "/v1/alerts/{name}", responses((status = 200, body = AlertView)))]
+pub(super) async fn delete_alert(
+    State(context): Context,
+    Name(name): Name<AlertName>,
+    _: Query<()>,
+) -> Answer<AlertView> {
+    let view = context.alert_view(&name);
+    context.edit(alerts::remove(name)).await?;
+    view.map(Json)
+}
+
+/// Sends a test message from this node, and waits until the receiver has taken it.
+#[utoipa::path(post, path = "/v1/alerts/{name}/test", responses((status = 200, body = AlertTested)))]
+pub(super) async fn test_alert(
+    State(context): Context,
+    Name(name): Name<AlertName>,
+    _: Query<()>,
+) -> Answer<AlertTested> {
+    let receiver = context.alert(&name)?.1.receiver()?;
+    let node = context.name.to_string();
+    let message = Message::test(name.as_str(), &node, Clock::wall());
+    receiver.send(&name, &message).await.map_err(|failed| {
+        let text = format!("node {node} cannot deliver alert {name}: {}", failed.reason);
+        ApiError::new(Code::Upstream, text)
+    })?;
+    Ok(Json(AlertTested {
+        name: name.to_string(),
+        node,
+    }))
+}
+
+impl Definition {
+    fn of(spec: AlertSpec) -> Result<Self, ApiError> {
+        let duration = |field: &str, given: Option<u64>, most: u64| {
+            let (least, most) = (Duration::from_secs(1), Duration::from_secs(most));
+            match given.map(Duration::from_millis) {
+                Some(given) if !(least..=most).contains(&given) => Err(ApiError::invalid(format!(
+                    "{field} is {}; it must be from 1s to {}",
+                    format_duration(given),
+                    format_duration(most)
+                ))),
+                given => Ok(given),
+            }
+        };
+        let mut alert = Alert::usual(spec.format.unwrap_or_else(|| AlertFormat::of(&spec.url)));
+        alert.wait = duration("wait", spec.wait_ms, 300)?.unwrap_or(alert.wait);
+        alert.quiet = duration("quiet", spec.quiet_ms, 3600)?.unwrap_or(alert.quiet);
+        if !spec.on.is_empty() {
+            alert.on = spec.on.into_iter().collect();
+        }
+        Ok(Self {
+            url: spec.url,
+            alert,
+        })
+    }
+
+    fn receiver(&self) -> Result<Receiver, ApiError> {
+        let receiver = Receiver::new(&self.url, self.alert.format);
+        receiver.map_err(|problem| ApiError::invalid(format!("url {problem}")))
+    }
+}
+
+impl ApiContext {
+    /// The row of an alert, and what it says.
+    fn alert(&self, name: &AlertName) -> Result<(Entry<Row>, Definition), ApiError> {
+        let entry = self.catalog.read().alerts.require(name).cloned();
+        let entry = entry.map_err(change::refusal)?;
+        let unreadable = |why: String| ApiError::new(Code::Conflict, format!("alert {name} {why}"));
+        let key = AlertRows::key(name).map_err(change::refusal)?;
+        let plain = self.catalog.cluster_key.decrypt(&key, &entry.value);
+        let plain = plain.map_err(|error| unreadable(error.to_string()))?;
+        let definition = serde_json::from_slice(&plain)
+            .map_err(|_| unreadable("was written by a newer version of Maelstrom".to_owned()))?;
+        Ok((entry, definition))
+    }
+
+    /// The node that sends all alerts: the live one with the lowest ID. The plan has no say, because it avoids
+    /// nodes in trouble and stands still after a mass failure.
+    fn alert_owner(&self) -> NodeId {
+        let peers = self.cluster.live_peers().into_iter();
+        peers.map(|peer| peer.node).fold(self.node, NodeId::min)
+    }
+
+    fn alert_view(&self, name: &AlertName) -> Result<AlertView, ApiError> {
+        let (entry, Definition { alert, .. }) = self.alert(name)?;
+        let ledger = self.catalog.read().alert_ledgers.of(name);
+        let open = ledger.marks.iter().filter(|(_, mark)| mark.is_open());
+        let (failed_at, error) = ledger.failed.unzip();
+        Ok(AlertView {
+            name: name.to_string(),
+            format: alert.format,
+            on: alert.on.into_iter().collect(),
+            wait_ms: millis(alert.wait),
+            quiet_ms: millis(alert.quiet),
+            open: open.map(|(key, _)| key.clone()).collect(),
+            pending: ledger.marks.values().filter(|mark| !mark.is_told).count() as u64,
+            delivered_at: ledger.delivered.map(rfc3339),
+            failed_at: failed_at.map(rfc3339),
+            error,
+            node: self.name_of(self.alert_owner()),
+            version: entry.version.to_string(),
+            updated_at: rfc3339(entry.updated),
+        })
+    }
+}

@@ -1,0 +1,86 @@
+//! Blobs: which of them the cluster lacks, and their upload.
+
+use axum::body::Body;
+use axum::extract::State;
+use futures_util::TryStreamExt as _;
+use http::HeaderMap;
+use http::header::CONTENT_LENGTH;
+use tokio::io::AsyncReadExt as _;
+use tokio_util::io::StreamReader;
+
+use super::{Answer, ApiContext, Context};
+use crate::admin::api::{ApiError, BlobList, Code};
+use crate::admin::server::{Document, Json, Lasting, Name, Query};
+use crate::daemon::node::moves::STALL;
+use crate::model::blob::Digest;
+
+/// Answers with those of these blobs that no live node has, if this node has room for them. The others are
+/// kept for a day from now.
+#[utoipa::path(
+    post,
+    path = "/v1/blobs/missing",
+    request_body = BlobList,
+    responses((status = 200, body = BlobList))
+)]
+pub(super) async fn missing_blobs(
+    State(context): Context,
+    _: Query<()>,
+    document: Document,
+) -> Answer<BlobList> {
+    let BlobList { mut blobs } = document.read()?;
+    let digests = blobs.keys().map(|text| {
+        let wrong = |refusal| ApiError::invalid(format!("blobs: {text:.80} {refusal}"));
+        text.parse::<Digest>().map_err(wrong)
+    });
+    let digests = digests.collect::<Result<Vec<_>, _>>()?;
+    for digest in context.blobs.locate(&digests).await.values().flatten() {
+        blobs.remove(&digest.to_string());
+    }
+    if !blobs.is_empty() {
+        let bytes = blobs.values().copied().fold(0, u64::saturating_add);
+        let room = context.blobs.make_room(bytes).await;
+        room.map_err(|why| context.not_stored(&why))?;
+    }
+    Ok(Json(BlobList { blobs }))
+}
+
+/// Stores a blob of any size on this node. Its name is its digest: `sha256:` and 64 hexadecimal digits.
+#[utoipa::path(
+    put,
+    path = "/v1/blobs/{name}",
+    request_body(content = String, content_type = "application/octet-stream", description = "The bytes"),
+    responses((status = 200, body = BlobList))
+)]
+pub(super) async fn put_blob(
+    State(context): Context,
+    _lasting: Lasting,
+    _: Query<()>,
+    Name(digest): Name<Digest>,
+    headers: HeaderMap,
+    body: Body,
+) -> Answer<BlobList> {
+    let size = headers.get(CONTENT_LENGTH);
+    let size = size.and_then(|size| size.to_str().ok()?.parse().ok());
+    let size = size.ok_or_else(|| ApiError::invalid("a blob needs the header Content-Length"))?;
+    let mut bytes = StreamReader::new(body.into_data_stream().map_err(std::io::Error::other));
+    let stored = context.blobs.receive((digest, size), &mut bytes, |_| {});
+    if let Err(why) = stored.await {
+        // A client that is still sending would see a reset, and not the reason.
+        let mut rest = vec![0; 1 << 16];
+        while let Ok(Ok(1..)) = tokio::time::timeout(STALL, bytes.read(&mut rest)).await {}
+        return Err(context.not_stored(&why));
+    }
+    let blobs = [(digest.to_string(), size)].into();
+    Ok(Json(BlobList { blobs }))
+}
+
+impl ApiContext {
+    fn not_stored(&self, why: &str) -> ApiError {
+        let message = format!(
+            "node {} cannot store what the project brings: {why}",
+            self.name
+        );
+        ApiError::new(Code::Unavailable, message)
+            .hint("nothing was changed; try again, or use another node")
+    }
+}

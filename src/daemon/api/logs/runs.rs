@@ -1,0 +1,102 @@
+//! Finds out where and when a run has written its lines.
+
+use std::time::Duration;
+
+use super::gather;
+use crate::admin::api::{ApiError, Code};
+use crate::daemon::api::ApiContext;
+use crate::daemon::node::log_keeper::{duration_of_run, end_of_run};
+use crate::id::{InstanceId, SourceName};
+use crate::model::component::Kind;
+use crate::runtime::logs::{Selection, Span, Stream};
+use crate::time::Wall;
+
+/// The most attempts of a run whose lines are shown.
+const ATTEMPTS_MAX: usize = 100;
+
+/// A line gets its time when the node reads it, which may be this much after the end of its run.
+const READ_DELAY: Duration = Duration::from_secs(1);
+
+/// Narrows a selection to the lines of a run, with all its attempts.
+pub(super) async fn select(
+    context: &ApiContext,
+    id: &str,
+    selection: &mut Selection,
+) -> Result<(), ApiError> {
+    let schedule = id
+        .split_once('/')
+        .and_then(|(name, _)| name.parse::<SourceName>().ok());
+    if let Some(name) = &schedule {
+        let definitions = context.catalog.read();
+        if let Some(source) = definitions
+            .sources
+            .get(name)
+            .filter(|_| selection.names.is_empty())
+        {
+            selection.names.insert(source.value.component.clone());
+        }
+    }
+    // The ledger has the last runs, also those that go on or got no answer.
+    let runs = schedule.and_then(|name| context.runs(&name).ok());
+    let attempts = runs.into_iter().flatten().filter(|run| run.run == id);
+    let (mut is_known, mut spans) = (false, Vec::new());
+    for attempt in attempts {
+        is_known = true;
+        let at = |time: &Option<String>| time.as_deref().and_then(Wall::parse);
+        if let Some(since) = at(&attempt.started_at) {
+            let instance = attempt.instance.and_then(|id| id.parse().ok());
+            spans.push(span(context, instance, since, at(&attempt.ended_at)));
+        }
+    }
+    // The log has a line for each attempt that was answered, as long as it has the lines of the attempt.
+    let ends = Selection {
+        names: selection.names.clone(),
+        stream: Some(Stream::System),
+        grep: Some(regex_lite::escape(&end_of_run(id)).replace(r"\-", "-")),
+        tail: ATTEMPTS_MAX,
+        ..Selection::default()
+    };
+    let ends = gather(context, ends, false).await;
+    for line in &ends.lines {
+        if let (Some(took), Some(at)) = (duration_of_run(id, &line.text), Wall::parse(&line.at)) {
+            let since = Wall(at.0.saturating_sub(took.as_millis() as u64 + 1));
+            spans.push(span(context, line.instance.parse().ok(), since, Some(at)));
+        }
+    }
+    spans.dedup();
+    if spans.is_empty() {
+        let missing = ends.notes.iter().find(|note| note.missing);
+        let message = match (is_known, missing) {
+            (true, _) => format!("run {id} has not started, so it has no lines"),
+            (false, None) => format!("run {id} does not exist, or its lines are no longer kept"),
+            (false, Some(note)) => format!("run {id} was not found, but {}", note.text),
+        };
+        let error = ApiError::new(Code::NotFound, message);
+        return Err(
+            error.hint("`maelctl cron history NAME -o name` lists the last runs of a schedule")
+        );
+    }
+    selection.spans = spans;
+    Ok(())
+}
+
+/// The instance of a job has no other work. Other instances are taken for the time of the attempt.
+fn span(
+    context: &ApiContext,
+    instance: Option<InstanceId>,
+    since: Wall,
+    ended: Option<Wall>,
+) -> Span {
+    let component = instance
+        .as_ref()
+        .and_then(|id| context.event_sender.component(&id.component()));
+    let is_job = component.is_some_and(|component| component.kind == Kind::Job);
+    let until = ended
+        .filter(|_| !is_job)
+        .map(|ended| ended.after(READ_DELAY));
+    Span {
+        instance,
+        since: if is_job { Wall(0) } else { since },
+        until: until.unwrap_or(Wall(u64::MAX)),
+    }
+}

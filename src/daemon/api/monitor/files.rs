@@ -1,0 +1,250 @@
+//! The numbers and the past problems of this node, in the folder `metrics` of its data directory.
+//!
+//! Each hour has a file. It begins with a block for each minute, and becomes one block when it is no longer among
+//! the newest. Files go by their number and size, never by their age, so a clock that jumps deletes nothing.
+//! Nothing is synced: a crash loses the last minutes at most. Every method blocks.
+
+use std::collections::BTreeMap;
+use std::fs::{self, OpenOptions};
+use std::io::{self, Write as _};
+use std::path::PathBuf;
+use std::sync::Mutex;
+
+use super::lock;
+use crate::admin::api::{ProblemView, Usage};
+use crate::metrics::blocks::{Block, FORMAT, HOUR_MS, Range, Step};
+use crate::time::Wall;
+
+/// So many hours are kept by minutes: two days, and the two hours at their ends.
+pub(super) const HOURS_BY_MINUTES: usize = 50;
+
+/// So many hours before those are kept as a whole.
+const HOURS: usize = 31 * 24;
+
+/// The most bytes that the files of each kind have together.
+const BYTES_MAX: u64 = 32 << 20;
+
+const PROBLEMS: &str = "problems.json";
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Kind {
+    Minutes,
+    Hour,
+}
+
+impl Kind {
+    fn ending(self) -> String {
+        match self {
+            Self::Minutes => format!(".minutes{FORMAT}"),
+            Self::Hour => format!(".hour{FORMAT}"),
+        }
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Files {
+    dir: PathBuf,
+    /// The hour whose file is known to end with a whole block. Locked while files are read or changed.
+    open_hour: Mutex<Option<u64>>,
+}
+
+impl Files {
+    pub(super) fn new(dir: PathBuf) -> Self {
+        let open_hour = Mutex::default();
+        Self { dir, open_hour }
+    }
+
+    /// `hour` counts from 1970.
+    fn path(&self, hour: u64, kind: Kind) -> PathBuf {
+        self.dir.join(format!("{hour}{}", kind.ending()))
+    }
+
+    /// The hours that have a file of this kind, each with its size.
+    fn list(&self, kind: Kind) -> BTreeMap<u64, u64> {
+        let (entries, ending) = (
+            fs::read_dir(&self.dir).into_iter().flatten().flatten(),
+            kind.ending(),
+        );
+        let file = |entry: fs::DirEntry| {
+            let hour = entry
+                .file_name()
+                .to_str()?
+                .strip_suffix(&ending)?
+                .parse()
+                .ok()?;
+            Some((hour, entry.metadata().ok()?.len()))
+        };
+        entries.filter_map(file).collect()
+    }
+
+    /// Calls `each` with the whole blocks of a file, and returns their length in bytes.
+    fn read(&self, hour: u64, kind: Kind, mut each: impl FnMut(Block)) -> u64 {
+        let bytes = fs::read(self.path(hour, kind)).unwrap_or_default();
+        let mut rest = bytes.as_slice();
+        while let Some(block) = Block::take(&mut rest) {
+            each(block);
+        }
+        (bytes.len() - rest.len()) as u64
+    }
+
+    /// `is_whole`: the file is known to end with a whole block.
+    fn write(&self, block: &Block, kind: Kind, is_whole: bool) -> io::Result<()> {
+        let hour = block.at.0 / HOUR_MS;
+        let mut file = OpenOptions::new()
+            .create(true)
+            .append(true)
+            .open(self.path(hour, kind))?;
+        if !is_whole {
+            file.set_len(self.read(hour, kind, drop))?;
+        }
+        file.write_all(&block.encode())
+    }
+
+    /// Stores a minute, and makes room when another hour begins.
+    pub(super) fn append(&self, minute: &Block) -> io::Result<()> {
+        if minute.records.is_empty() {
+            return Ok(());
+        }
+        let (mut open_hour, hour) = (lock(&self.open_hour), minute.at.0 / HOUR_MS);
+        let is_open = open_hour.take() == Some(hour);
+        if !is_open {
+            fs::create_dir_all(&self.dir)?;
+            self.make_room(hour)?;
+        }
+        self.write(minute, Kind::Minutes, is_open)?;
+        *open_hour = Some(hour);
+        Ok(())
+    }
+
+    /// Sums up and removes the files that are farthest from this hour.
+    fn make_room(&self, now: u64) -> io::Result<()> {
+        for (kind, most) in [(Kind::Minutes, HOURS_BY_MINUTES), (Kind::Hour, HOURS)] {
+            let mut files = Vec::from_iter(self.list(kind));
+            files.sort_by_key(|(hour, _)| hour.abs_diff(now));
+            let mut bytes = 0;
+            for (index, (hour, size)) in files.into_iter().enumerate() {
+                bytes += size;
+                if index < most && bytes <= BYTES_MAX {
+                    continue;
+                }
+                let mut minutes = Vec::new();
+                if kind == Kind::Minutes {
+                    self.read(hour, kind, |minute| minutes.push(minute));
+                }
+                // First, because the disk may be full.
+                fs::remove_file(self.path(hour, kind))?;
+                if !minutes.is_empty() {
+                    let at = Wall(hour.saturating_mul(HOUR_MS));
+                    self.write(&Block::hour(at, minutes.into_iter()), Kind::Hour, false)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// The steps of a range in which anything ran. An hour without its minutes is only in steps of hours.
+    pub(super) fn steps(&self, range: &Range) -> BTreeMap<Wall, Step> {
+        let (_unchanged, mut steps) = (lock(&self.open_hour), BTreeMap::new());
+        let hours = range.since.0 / HOUR_MS..=range.until.0 / HOUR_MS;
+        for kind in [Kind::Minutes, Kind::Hour] {
+            if kind == Kind::Minutes || range.step_ms >= HOUR_MS {
+                for hour in self
+                    .list(kind)
+                    .into_keys()
+                    .filter(|hour| hours.contains(hour))
+                {
+                    self.read(hour, kind, |block| range.add(&mut steps, &block));
+                }
+            }
+        }
+        steps
+    }
+
+    pub(super) fn problems(&self) -> Vec<ProblemView> {
+        let bytes = fs::read(self.dir.join(PROBLEMS)).unwrap_or_default();
+        serde_json::from_slice(&bytes).unwrap_or_default()
+    }
+
+    pub(super) fn save_problems(&self, problems: &[ProblemView]) -> io::Result<()> {
+        fs::create_dir_all(&self.dir)?;
+        let new = self.dir.join("problems.new");
+        fs::write(&new, serde_json::to_vec(problems)?)?;
+        fs::rename(new, self.dir.join(PROBLEMS))
+    }
+
+    /// How full the file system is, as `df` counts: without the blocks that are kept for root.
+    pub(super) fn usage(&self) -> Option<Usage> {
+        let disk = rustix::fs::statvfs(self.dir.parent()?).ok()?;
+        let used = disk
+            .f_blocks
+            .saturating_sub(disk.f_bfree)
+            .saturating_mul(disk.f_frsize);
+        let total = used.saturating_add(disk.f_bavail.saturating_mul(disk.f_frsize));
+        Some(Usage { used, total })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::metrics::Sums;
+    use crate::metrics::blocks::{MINUTE_MS, Record};
+
+    fn append(files: &Files, hour: u64, minute: u64) {
+        let sums = Sums {
+            classes: [1, 0, 0, 0, 0],
+            ..Sums::default()
+        };
+        let records = vec![Record {
+            component: "shop".to_owned(),
+            revision: 1,
+            sums,
+        }];
+        let at = Wall(hour * HOUR_MS + minute * MINUTE_MS);
+        files.append(&Block { at, records }).expect("written");
+    }
+
+    fn requests(files: &Files, hours: std::ops::Range<u64>, step_ms: u64) -> u64 {
+        let (since, until) = (Wall(hours.start * HOUR_MS), Wall(hours.end * HOUR_MS));
+        let steps = files.steps(&Range {
+            component: None,
+            since,
+            until,
+            step_ms,
+        });
+        steps.values().map(|step| step.sums.requests()).sum()
+    }
+
+    #[test]
+    fn two_days_are_kept_by_minutes_and_a_month_by_hours_also_after_the_clock_has_jumped() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let files = Files::new(dir.path().join("metrics"));
+        for hour in 0..900 {
+            append(&files, hour, 0);
+            append(&files, hour, 59);
+        }
+        assert_eq!(requests(&files, 852..900, MINUTE_MS), 96);
+        assert_eq!(
+            requests(&files, 0..900, HOUR_MS),
+            2 * (HOURS + HOURS_BY_MINUTES + 1) as u64
+        );
+        append(&files, 90_000, 0);
+        append(&files, 900, 0);
+        assert_eq!(requests(&files, 853..901, MINUTE_MS), 95);
+        assert_eq!(requests(&files, 156..900, HOUR_MS), 2 * 744);
+    }
+
+    #[test]
+    fn the_next_process_cuts_off_a_block_that_was_half_written() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let files = Files::new(dir.path().to_owned());
+        append(&files, 7, 0);
+        append(&files, 7, 1);
+        let path = files.path(7, Kind::Minutes);
+        let whole = fs::read(&path).expect("a file");
+        fs::write(&path, &whole[..whole.len() - 3]).expect("written");
+        let next = Files::new(dir.path().to_owned());
+        append(&next, 7, 2);
+        assert_eq!(requests(&next, 7..8, MINUTE_MS), 2);
+    }
+}

@@ -1,0 +1,181 @@
+//! The numbers of the last month, from the files of all nodes.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::extract::State;
+
+use super::files::HOURS_BY_MINUTES;
+use super::lock;
+use crate::admin::api::{ApiError, History, HistoryPoint, HistoryQuery, Rates};
+use crate::admin::server::{Json, Query};
+use crate::daemon::api::{Answer, ApiContext, Context};
+use crate::daemon::clock::Clock;
+use crate::daemon::cluster::peer_request::PeerRequest;
+use crate::metrics::Sums;
+use crate::metrics::blocks::{HOUR_MS, MINUTE_MS, Range, Step};
+use crate::runtime::disk::on_disk;
+use crate::time::Wall;
+
+/// The most steps in one answer: two days by minutes.
+const STEPS_MAX: u64 = 3000;
+
+/// Shows the requests, errors and times of a component, or of all together, in steps of time.
+#[utoipa::path(get, path = "/v1/history", params(HistoryQuery), responses((status = 200, body = History)))]
+pub(in crate::daemon::api) async fn get_history(
+    State(context): Context,
+    Query(query): Query<HistoryQuery>,
+) -> Answer<History> {
+    let now = Clock::wall();
+    let range = range(query, now)?;
+    let request = PeerRequest::History(range.clone());
+    let (own, mut answers) = tokio::join!(
+        context.own_history(range.clone()),
+        context.ask_all(&request)
+    );
+    answers.insert(context.node, own);
+    let mut steps: BTreeMap<Wall, Step> = BTreeMap::new();
+    for (at, step) in answers.values().flatten() {
+        let sum = steps.entry(*at).or_default();
+        sum.sums.add(&step.sums);
+        sum.revisions.extend(&step.revisions);
+    }
+    let point = |(at, step): (Wall, Step)| {
+        // The last step is not over yet.
+        let length = now
+            .0
+            .checked_sub(at.0)
+            .map_or(range.step_ms, |past| past.clamp(1000, range.step_ms));
+        point(at, step, Duration::from_millis(length))
+    };
+    Ok(Json(History {
+        step_ms: range.step_ms,
+        points: steps.into_iter().map(point).collect(),
+        missing: context.missing(&answers),
+    }))
+}
+
+fn range(query: HistoryQuery, now: Wall) -> Result<Range, ApiError> {
+    let time = |name: &str, text: Option<String>| {
+        let wrong = |text| {
+            format!(
+                "query parameter {name}: {text:?} is invalid; use a time such as 2030-01-31T08:00:00Z"
+            )
+        };
+        text.map(|text| Wall::parse(&text).ok_or_else(|| ApiError::invalid(wrong(text))))
+            .transpose()
+    };
+    let until = time("until", query.until)?.unwrap_or(now).0;
+    let since =
+        time("since", query.since)?.map_or_else(|| until.saturating_sub(HOUR_MS), |since| since.0);
+    if since > until {
+        return Err(ApiError::invalid(
+            "query parameter since is later than until",
+        ));
+    }
+    let has_minutes = now.0.saturating_sub(since) <= (HOURS_BY_MINUTES as u64 - 1) * HOUR_MS;
+    let wanted = u64::from(query.step.unwrap_or_default())
+        .max((until - since) / STEPS_MAX)
+        .max(1);
+    let step_ms = wanted.next_multiple_of(if has_minutes && wanted < HOUR_MS {
+        MINUTE_MS
+    } else {
+        HOUR_MS
+    });
+    Ok(Range {
+        component: query.component.map(|name| name.to_string()),
+        since: Wall(since - since % step_ms),
+        until: Wall((until + 1).next_multiple_of(step_ms)),
+        step_ms,
+    })
+}
+
+impl ApiContext {
+    /// The steps of a range in which anything ran on this node.
+    pub(in crate::daemon::api) async fn own_history(&self, range: Range) -> Vec<(Wall, Step)> {
+        let (files, asked) = (Arc::clone(&self.monitor.files), range.clone());
+        let mut steps = on_disk(move || files.steps(&asked))
+            .await
+            .unwrap_or_default();
+        range.add(&mut steps, &lock(&self.monitor.recorder).minute());
+        steps.into_iter().collect()
+    }
+}
+
+/// A number with four decimal places, which keeps the JSON short.
+fn short(number: f64) -> f64 {
+    (number * 1e4).round() / 1e4
+}
+
+pub(super) fn rates(sums: &Sums, length: Duration) -> Rates {
+    let quantile_ms = |share| short(sums.times.quantile(share).as_secs_f64() * 1e3);
+    Rates {
+        requests: sums.requests() as f64 / length.as_secs_f64(),
+        errors: sums.errors() as f64 / length.as_secs_f64(),
+        p50_ms: quantile_ms(0.5),
+        p95_ms: quantile_ms(0.95),
+        cold_starts: sums.cold_starts,
+        in_flight: sums.peak.in_flight,
+        waiting: sums.peak.waiting,
+    }
+}
+
+fn point(at: Wall, Step { revisions, sums }: Step, length: Duration) -> HistoryPoint {
+    HistoryPoint {
+        at: at.0,
+        rates: rates(&sums, length),
+        revisions: revisions.into_iter().collect(),
+        statuses: sums.classes,
+        cold_start_ms: sums
+            .cold_micros
+            .map(|micros| micros / sums.cold_starts.max(1) / 1000),
+        instances: sums.peak.instances,
+        cpu: short(sums.processor_micros as f64 / 1e6 / length.as_secs_f64()),
+        memory: sums.peak.memory,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_last_two_days_come_by_minutes_and_what_is_older_by_hours() {
+        let now = Wall(1000 * HOUR_MS + 5);
+        let step = |hours: u64, step| {
+            let since = Some(Wall(now.0 - hours * HOUR_MS).to_string());
+            range(
+                HistoryQuery {
+                    since,
+                    step,
+                    ..HistoryQuery::default()
+                },
+                now,
+            )
+            .expect("a range")
+            .step_ms
+        };
+        assert_eq!(
+            [step(48, None), step(1, Some(0)), step(1, Some(61_000))],
+            [MINUTE_MS, MINUTE_MS, 2 * MINUTE_MS]
+        );
+        assert_eq!(
+            [step(50, Some(1)), step(720, Some(4_000_000))],
+            [HOUR_MS, 2 * HOUR_MS]
+        );
+        let until = Some("yesterday".to_owned());
+        let refusal = range(
+            HistoryQuery {
+                until,
+                ..HistoryQuery::default()
+            },
+            now,
+        )
+        .expect_err("no time");
+        assert!(
+            refusal.message.contains("until") && refusal.message.contains("2030-01-31"),
+            "{refusal}"
+        );
+    }
+}

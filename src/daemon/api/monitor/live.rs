@@ -1,0 +1,88 @@
+//! The overview as a stream of changes, for the page.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::extract::State;
+use axum::response::Response;
+use serde_json::{Map, Value};
+use tokio::sync::{mpsc, watch};
+
+use crate::admin::api::Overview;
+use crate::admin::server::{Lasting, Query};
+use crate::daemon::api::{ApiContext, Context};
+use crate::metrics::Span;
+use crate::telemetry;
+
+/// The pause between two messages, and between two samples of all nodes.
+const PAUSE: Duration = Duration::from_millis(250);
+
+/// Sends the overview, and then its changes as merge patches (RFC 7396), up to four times a second.
+#[utoipa::path(get, path = "/v1/live", responses((status = 200, body = Overview, content_type = "text/event-stream")))]
+pub(in crate::daemon::api) async fn get_live(
+    State(context): Context,
+    lasting: Lasting,
+    _: Query<()>,
+) -> Response {
+    // A slow client gets fewer and larger patches.
+    let (sender, receiver) = mpsc::channel(1);
+    telemetry::spawn("live overview", async move { send(&context, sender).await });
+    lasting.events(receiver)
+}
+
+async fn send(context: &ApiContext, client: mpsc::Sender<Value>) {
+    let samples = watch::Sender::new(Arc::new(context.samples(Span::TenSeconds).await));
+    // A node that does not answer delays the numbers, but not the news of its death.
+    let ask = async {
+        loop {
+            tokio::time::sleep(PAUSE).await;
+            samples.send_replace(Arc::new(context.samples(Span::TenSeconds).await));
+        }
+    };
+    let tell = async {
+        let mut known = Value::Null;
+        while let Ok(place) = client.reserve().await {
+            let latest = Arc::clone(&samples.borrow());
+            let now = serde_json::to_value(context.overview(&latest)).unwrap_or_default();
+            place.send(patch(&known, &now).unwrap_or_else(|| Map::new().into()));
+            known = now;
+            tokio::time::sleep(PAUSE).await;
+        }
+    };
+    tokio::select! {
+        () = ask => {}
+        () = tell => {}
+    }
+}
+
+/// The merge patch that turns `old` into `new`, which has no `null`. `None` if they are equal.
+fn patch(old: &Value, new: &Value) -> Option<Value> {
+    let (Value::Object(old), Value::Object(new)) = (old, new) else {
+        return (old != new).then(|| new.clone());
+    };
+    let removed = old.keys().filter(|key| !new.contains_key(*key));
+    let mut changes: Map<String, Value> = removed.map(|key| (key.clone(), Value::Null)).collect();
+    for (key, value) in new {
+        let change = patch(old.get(key).unwrap_or(&Value::Null), value);
+        changes.extend(change.map(|change| (key.clone(), change)));
+    }
+    (!changes.is_empty()).then(|| changes.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_patch_has_only_what_was_changed_added_or_removed() {
+        let old = json!({"same": {"a": 1}, "nodes": {"n1": {"load": 1, "state": "alive"}, "n2": {}}, "runs": [1]});
+        let new = json!({"same": {"a": 1}, "nodes": {"n1": {"load": 2, "state": "alive"}, "n3": {}}, "runs": [1, 2]});
+        let expected = json!({"nodes": {"n1": {"load": 2}, "n2": null, "n3": {}}, "runs": [1, 2]});
+        assert_eq!(
+            (patch(&old, &new), patch(&new, &new)),
+            (Some(expected), None)
+        );
+    }
+}

@@ -1,0 +1,304 @@
+//! The problems that only this node can notice: waves of errors, its queues, its disk and its clock. They go
+//! into its status, where all nodes read them.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio_util::sync::CancellationToken;
+
+use super::lock;
+use crate::admin::api::{QueueSummary, Usage};
+use crate::daemon::api::ApiContext;
+use crate::daemon::clock::Clock;
+use crate::daemon::cluster::peer_request::PeerRequest;
+use crate::daemon::node::task::{InfoChange, Message};
+use crate::id::{ComponentName, NodeId};
+use crate::metrics::Wave;
+use crate::model::alert::{LocalProblem, ProblemKind};
+use crate::model::event_kind::EventKind;
+use crate::model::units::round_bytes;
+use crate::node::status::NodeInfo;
+use crate::time::{Mono, Now};
+use crate::timeline::Subject;
+
+/// So many problems fit into the status of a node.
+const PROBLEMS_MAX: usize = 64;
+
+/// A disk is nearly full if it has less room than a tenth of its size, and less than these bytes.
+const ROOM_LEAST: u64 = 10 << 30;
+
+/// A queue fills if so many messages wait, and after [`FILL_TIME`] there are no fewer.
+const BACKLOG: u64 = 100;
+const FILL_TIME: Duration = Duration::from_secs(35);
+
+/// For how long a dead letter is a problem.
+const DEAD_LETTER_TIME: Duration = Duration::from_secs(300);
+
+/// How often a node compares its clock, with how many others, and by how much it may differ.
+const CLOCK_INTERVAL: Duration = Duration::from_secs(30);
+const CLOCKS_ASKED: usize = 4;
+const CLOCK_TOLERANCE_MS: i64 = 2_000;
+
+#[derive(Debug, Default)]
+pub(super) struct LocalProblems {
+    /// By the names of source and queue.
+    queues: BTreeMap<(String, String), QueueWatch>,
+    /// How far this clock is ahead of most others, if that is too far.
+    clock_ms: Option<i64>,
+    /// What the status of this node has.
+    reported: Vec<LocalProblem>,
+}
+
+#[derive(Debug, Default)]
+struct QueueWatch {
+    /// A backlog that has not become smaller since a time.
+    backlog: Option<(Mono, u64)>,
+    is_filling: bool,
+    dead: u64,
+    last_dead: Option<Mono>,
+}
+
+impl QueueWatch {
+    fn observe(
+        &mut self,
+        name: &str,
+        queue: &QueueSummary,
+        now: Mono,
+    ) -> Vec<(ProblemKind, String)> {
+        let waiting = queue.waiting;
+        let (since, before) = *self.backlog.get_or_insert((now, waiting));
+        if waiting < BACKLOG || waiting < before {
+            self.backlog = (waiting >= BACKLOG).then_some((now, waiting));
+        }
+        self.is_filling = waiting >= BACKLOG
+            && (self.is_filling || (waiting >= before && now.since(since) >= FILL_TIME));
+        if std::mem::replace(&mut self.dead, queue.dead) < queue.dead {
+            self.last_dead = Some(now);
+        }
+        let fills =
+            || format!("{waiting} messages wait in queue {name}, and they do not get fewer.");
+        let unreadable = queue
+            .problem
+            .as_ref()
+            .map(|problem| format!("Queue {name} cannot be read: {problem}."));
+        let stuck = unreadable.or_else(|| self.is_filling.then(fills));
+        let dead = self
+            .last_dead
+            .filter(|last| now.since(*last) < DEAD_LETTER_TIME);
+        let dead = dead.map(|_| {
+            (
+                ProblemKind::DeadLetter,
+                format!("Messages of queue {name} have failed for good."),
+            )
+        });
+        stuck
+            .map(|text| (ProblemKind::Queue, text))
+            .into_iter()
+            .chain(dead)
+            .collect()
+    }
+}
+
+impl LocalProblems {
+    /// The problems of queues, disk and clock.
+    fn find(
+        &mut self,
+        node: &str,
+        queues: Vec<(String, QueueSummary)>,
+        disk: Option<Usage>,
+        now: Now,
+    ) -> Vec<LocalProblem> {
+        let problem = |kind, subject: &str, text| LocalProblem {
+            kind,
+            subject: subject.to_owned(),
+            since: now.wall,
+            text,
+        };
+        let (mut found, mut known) = (Vec::new(), std::mem::take(&mut self.queues));
+        let mut merged: BTreeMap<(String, String), QueueSummary> = BTreeMap::new();
+        for (name, queue) in queues {
+            merged
+                .entry((queue.source.clone(), name))
+                .or_default()
+                .add(queue);
+        }
+        for (key, queue) in merged {
+            let mut watch = known.remove(&key).unwrap_or_default();
+            let problems = watch.observe(&key.1, &queue, now.mono).into_iter();
+            found.extend(problems.map(|(kind, text)| problem(kind, &key.0, text)));
+            self.queues.insert(key, watch);
+        }
+        if let Some(Usage { used, total }) = disk
+            && total - used < ROOM_LEAST.min(total / 10)
+        {
+            let (room, total) = (round_bytes(total - used), round_bytes(total));
+            found.push(problem(
+                ProblemKind::Disk,
+                node,
+                format!("Its data directory has {room} of {total} left."),
+            ));
+        }
+        if let Some(offset) = self.clock_ms {
+            let (seconds, way) = (
+                offset.abs() / 1000,
+                if offset > 0 { "ahead of" } else { "behind" },
+            );
+            found.push(problem(
+                ProblemKind::Clock,
+                node,
+                format!("It is {seconds} s {way} those of other nodes."),
+            ));
+        }
+        found
+    }
+}
+
+impl ApiContext {
+    /// Puts the problems of this node into its status, if one has begun or ended.
+    pub(super) fn report_local_problems(&self) {
+        let wave = |(name, wave): (&ComponentName, &Wave)| LocalProblem {
+            kind: wave.kind,
+            subject: name.to_string(),
+            since: wave.since,
+            text: wave.text.clone(),
+        };
+        let waves: Vec<LocalProblem> = lock(&self.monitor.recorder).waves().map(wave).collect();
+        let (queues, disk) = (self.own_queues(), self.monitor.disk());
+        let mut local = lock(&self.monitor.local);
+        let mut found = local.find(self.name.as_str(), queues, disk, self.clock.now());
+        found.extend(waves);
+        found.truncate(PROBLEMS_MAX);
+        let mut begun = Vec::new();
+        for problem in &mut found {
+            let is_same = |known: &&LocalProblem| {
+                (known.kind, &known.subject) == (problem.kind, &problem.subject)
+            };
+            match local.reported.iter().find(is_same) {
+                Some(known) => problem.clone_from(known),
+                None => begun.push(problem.clone()),
+            }
+        }
+        if found == local.reported {
+            return;
+        }
+        let problems = found.clone();
+        let change = InfoChange(Box::new(move |info: &mut NodeInfo| {
+            info.problems = problems
+        }));
+        // If the node task is too busy, the next call tries again.
+        if self.messages.try_send(Message::UpdateInfo(change)).is_ok() {
+            local.reported = found;
+            begun.iter().for_each(|problem| self.note_wave(problem));
+        }
+    }
+
+    fn note_wave(&self, problem: &LocalProblem) {
+        let kinds = [
+            (ProblemKind::Errors, EventKind::Errors),
+            (ProblemKind::Slow, EventKind::Slow),
+        ];
+        if let Some((_, kind)) = kinds.into_iter().find(|(of, _)| *of == problem.kind) {
+            let (subject, component) = (
+                Subject::Component(problem.subject.clone()),
+                problem.subject.parse().ok(),
+            );
+            self.event_log.note(
+                kind,
+                subject,
+                component.as_ref(),
+                problem.text.trim_end_matches('.'),
+            );
+        }
+    }
+
+    /// How far this clock is ahead of that of another node, in milliseconds.
+    async fn clock_offset(&self, node: NodeId) -> Option<i64> {
+        let asked = Clock::wall().0;
+        let theirs: i64 =
+            serde_json::from_slice(&self.ask_node(node, &PeerRequest::Time).await?).ok()?;
+        // This process may have stood still meanwhile.
+        let took = Clock::wall()
+            .0
+            .checked_sub(asked)
+            .filter(|took| *took < 1000)?;
+        Some(i64::try_from(asked + took / 2).ok()?.saturating_sub(theirs))
+    }
+}
+
+/// Compares the clock of this node with those of some others, again and again. Of two nodes both report it.
+pub(super) async fn check_clock(context: Arc<ApiContext>, stop: CancellationToken) {
+    let mut pause = CLOCK_INTERVAL / 6;
+    while stop
+        .run_until_cancelled(tokio::time::sleep(pause))
+        .await
+        .is_some()
+    {
+        pause = CLOCK_INTERVAL;
+        let members = context.cluster.members.load_full();
+        let live = members.all.iter().filter(|member| member.state.is_live());
+        let met = live
+            .map(|member| member.peer.node)
+            .filter(|node| members.peers.contains_key(node));
+        let offsets = met
+            .take(CLOCKS_ASKED)
+            .map(|node| context.clock_offset(node));
+        let offsets = futures_util::future::join_all(offsets).await;
+        let mut offsets: Vec<i64> = offsets.into_iter().flatten().collect();
+        offsets.sort_by_key(|offset| offset.unsigned_abs());
+        let middle = offsets.get(offsets.len().saturating_sub(1) / 2).copied();
+        lock(&context.monitor.local).clock_ms =
+            middle.filter(|offset| offset.saturating_abs() > CLOCK_TOLERANCE_MS);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_queue_fills_if_its_backlog_does_not_shrink_and_is_well_again_when_it_is_nearly_empty() {
+        let mut watch = QueueWatch::default();
+        let mut fills = |second, waiting| {
+            let queue = QueueSummary {
+                waiting,
+                ..QueueSummary::default()
+            };
+            !watch
+                .observe("jobs", &queue, Mono(0).after(Duration::from_secs(second)))
+                .is_empty()
+        };
+        let burst = [(0, 0), (100, 900), (130, 500), (160, 200), (190, 0)];
+        assert_eq!(
+            burst.map(|(second, waiting)| fills(second, waiting)),
+            [false; 5]
+        );
+        let flood = [(200, 100), (230, 300), (240, 300), (270, 200), (300, 50)];
+        assert_eq!(
+            flood.map(|(second, waiting)| fills(second, waiting)),
+            [false, false, true, true, false]
+        );
+    }
+
+    #[test]
+    fn a_disk_is_nearly_full_below_a_tenth_and_ten_gibibytes() {
+        let is_full = |used: u64, total: u64| {
+            let disk = Usage {
+                used: used << 30,
+                total: total << 30,
+            };
+            !LocalProblems::default()
+                .find("n1", Vec::new(), Some(disk), Now::default())
+                .is_empty()
+        };
+        assert_eq!(
+            [
+                is_full(37, 40),
+                is_full(35, 40),
+                is_full(950, 1000),
+                is_full(995, 1000)
+            ],
+            [true, false, false, true]
+        );
+    }
+}

@@ -1,0 +1,258 @@
+//! The overview: the state of the whole cluster, from what this node knows and from a sample of every node.
+
+use std::collections::BTreeMap;
+
+use axum::extract::State;
+
+use super::history::rates;
+use super::{Sample, lock};
+use crate::admin::api::{
+    ComponentSummary, EventSummary, InstanceSummary, NodeSummary, Overview, ProblemView, Rates,
+    RecentRates,
+};
+use crate::admin::server::{Json, Query};
+use crate::daemon::api::{ApiContext, Context, millis};
+use crate::daemon::clock::Clock;
+use crate::gossip::State as MemberState;
+use crate::id::{ComponentName, NodeId};
+use crate::metrics::{Span, Sums};
+use crate::model::instance::InstanceState;
+use crate::model::source::Trigger;
+use crate::time::{Mono, Wall};
+use crate::timeline::{EventRecord, Filter};
+
+/// So many of the latest events are in the overview.
+const EVENTS: usize = 200;
+
+/// Shows the state of the whole cluster. The rates are those of the last ten seconds.
+#[utoipa::path(get, path = "/v1/overview", responses((status = 200, body = Overview)))]
+pub(in crate::daemon::api) async fn get_overview(
+    State(context): Context,
+    _: Query<()>,
+) -> Json<Overview> {
+    let samples = context.samples(Span::TenSeconds).await;
+    Json(context.overview(&samples))
+}
+
+/// Shows the requests of all components in the last five minutes.
+#[utoipa::path(get, path = "/v1/rates", responses((status = 200, body = RecentRates)))]
+pub(in crate::daemon::api) async fn get_rates(
+    State(context): Context,
+    _: Query<()>,
+) -> Json<RecentRates> {
+    let samples = context.samples(Span::FiveMinutes).await;
+    Json(RecentRates {
+        span_ms: millis(Span::FiveMinutes.length()),
+        rates: recent_rates(&samples, Span::FiveMinutes),
+        missing: context.missing(&samples),
+    })
+}
+
+fn recent_rates(samples: &BTreeMap<NodeId, Sample>, span: Span) -> BTreeMap<String, Rates> {
+    let mut all: BTreeMap<&ComponentName, Sums> = BTreeMap::new();
+    for (name, sums) in samples.values().flat_map(|sample| &sample.recent) {
+        all.entry(name).or_default().add(sums);
+    }
+    all.into_iter()
+        .map(|(name, sums)| (name.to_string(), rates(&sums, span.length())))
+        .collect()
+}
+
+pub(super) fn event_summary(record: &EventRecord) -> EventSummary {
+    let (what, subject) = record.entry.subject.parts();
+    EventSummary {
+        at: record.entry.at.0,
+        node: record.name.clone(),
+        kind: record.entry.what.to_string(),
+        what: what.to_owned(),
+        subject: subject.to_owned(),
+        component: record.entry.component.clone(),
+        text: record.entry.text.clone(),
+    }
+}
+
+impl ApiContext {
+    pub(super) fn overview(&self, samples: &BTreeMap<NodeId, Sample>) -> Overview {
+        self.update_problems();
+        let now = Clock::wall();
+        let problem = |one: &ProblemView| match one.until {
+            None => (one.key.clone(), one.clone()),
+            Some(_) => (format!("{}@{}", one.key, one.since), one.clone()),
+        };
+        let events = self.event_log.read(&Filter::default());
+        let events = events[events.len().saturating_sub(EVENTS)..]
+            .iter()
+            .map(|record| {
+                let key = format!(
+                    "{:015}-{}-{:09}",
+                    record.entry.at.0, record.node, record.number
+                );
+                (key, event_summary(record))
+            });
+        let problems = self.problems.borrow().iter().map(problem).collect();
+        let mut overview = Overview {
+            at: now.0,
+            node: self.node_name(self.node),
+            nodes: self.node_summaries(samples, now),
+            rates: recent_rates(samples, Span::TenSeconds),
+            problems,
+            events: events.collect(),
+            ..Overview::default()
+        };
+        for (name, queue) in samples.values().flat_map(|sample| &sample.queues) {
+            overview
+                .queues
+                .entry(name.clone())
+                .or_default()
+                .add(queue.clone());
+        }
+        self.add_components(&mut overview, samples, now);
+        overview
+    }
+
+    fn node_name(&self, node: NodeId) -> String {
+        let status = self.view.status();
+        let name = status
+            .nodes
+            .contains_key(&node)
+            .then(|| status.node_name(node));
+        name.unwrap_or_else(|| self.cluster.name(node))
+    }
+
+    /// The time on the wall clock at a past moment, to the second.
+    pub(super) fn wall_of(&self, moment: Mono, now: Wall) -> Wall {
+        let time = now
+            .0
+            .saturating_sub(millis(self.clock.mono().since(moment)));
+        Wall(time - time % 1000)
+    }
+
+    fn node_summaries(
+        &self,
+        samples: &BTreeMap<NodeId, Sample>,
+        now: Wall,
+    ) -> BTreeMap<String, NodeSummary> {
+        let members = self.cluster.members.load();
+        // Nodes that were known before the last start, and have not been found since, are down.
+        let known = members
+            .known
+            .others
+            .iter()
+            .map(|node| (*node, (MemberState::Down, self.started)));
+        let met = members
+            .all
+            .iter()
+            .map(|one| (one.peer.node, (one.state, self.wall_of(one.since, now))));
+        let me = (self.node, (MemberState::Alive, self.started));
+        let mut nodes = Vec::from_iter(BTreeMap::from_iter(known.chain(met).chain([me])));
+        // Of two nodes with the same name, the later one is shown.
+        nodes.sort_by_key(|(_, (state, _))| state.is_live());
+        let summary = |(node, (state, since)): (NodeId, (MemberState, Wall))| {
+            let sample = samples.get(&node).filter(|_| state.is_live());
+            let rtt = sample.and_then(|_| self.cluster.transport.rtt(node));
+            let summary = NodeSummary {
+                state: state.to_string(),
+                mode: self.mode(node),
+                since: since.0,
+                answered: sample.is_some(),
+                version: sample.map(|sample| sample.version.clone()),
+                load: sample.and_then(|sample| sample.load),
+                cores: sample.map(|sample| sample.cores),
+                memory: sample.and_then(|sample| sample.memory),
+                disk: sample.and_then(|sample| sample.disk),
+                rtt_ms: rtt.map(|rtt| (rtt.as_secs_f64() * 1e4).round() / 10.0),
+                clock_ms: members.peers.get(&node).map(|info| info.clock_offset_ms),
+            };
+            (self.node_name(node), summary)
+        };
+        nodes.into_iter().map(summary).collect()
+    }
+
+    /// Adds the components with their instances and schedules.
+    fn add_components(
+        &self,
+        overview: &mut Overview,
+        samples: &BTreeMap<NodeId, Sample>,
+        now: Wall,
+    ) {
+        let (loads, names) = {
+            let status = self.view.status();
+            let names = status
+                .nodes
+                .keys()
+                .map(|node| (*node, status.node_name(*node)));
+            (status.loads.clone(), BTreeMap::from_iter(names))
+        };
+        let mut summaries = lock(&self.monitor.summaries);
+        let definitions = self.catalog.read();
+        let schedules = summaries.schedules(&definitions, now).iter();
+        overview.schedules = schedules
+            .map(|(name, one)| (name.to_string(), one.summary.clone()))
+            .collect();
+        let mut sources = BTreeMap::new();
+        for source in definitions.sources.values().map(|entry| &entry.value) {
+            sources.entry(&source.component).or_insert(&source.trigger);
+        }
+        for component in definitions.components().map(|entry| &entry.value) {
+            let name = &component.name;
+            let Some(revisions) = summaries.revisions(&definitions, name) else {
+                continue;
+            };
+            let (mut new, mut all) = (0, 0);
+            for (node, load) in loads.get(name).into_iter().flatten() {
+                for instance in &load.instances {
+                    let stays = !matches!(
+                        instance.state,
+                        InstanceState::Draining | InstanceState::Stopping
+                    );
+                    all += u32::from(stays);
+                    new += u32::from(stays && instance.version == revisions.current);
+                    let sample = samples
+                        .get(node)
+                        .and_then(|sample| sample.instances.get(&instance.id));
+                    let (memory, busy) = sample.copied().unwrap_or_default();
+                    let summary = InstanceSummary {
+                        component: name.to_string(),
+                        node: names.get(node).cloned().unwrap_or_else(|| node.to_string()),
+                        state: instance.state,
+                        started: instance.started,
+                        revision: revisions.number_of(&instance.version),
+                        memory: (memory > 0).then_some(memory),
+                        busy: (busy * 100.0).round() / 100.0,
+                    };
+                    overview.instances.insert(instance.id.clone(), summary);
+                }
+            }
+            let summary = ComponentSummary {
+                kind: format!("{:?}", component.kind).to_lowercase(),
+                revision: revisions.number_of(&revisions.current),
+                rolling: (new < all).then_some([new, all]),
+                source: sources
+                    .get(name)
+                    .map(|trigger| [trigger.name().to_owned(), address(trigger)]),
+                max: component.max_instances.get(),
+                stopped: component.orders.is_stopped,
+            };
+            overview.components.insert(name.to_string(), summary);
+        }
+    }
+}
+
+/// Where or when the events of a source come from.
+fn address(trigger: &Trigger) -> String {
+    match trigger {
+        Trigger::Http(http) => match &http.host {
+            Some(host) => format!("{host}{}", http.path.trim_end_matches('/')),
+            None => http.path.clone(),
+        },
+        Trigger::Tcp(tcp) => format!("port {}", tcp.listen.map_or(0, u16::from)),
+        Trigger::Cron(cron) => cron.expression.clone(),
+        Trigger::Once(once) => once.at.to_string(),
+        Trigger::Sqs(sqs) => sqs
+            .queue
+            .rsplit(['/', ':'])
+            .next()
+            .unwrap_or_default()
+            .to_owned(),
+    }
+}

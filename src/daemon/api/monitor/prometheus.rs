@@ -1,0 +1,303 @@
+//! The numbers of this node in the text format of Prometheus, for `--metrics`.
+//!
+//! Labels are names that an operator has chosen, or words from a fixed list: never anything that a client sends.
+//! Such names need no escaping. Format: <https://prometheus.io/docs/instrumenting/exposition_formats/>.
+
+use std::collections::BTreeMap;
+use std::fmt::{Display, Write as _};
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Router;
+use axum::extract::State;
+use axum::response::IntoResponse;
+use http::header::CONTENT_TYPE;
+
+use super::lock;
+use crate::admin::api::QueueSummary;
+use crate::daemon::api::{ApiContext, Context};
+use crate::daemon::clock::Clock;
+use crate::id::ComponentName;
+use crate::metrics::{Class, Levels, Sums};
+use crate::model::alert::ProblemKind;
+
+/// The limits of the buckets in microseconds. Each is a limit of a bucket of the node's own histogram.
+const LIMITS: [u64; 15] = [
+    1_000,
+    2_500,
+    5_000,
+    10_000,
+    25_000,
+    50_000,
+    100_000,
+    250_000,
+    500_000,
+    1_000_000,
+    2_500_000,
+    5_000_000,
+    10_000_000,
+    25_000_000,
+    100_000_000,
+];
+
+pub(in crate::daemon::api) fn router(context: Arc<ApiContext>) -> Router {
+    Router::new()
+        .route("/metrics", axum::routing::get(get_metrics))
+        .with_state(context)
+}
+
+async fn get_metrics(State(context): Context) -> impl IntoResponse {
+    context.measure().await;
+    let mut text = Text::default();
+    context.write_components(&mut text);
+    context.write_cluster(&mut text);
+    context.write_queues(&mut text);
+    context.write_node(&mut text);
+    (
+        [(CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")],
+        text.0,
+    )
+}
+
+/// The text so far, and the name of the metric that is being written.
+#[derive(Default)]
+struct Text(String, &'static str);
+
+impl Text {
+    /// Begins a metric. Its type follows from the end of its name.
+    fn metric(&mut self, name: &'static str, help: &str) -> &mut Self {
+        let kind = match name {
+            _ if name.ends_with("_total") => "counter",
+            _ if name.ends_with("_duration_seconds") => "histogram",
+            _ => "gauge",
+        };
+        let _ = writeln!(self.0, "# HELP {name} {help}\n# TYPE {name} {kind}");
+        self.1 = name;
+        self
+    }
+
+    /// Adds a sample. `rest` is what follows the name: a suffix, and labels.
+    fn sample(&mut self, rest: impl Display, value: impl Display) {
+        let _ = writeln!(self.0, "{}{rest} {value}", self.1);
+    }
+}
+
+fn seconds(micros: u64) -> f64 {
+    micros as f64 / 1e6
+}
+
+impl ApiContext {
+    /// What ran on this node since its start.
+    fn write_components(&self, text: &mut Text) {
+        type Value = fn(&Sums, Levels) -> f64;
+        let own = |(name, sums, levels): (&ComponentName, &Sums, Levels)| {
+            (format!("component=\"{name}\""), sums.clone(), levels)
+        };
+        let all: Vec<(String, Sums, Levels)> =
+            lock(&self.monitor.recorder).totals().map(own).collect();
+        text.metric(
+            "maelstrom_http_requests_total",
+            "Requests, runs and messages, by the class of their status.",
+        );
+        for (label, sums, _) in &all {
+            for (code, count) in Class::NAMES.iter().zip(sums.classes) {
+                text.sample(format_args!("{{{label},code=\"{code}\"}}"), count);
+            }
+        }
+        text.metric(
+            "maelstrom_http_request_duration_seconds",
+            "Time until the head of the answer.",
+        );
+        for (label, sums, _) in &all {
+            for limit in LIMITS {
+                let count = sums.times.count_up_to(Duration::from_micros(limit));
+                // `1.0`, as Prometheus 3 would store it anyway.
+                text.sample(
+                    format_args!("_bucket{{{label},le=\"{:?}\"}}", seconds(limit)),
+                    count,
+                );
+            }
+            text.sample(
+                format_args!("_bucket{{{label},le=\"+Inf\"}}"),
+                sums.times.count(),
+            );
+            text.sample(format_args!("_sum{{{label}}}"), seconds(sums.micros));
+            text.sample(format_args!("_count{{{label}}}"), sums.times.count());
+        }
+        text.metric(
+            "maelstrom_cold_start_seconds_total",
+            "Time of cold starts, by phase.",
+        );
+        for (label, sums, _) in &all {
+            for (phase, micros) in ["pull", "start", "ready"].iter().zip(sums.cold_micros) {
+                text.sample(
+                    format_args!("{{{label},phase=\"{phase}\"}}"),
+                    seconds(micros),
+                );
+            }
+        }
+        let plain: [(&str, &str, Value); 6] = [
+            (
+                "maelstrom_cold_starts_total",
+                "Instances that started while requests waited.",
+                |sums, _| sums.cold_starts as f64,
+            ),
+            (
+                "maelstrom_cpu_seconds_total",
+                "Processor time of the instances.",
+                |sums, _| seconds(sums.processor_micros),
+            ),
+            (
+                "maelstrom_memory_bytes",
+                "Memory that the instances use.",
+                |_, now| now.memory as f64,
+            ),
+            (
+                "maelstrom_instances",
+                "Instances in any state.",
+                |_, now| now.instances as f64,
+            ),
+            (
+                "maelstrom_http_requests_in_flight",
+                "Requests that instances handle.",
+                |_, now| now.in_flight as f64,
+            ),
+            (
+                "maelstrom_requests_waiting",
+                "Requests that wait for an instance.",
+                |_, now| now.waiting as f64,
+            ),
+        ];
+        for (name, help, value) in plain {
+            text.metric(name, help);
+            for (label, sums, levels) in &all {
+                text.sample(format_args!("{{{label}}}"), value(sums, *levels));
+            }
+        }
+    }
+
+    /// What every node knows of the whole cluster.
+    fn write_cluster(&self, text: &mut Text) {
+        text.metric(
+            "maelstrom_problems",
+            "Open problems of the cluster, by kind.",
+        );
+        let problems = Arc::clone(&self.problems.borrow());
+        for (kind, name) in ProblemKind::ALL {
+            let open = problems
+                .iter()
+                .filter(|one| one.kind == kind && one.until.is_none());
+            text.sample(format_args!("{{kind=\"{name}\"}}"), open.count());
+        }
+        let members = self.cluster.members.load();
+        let alive = members
+            .all
+            .iter()
+            .filter(|member| member.state.is_live())
+            .count();
+        text.metric(
+            "maelstrom_nodes",
+            "Nodes of the cluster, as this node sees them.",
+        );
+        text.sample("{state=\"alive\"}", alive + 1);
+        text.sample(
+            "{state=\"down\"}",
+            members.known.others.len().saturating_sub(alive),
+        );
+        let names: Vec<ComponentName> = lock(&self.monitor.recorder)
+            .totals()
+            .map(|(name, ..)| name.clone())
+            .collect();
+        let mut summaries = lock(&self.monitor.summaries);
+        let definitions = self.catalog.read();
+        text.metric("maelstrom_revision", "Number of the revision in force.");
+        for name in names {
+            if let Some(revisions) = summaries.revisions(&definitions, &name) {
+                text.sample(
+                    format_args!("{{component=\"{name}\"}}"),
+                    revisions.number_of(&revisions.current),
+                );
+            }
+        }
+        text.metric(
+            "maelstrom_schedule_last_success_timestamp_seconds",
+            "Planned time of the last run that succeeded.",
+        );
+        for (name, schedule) in summaries.schedules(&definitions, Clock::wall()) {
+            if let Some(last) = schedule.summary.last_ok {
+                text.sample(format_args!("{{source=\"{name}\"}}"), last / 1000);
+            }
+        }
+    }
+
+    /// By event source, because one with a prefix may have any number of queues.
+    fn write_queues(&self, text: &mut Text) {
+        let mut queues: BTreeMap<(String, String), QueueSummary> = BTreeMap::new();
+        for (name, queue) in self.own_queues() {
+            queues
+                .entry((queue.source.clone(), name))
+                .or_default()
+                .add(queue);
+        }
+        let mut sources: BTreeMap<String, [u64; 2]> = BTreeMap::new();
+        for ((source, _), queue) in queues {
+            let [waiting, dead] = sources.entry(source).or_default();
+            (*waiting, *dead) = (*waiting + queue.waiting, *dead + queue.dead);
+        }
+        let metrics = [
+            (
+                "maelstrom_queue_messages",
+                "Messages that wait in the queues that this node reads.",
+            ),
+            (
+                "maelstrom_queue_dead_letters_total",
+                "Messages that have failed for good.",
+            ),
+        ];
+        for (index, (name, help)) in metrics.into_iter().enumerate() {
+            text.metric(name, help);
+            for (source, values) in &sources {
+                text.sample(format_args!("{{source=\"{source}\"}}"), values[index]);
+            }
+        }
+    }
+
+    fn write_node(&self, text: &mut Text) {
+        let labels = format!(
+            "{{node=\"{}\",version=\"{}\"}}",
+            self.name,
+            env!("CARGO_PKG_VERSION")
+        );
+        text.metric("maelstrom_build_info", "Name and version of this node.")
+            .sample(labels, 1);
+        if let Some(disk) = self.monitor.disk() {
+            text.metric(
+                "maelstrom_disk_used_bytes",
+                "Used part of the disk of the data directory.",
+            )
+            .sample("", disk.used);
+            text.metric(
+                "maelstrom_disk_size_bytes",
+                "Size of the disk of the data directory.",
+            )
+            .sample("", disk.total);
+        }
+        text.metric(
+            "process_start_time_seconds",
+            "Start of the daemon, in seconds since 1970.",
+        )
+        .sample("", self.started.0 / 1000);
+        let used = rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime);
+        let used = used.tv_sec as f64 + used.tv_nsec as f64 / 1e9;
+        text.metric("process_cpu_seconds_total", "Processor time of the daemon.")
+            .sample("", used);
+        let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+        let resident = status
+            .lines()
+            .find_map(|line| line.strip_prefix("VmRSS:")?.split_whitespace().next());
+        if let Some(kibibytes) = resident.and_then(|number| number.parse::<u64>().ok()) {
+            text.metric("process_resident_memory_bytes", "Memory of the daemon.")
+                .sample("", kibibytes * 1024);
+        }
+    }
+}

@@ -1,0 +1,282 @@
+//! What monitoring needs of the revisions of components and of the runs of schedules. Their rows are parsed only
+//! when they have changed, because this is read several times a second.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use crate::admin::api::{RunSummary, ScheduleSummary};
+use crate::crdt::Version;
+use crate::daemon::api::millis;
+use crate::daemon::registry::rows::{Definitions, Entry};
+use crate::id::{ComponentName, SourceName};
+use crate::model::Source;
+use crate::model::alert::ProblemKind;
+use crate::model::source::{Cron, Trigger};
+use crate::schedule::Times;
+use crate::schedule::ledger::{Ended, Ledger, Status};
+use crate::time::Wall;
+
+/// A run is missing if it has not succeeded so long after its time, and twice its usual duration.
+const GRACE: Duration = Duration::from_secs(300);
+
+#[derive(Debug, Default)]
+pub(super) struct Summaries {
+    revisions: BTreeMap<ComponentName, RevisionNumbers>,
+    schedules: BTreeMap<SourceName, Schedule>,
+}
+
+#[derive(Debug)]
+pub(super) struct RevisionNumbers {
+    /// The versions of the rows, and the mark of the settings.
+    key: ((Version, Option<Version>), Option<String>),
+    /// The fingerprint of the revision in force.
+    pub(super) current: String,
+    numbers: BTreeMap<String, u32>,
+}
+
+impl RevisionNumbers {
+    /// 0 if there is no such revision any more.
+    pub(super) fn number_of(&self, fingerprint: &str) -> u32 {
+        self.numbers.get(fingerprint).copied().unwrap_or_default()
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Schedule {
+    /// The versions of the source and of its runs, and whether it rests.
+    key: (Version, Option<Version>, bool),
+    pub(super) summary: ScheduleSummary,
+    /// The problem that the schedule has from a time on, with its text.
+    pub(super) problem: Option<(ProblemKind, Wall, String)>,
+}
+
+impl Summaries {
+    pub(super) fn revisions(
+        &mut self,
+        definitions: &Definitions,
+        name: &ComponentName,
+    ) -> Option<&RevisionNumbers> {
+        let component = &definitions.component(name)?.value;
+        let key = (
+            definitions.versions(name)?,
+            definitions.settings.mark(component),
+        );
+        if self
+            .revisions
+            .get(name)
+            .is_none_or(|known| known.key != key)
+        {
+            let all = definitions.revisions(name)?;
+            let known = RevisionNumbers {
+                key,
+                current: definitions.fingerprint(component),
+                numbers: all
+                    .iter()
+                    .map(|one| (one.fingerprint.clone(), one.number))
+                    .collect(),
+            };
+            self.revisions.insert(name.clone(), known);
+        }
+        self.revisions.get(name)
+    }
+
+    /// All schedules.
+    pub(super) fn schedules(
+        &mut self,
+        definitions: &Definitions,
+        now: Wall,
+    ) -> &BTreeMap<SourceName, Schedule> {
+        let mut before = std::mem::take(&mut self.schedules);
+        for entry in definitions.sources.values() {
+            let Source {
+                name,
+                trigger: Trigger::Cron(cron),
+                component,
+                enabled,
+            } = &*entry.value
+            else {
+                continue;
+            };
+            let rests = !enabled || definitions.orders.of(component).is_stopped;
+            let key = (entry.version, definitions.runs.version(name), rests);
+            let known = before.remove(name);
+            // Runs that were planned while it rested are not missing.
+            let has_woken = known.as_ref().is_some_and(|known| known.key.2 && !rests);
+            let is_valid = |known: &Schedule| {
+                known.key == key && known.summary.next.is_none_or(|next| next > now.0)
+            };
+            let schedule = known.filter(is_valid).unwrap_or_else(|| {
+                let mut ledger = definitions.ledger(name).unwrap_or_default();
+                ledger.since = ledger.since.max(if has_woken { now } else { Wall(0) });
+                Schedule::of(entry, cron, &ledger, key, now)
+            });
+            self.schedules.insert(name.clone(), schedule);
+        }
+        &self.schedules
+    }
+
+    pub(super) fn forget_removed(&mut self, definitions: &Definitions) {
+        self.revisions
+            .retain(|name, _| definitions.versions(name).is_some());
+    }
+}
+
+impl Schedule {
+    fn of(
+        entry: &Entry<Source>,
+        cron: &Cron,
+        ledger: &Ledger,
+        key: (Version, Option<Version>, bool),
+        now: Wall,
+    ) -> Self {
+        let times = Times::new(cron).ok().filter(|_| !key.2);
+        let ended = ledger.ended().iter().map(|run| RunSummary {
+            planned: run.id().planned.0,
+            took_ms: millis(took(run)),
+            status: run.outcome.status(),
+        });
+        let open = ledger.open().iter().map(|run| RunSummary {
+            planned: run.id().planned.0,
+            took_ms: 0,
+            status: if run.held.is_some() {
+                "running"
+            } else {
+                "waiting"
+            }
+            .to_owned(),
+        });
+        let last_ok = ledger
+            .ended()
+            .iter()
+            .rfind(|run| run.outcome.status == Status::Ok);
+        let summary = ScheduleSummary {
+            component: entry.value.component.to_string(),
+            schedule: cron.expression.clone(),
+            zone: cron.timezone.clone(),
+            next: times
+                .as_ref()
+                .and_then(|times| times.after(now))
+                .map(|next| next.0),
+            last_ok: last_ok.map(|run| run.id().planned.0),
+            problem: failed(ledger).map(|run| run.outcome.describe(run.id(), run.attempt)),
+            runs: ended.chain(open).collect(),
+        };
+        let problem = times.and_then(|times| problem(&times, cron, ledger));
+        Self {
+            key,
+            summary,
+            problem,
+        }
+    }
+}
+
+fn took(run: &Ended) -> Duration {
+    run.held
+        .map_or(Duration::ZERO, |(_, began)| run.at.since(began))
+}
+
+/// The last run that took place, if it has failed for good.
+fn failed(ledger: &Ledger) -> Option<&Ended> {
+    let is_retried = |run: &Ended| ledger.open().iter().any(|open| open.id() == run.id());
+    let mut runs = ledger.ended().iter().filter(|run| !is_retried(run));
+    let last = runs.rfind(|run| {
+        matches!(
+            run.outcome.status,
+            Status::Ok | Status::Failed | Status::Lost
+        )
+    })?;
+    (last.outcome.status != Status::Ok && !last.outcome.is_stopped).then_some(last)
+}
+
+fn problem(times: &Times, cron: &Cron, ledger: &Ledger) -> Option<(ProblemKind, Wall, String)> {
+    if let Some(run) = failed(ledger) {
+        let reason = run
+            .outcome
+            .problem
+            .as_deref()
+            .unwrap_or("the reason is unknown");
+        return Some((
+            ProblemKind::FailedRun,
+            run.at,
+            format!("Run {}: {reason}.", run.id()),
+        ));
+    }
+    let is_done = |run: &&Ended| run.outcome.status == Status::Ok || run.outcome.is_stopped;
+    let usual = ledger.ended().iter().filter(is_done).map(took).max();
+    if usual.is_none() && ledger.open().iter().any(|run| run.held.is_some()) {
+        // Nobody knows how long the first run takes.
+        return None;
+    }
+    // The times that were skipped during a long run are not missing.
+    let last = ledger
+        .ended()
+        .iter()
+        .filter(is_done)
+        .map(|run| run.at)
+        .max();
+    let from = last.unwrap_or_default().max(ledger.since);
+    let planned = times.after(Some(from).filter(|from| from.0 > 0)?)?;
+    let due = planned.after(GRACE + cron.jitter + usual.unwrap_or_default() * 2);
+    Some((
+        ProblemKind::MissingRun,
+        due,
+        format!("No run has succeeded since the one for {planned} was due."),
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::id::NodeId;
+    use crate::metrics::blocks::{HOUR_MS, MINUTE_MS};
+
+    /// The problem of an hourly schedule, with the minute at which it begins. Each run has its hour, its attempt,
+    /// and a status unless it is open. A run takes two minutes.
+    fn problem_of(runs: &[(u64, u32, &str)]) -> Option<(ProblemKind, u64)> {
+        let doc = json!({"component": "backup", "cron": {"schedule": "0 * * * *"}});
+        let source = Source::parse(&"nightly".parse().expect("a name"), &doc).expect("a source");
+        let Trigger::Cron(cron) = &source.trigger else {
+            panic!("a schedule");
+        };
+        let run = |(hour, attempt, status): &(u64, u32, &str)| {
+            let planned = hour * HOUR_MS;
+            json!({"planned": planned, "attempt": attempt, "cause": "schedule", "due": planned, "status": status,
+                   "held": [{"node": NodeId(1), "incarnation": 1}, planned], "at": planned + 2 * MINUTE_MS})
+        };
+        let (open, ended): (Vec<_>, Vec<_>) =
+            runs.iter().map(run).partition(|run| run["status"] == "");
+        let ledger = serde_json::from_value(json!({"since": 1, "open": open, "ended": ended}))
+            .expect("a ledger");
+        let (kind, since, _) = problem(&Times::new(cron).expect("times"), cron, &ledger)?;
+        Some((kind, since.0 / MINUTE_MS))
+    }
+
+    #[test]
+    fn a_run_is_missing_five_minutes_and_twice_its_usual_duration_after_its_time() {
+        assert_eq!(problem_of(&[]), Some((ProblemKind::MissingRun, 65)));
+        assert_eq!(problem_of(&[(1, 1, "")]), None);
+        assert_eq!(
+            problem_of(&[(1, 1, "ok"), (2, 1, "skipped")]),
+            Some((ProblemKind::MissingRun, 129))
+        );
+    }
+
+    #[test]
+    fn a_run_has_failed_when_no_attempt_is_left_and_until_a_later_one_succeeds() {
+        let kind = |runs: &[(u64, u32, &str)]| problem_of(runs).map(|(kind, _)| kind);
+        assert_eq!(
+            kind(&[(1, 1, "ok"), (2, 1, "failed"), (2, 2, "")]),
+            Some(ProblemKind::MissingRun)
+        );
+        assert_eq!(
+            kind(&[(2, 1, "failed"), (2, 2, "failed"), (3, 1, "")]),
+            Some(ProblemKind::FailedRun)
+        );
+        assert_eq!(
+            kind(&[(2, 1, "failed"), (3, 1, "ok")]),
+            Some(ProblemKind::MissingRun)
+        );
+    }
+}

@@ -1,0 +1,369 @@
+//! Projects: listed, shown, released, undone and removed. A handler only begins a release; `driver` carries it
+//! out, whether or not the client stays.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use axum::extract::State;
+
+use super::{Answer, ApiContext, Context, change};
+use crate::admin::api::{
+    ApiError, Code, ComponentSpec, List, ProjectPlan, ProjectSpec, ProjectView, ReleaseQuery,
+    rfc3339,
+};
+use crate::admin::server::{Document, Json, Name, Query};
+use crate::crdt::Expect;
+use crate::daemon::clock::Clock;
+use crate::daemon::registry::edit::EditError;
+use crate::daemon::registry::rollout_view;
+use crate::daemon::registry::rows::projects::{self, Begin, Seen};
+use crate::daemon::registry::rows::releases::{Content, Side};
+use crate::daemon::registry::rows::{components, sources};
+use crate::id::{ComponentName, ProjectName};
+use crate::model::Component;
+use crate::model::blob::Artifact;
+use crate::model::component::Kind;
+use crate::rollout::release::{Problem, Project, Release, Stage};
+
+pub(super) mod driver;
+mod health;
+mod plan;
+mod spec;
+
+/// Lists the projects by name.
+#[utoipa::path(get, path = "/v1/projects", responses((status = 200, body = List<ProjectView>)))]
+pub(super) async fn list_projects(
+    State(context): Context,
+    _: Query<()>,
+) -> Answer<List<ProjectView>> {
+    let all = (*context.catalog.read().projects).clone();
+    let views = all
+        .iter()
+        .map(|(name, one)| context.project_view(name, one));
+    Ok(context.list(views.collect()))
+}
+
+/// Shows a project, and how far its latest release is.
+#[utoipa::path(get, path = "/v1/projects/{name}", responses((status = 200, body = ProjectView)))]
+pub(super) async fn get_project(
+    State(context): Context,
+    Name(name): Name<ProjectName>,
+    _: Query<()>,
+) -> Answer<ProjectView> {
+    Ok(Json(context.project_view(&name, &*context.project(&name)?)))
+}
+
+/// Shows what a project consists of now, without its secrets.
+#[utoipa::path(get, path = "/v1/projects/{name}/spec", responses((status = 200, body = ProjectSpec)))]
+pub(super) async fn get_spec(
+    State(context): Context,
+    Name(name): Name<ProjectName>,
+    _: Query<()>,
+) -> Answer<ProjectSpec> {
+    let (project, definitions) = (context.project(&name)?, context.catalog.read());
+    let known = Vec::from_iter(definitions.current_content(&name).map(|one| &**one));
+    let now = definitions.snapshot(&project.members, &known);
+    let components = now.components.into_iter().map(|(name, mut wanted)| {
+        if let Some(password) = wanted.doc.pointer_mut("/credentials/password") {
+            *password = "***".into();
+        }
+        let spec = ComponentSpec {
+            service: Some(wanted.service)
+                .filter(|one| !one.is_empty())
+                .unwrap_or_else(|| name.to_string()),
+            definition: wanted.doc,
+            after: wanted.after.iter().map(ToString::to_string).collect(),
+            runs: wanted.runs,
+            secrets: wanted
+                .settings
+                .into_keys()
+                .map(|name| (name, None))
+                .collect(),
+        };
+        (name.to_string(), spec)
+    });
+    let sources = now.sources.into_iter();
+    Ok(Json(ProjectSpec {
+        components: components.collect(),
+        sources: sources.map(|(name, doc)| (name.to_string(), doc)).collect(),
+        host: now.host,
+        ..ProjectSpec::default()
+    }))
+}
+
+/// Begins a release that brings a project into this state. If one component fails, all go back.
+#[utoipa::path(
+    put,
+    path = "/v1/projects/{name}",
+    params(ReleaseQuery),
+    request_body = ProjectSpec,
+    responses((status = 200, body = ProjectPlan))
+)]
+pub(super) async fn put_project(
+    State(context): Context,
+    Name(name): Name<ProjectName>,
+    Query(query): Query<ReleaseQuery>,
+    document: Document,
+) -> Answer<ProjectPlan> {
+    let (mut target, unresolved) = context.check_spec(&name, document.read()?).await?;
+    target.prune = query.prune;
+    let plan = context.release(name, target, false, &query).await?;
+    Ok(Json(ProjectPlan { unresolved, ..plan }))
+}
+
+/// Begins a release that brings back what a project was before its last release. No job runs for it. A release
+/// that is under way is given up instead.
+#[utoipa::path(
+    post,
+    path = "/v1/projects/{name}/undo",
+    params(ReleaseQuery),
+    responses((status = 200, body = ProjectPlan))
+)]
+pub(super) async fn undo_project(
+    State(context): Context,
+    Name(name): Name<ProjectName>,
+    Query(query): Query<ReleaseQuery>,
+) -> Answer<ProjectPlan> {
+    let project = context.project(&name)?;
+    if project.release.is_open() {
+        let plan = ProjectPlan {
+            name: name.to_string(),
+            release: Some(format!("{:016x}", project.release.id)),
+            ..ProjectPlan::default()
+        };
+        if !query.dry_run {
+            context
+                .give_up(name, project, "it was undone while it was under way")
+                .await?;
+        }
+        return Ok(Json(plan));
+    }
+    let before = project.current().and_then(|id| {
+        let definitions = context.catalog.read();
+        definitions.releases.get(&name, id, Side::Before).cloned()
+    });
+    let Some(before) = before.filter(|before| !before.components.is_empty()) else {
+        let message = format!("project {name} has no earlier release to go back to");
+        let hint = format!("`maelctl project rm {name}` removes the project");
+        return Err(ApiError::new(Code::NotFound, message).hint(hint));
+    };
+    let target = Content::clone(&before);
+    let mut plan = context.release(name, target, true, &query).await?;
+    let number = project.release.number;
+    if matches!(project.release.stage, Stage::Failed(_)) {
+        plan.warnings.push(format!(
+            "release {number} has failed, and was taken back already; this also takes back the last one that succeeded"
+        ));
+    } else if project.release.is_undo {
+        plan.warnings.push(format!(
+            "release {number} was an undo; this brings back what it took back"
+        ));
+    }
+    Ok(Json(plan))
+}
+
+/// Removes a project with all that it has put. Its volumes stay.
+#[utoipa::path(delete, path = "/v1/projects/{name}", responses((status = 200, body = ProjectView)))]
+pub(super) async fn delete_project(
+    State(context): Context,
+    Name(name): Name<ProjectName>,
+    _: Query<()>,
+) -> Answer<ProjectView> {
+    let project = context.project(&name)?;
+    let view = context.project_view(&name, &project);
+    if project.release.is_open() {
+        // So that its driver puts nothing back.
+        let seen = Seen {
+            name: name.clone(),
+            project: Arc::clone(&project),
+        };
+        context
+            .edit(seen.enter(Stage::Failed(because("the project was removed"))))
+            .await?;
+    }
+    let members = &project.members;
+    let is_job = |name: &ComponentName| {
+        let definitions = context.catalog.read();
+        definitions
+            .component(name)
+            .is_some_and(|one| one.value.kind == Kind::Job)
+    };
+    let mut names = Vec::from_iter(members.components.iter().cloned());
+    // A job cannot be removed while it is the `before` of a component.
+    names.sort_by_cached_key(is_job);
+    let edits = members
+        .sources
+        .iter()
+        .map(|name| sources::remove(name.clone(), Expect::Any));
+    for edit in edits.chain(
+        names
+            .into_iter()
+            .map(|name| components::remove(name, Expect::Any)),
+    ) {
+        match context.try_edit(edit).await {
+            Ok(_) | Err(EditError::NotFound { .. }) => {}
+            Err(error) => return Err(change::refusal(error)),
+        }
+    }
+    context.edit(projects::remove(name)).await?;
+    Ok(Json(view))
+}
+
+fn because(text: &str) -> Problem {
+    let (component, text) = (None, text.to_owned());
+    Problem { component, text }
+}
+
+impl ApiContext {
+    fn project(&self, name: &ProjectName) -> Result<Arc<Project>, ApiError> {
+        let found = self.catalog.read().require_project(name).cloned();
+        found.map_err(change::refusal)
+    }
+
+    async fn give_up(
+        &self,
+        name: ProjectName,
+        project: Arc<Project>,
+        why: &str,
+    ) -> Result<(), ApiError> {
+        if project.release.stage == Stage::Rolling {
+            let seen = Seen { name, project };
+            self.edit(seen.enter(Stage::GoingBack(because(why))))
+                .await?;
+        }
+        Ok(())
+    }
+
+    /// Makes the plan, and begins the release unless this is a dry run or nothing changes.
+    async fn release(
+        &self,
+        name: ProjectName,
+        mut target: Content,
+        is_undo: bool,
+        query: &ReleaseQuery,
+    ) -> Result<ProjectPlan, ApiError> {
+        let project = self.catalog.read().projects.get(&name).cloned();
+        if let Some(open) = project.as_ref().filter(|one| one.release.is_open()) {
+            let (number, began) = (open.release.number, rfc3339(open.release.began));
+            let message = format!("release {number} of project {name} is under way since {began}");
+            return Err(ApiError::new(Code::Busy, message).hint(format!(
+                "`maelctl project show {name} --wait` follows it, and `maelctl project undo {name}` ends it"
+            )));
+        }
+        let (mut plan, before) = self.plan(&name, project.as_deref(), &mut target, is_undo)?;
+        if query.base.as_ref().is_some_and(|base| *base != plan.base) {
+            return Err(change::refusal(EditError::Overtaken));
+        }
+        if query.dry_run || plan.changes.is_empty() {
+            return Ok(plan);
+        }
+        let seeds = target.seeds.values().copied().map(Artifact::Archive);
+        for artifact in BTreeSet::from_iter(target.artifacts().chain(seeds)) {
+            let warning = self.blobs.secure(artifact).await.map_err(|why| {
+                ApiError::new(Code::Unavailable, format!("nothing was changed: {why}"))
+            })?;
+            let warning =
+                warning.map(|why| format!("only one node has {}: {why}", artifact.digest()));
+            plan.warnings.extend(warning);
+        }
+        let release = Release {
+            number: project
+                .as_ref()
+                .map_or(1, |one| one.release.number.saturating_add(1)),
+            id: self.admission.random(),
+            began: Clock::wall(),
+            driver: self.node,
+            is_undo,
+            stage: Stage::Rolling,
+            put: BTreeSet::new(),
+            ran: BTreeSet::new(),
+        };
+        plan.release = Some(format!("{:016x}", release.id));
+        let begin = Begin {
+            name,
+            release,
+            target,
+            base: (project, before),
+        };
+        self.edit(begin.into()).await?;
+        Ok(plan)
+    }
+
+    fn project_view(&self, name: &ProjectName, project: &Project) -> ProjectView {
+        let release = &project.release;
+        let (state, problem) = match &release.stage {
+            Stage::Rolling => ("rolling", None),
+            Stage::GoingBack(problem) => ("going-back", Some(problem)),
+            Stage::Done => ("done", None),
+            Stage::Failed(problem) => ("failed", Some(problem)),
+        };
+        let components = project.members.components.iter();
+        let components =
+            components.map(|one| (one.to_string(), self.component_state(name, project, one)));
+        let components = components.collect();
+        let definitions = self.catalog.read();
+        let sources = project.members.sources.iter().filter_map(|name| {
+            Some((
+                name.to_string(),
+                plan::listens_to(&definitions.sources.get(name)?.value),
+            ))
+        });
+        ProjectView {
+            name: name.to_string(),
+            state: state.to_owned(),
+            number: release.number,
+            release: format!("{:016x}", release.id),
+            undo: release.is_undo,
+            began_at: rfc3339(release.began),
+            problem: problem.map(|problem| problem.text.clone()),
+            failed: problem.and_then(|problem| Some(problem.component.as_ref()?.to_string())),
+            host: definitions
+                .current_content(name)
+                .and_then(|content| content.host.clone()),
+            components,
+            sources: sources.collect(),
+        }
+    }
+
+    /// How a component of a project is, in a few words.
+    fn component_state(&self, of: &ProjectName, project: &Project, name: &ComponentName) -> String {
+        let (release, definitions) = (&project.release, self.catalog.read());
+        let target = definitions.releases.get(of, release.id, Side::Target);
+        let target = target.filter(|_| release.stage == Stage::Rolling);
+        let wanted = target.and_then(|target| target.components.get(name));
+        if wanted.is_some_and(|wanted| definitions.differs(name, wanted, &project.members)) {
+            return "waiting".to_owned();
+        }
+        let is_due = target.is_some_and(|target| target.jobs.contains(name));
+        let component: Option<Arc<Component>> = definitions
+            .component(name)
+            .map(|one| Arc::clone(&one.value));
+        drop(definitions);
+        let Some((component, view)) =
+            component.zip(rollout_view::status(&self.catalog, &self.view, name))
+        else {
+            return "removed".to_owned();
+        };
+        let (ready, coming, old) = (view.ready, view.coming, view.old);
+        let problem = view.nodes.iter().find_map(|node| node.problem.as_ref());
+        match (component.kind, problem) {
+            _ if component.orders.is_stopped => "stopped".to_owned(),
+            (Kind::Job, _) if release.ran.contains(name) => "job has run".to_owned(),
+            (Kind::Job, _) if ready + coming > 0 => "job is running".to_owned(),
+            (Kind::Job, _) if is_due => "waiting".to_owned(),
+            (Kind::Job, _) => "job".to_owned(),
+            (_, Some(problem)) if ready == 0 => format!("failing: {problem}"),
+            _ if ready + coming + old == 0 && component.min_instances == 0 => "asleep".to_owned(),
+            _ => {
+                let counts = [(ready, "ready"), (coming, "starting"), (old, "old")].into_iter();
+                let counts = counts.filter(|(count, _)| *count > 0);
+                let counts = Vec::from_iter(counts.map(|(count, what)| format!("{count} {what}")));
+                if counts.is_empty() {
+                    "no instance".to_owned()
+                } else {
+                    counts.join(", ")
+                }
+            }
+        }
+    }
+}

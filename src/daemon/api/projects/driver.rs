@@ -1,0 +1,346 @@
+//! Carries out the releases of projects. Every node watches them, and for each release one node acts: the one
+//! to which it came, or another one if that is gone.
+//!
+//! Decides nothing: `rollout::release` does.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+use super::health::Observer;
+use super::plan::dropped_sources;
+use crate::crdt::Expect;
+use crate::daemon::api::ApiContext;
+use crate::daemon::registry::edit::{Edit, EditError};
+use crate::daemon::registry::rows::projects::Seen;
+use crate::daemon::registry::rows::releases::{Content, Side};
+use crate::daemon::registry::rows::{components, sources};
+use crate::id::{ComponentName, NodeId, ProjectName};
+use crate::model::component::Kind;
+use crate::model::{Component, Source};
+use crate::rollout::release::{Health, Part, Problem, Stage, Step};
+use crate::telemetry;
+use crate::time::Mono;
+
+/// How often a release is looked at. A new one waits as long, so that one which has begun on another node at
+/// the same moment shows before anything is changed.
+const LOOK: Duration = Duration::from_millis(200);
+
+/// How long the rows with the definitions of a release may come after its own: until the next comparison of
+/// the registries, if a message was lost.
+const ROW_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// What this node knows of a release beyond its row.
+#[derive(Debug, Default)]
+struct Driver {
+    first_seen: Option<Mono>,
+    ready_since: Option<Mono>,
+    observer: Observer,
+    /// The jobs that this node waits for. It no longer does when the guard is dropped.
+    jobs: BTreeMap<ComponentName, (watch::Receiver<Health>, DropGuard)>,
+}
+
+/// Runs until `stop`.
+pub(in crate::daemon::api) async fn run(context: Arc<ApiContext>, stop: CancellationToken) {
+    let work = async {
+        let mut drivers: BTreeMap<(ProjectName, u64), Driver> = BTreeMap::new();
+        let mut changes = context.catalog.changes();
+        loop {
+            changes.mark_unchanged();
+            let open = (*context.catalog.read().projects).clone().into_iter();
+            let open = open.filter(|(_, project)| project.release.is_open());
+            let open = Vec::from_iter(open.map(|(name, project)| Seen { name, project }));
+            drivers.retain(|(_, id), _| open.iter().any(|seen| seen.project.release.id == *id));
+            if open.is_empty() {
+                // The sender lives as long as the catalog.
+                let _ = changes.changed().await;
+            }
+            for seen in open.iter().filter(|seen| context.drives(seen)) {
+                let driver = drivers.entry((seen.name.clone(), seen.project.release.id));
+                if let Err(error) = driver.or_default().advance(&context, seen).await {
+                    tracing::debug!(project = %seen.name, %error, "a release goes on at the next look");
+                }
+            }
+            tokio::time::sleep(LOOK).await;
+        }
+    };
+    stop.run_until_cancelled(work).await;
+}
+
+impl ApiContext {
+    fn drives(&self, seen: &Seen) -> bool {
+        let peers = self.cluster.live_peers().into_iter().map(|peer| peer.node);
+        let live: BTreeSet<NodeId> = peers.chain([self.node]).collect();
+        let is_current = self.view.current_since(self.clock.now()).is_some();
+        // A node that has just started or stood still may not know yet what another one has done.
+        (is_current || live.len() == 1) && seen.project.release.acting(&live) == Some(self.node)
+    }
+}
+
+impl Driver {
+    async fn advance(&mut self, context: &Arc<ApiContext>, seen: &Seen) -> Result<(), EditError> {
+        let (release, now) = (&seen.project.release, context.clock.mono());
+        let waited = now.since(*self.first_seen.get_or_insert(now));
+        let content = |side| {
+            context
+                .catalog
+                .read()
+                .releases
+                .get(&seen.name, release.id, side)
+                .cloned()
+        };
+        let Some((target, before)) = content(Side::Target).zip(content(Side::Before)) else {
+            if waited >= ROW_TIMEOUT {
+                let lost = super::because("its definitions were lost, and nothing was taken back");
+                context.try_edit(seen.enter(Stage::Failed(lost))).await?;
+            }
+            return Ok(());
+        };
+        if waited.is_zero() {
+            return Ok(());
+        }
+        let parts = self.parts(context, seen, &target);
+        for step in release.next(&parts, &mut self.ready_since, now) {
+            let (component, done) = match step {
+                Step::Put(name) => (
+                    Some(name.clone()),
+                    context.put_member(seen, &target, name).await,
+                ),
+                Step::Run(name) => {
+                    self.run_job(context, seen, name);
+                    continue;
+                }
+                Step::Ran(name) => {
+                    let edit = seen.with(None, |_, project| _ = project.release.ran.insert(name));
+                    (None, context.try_edit(edit).await.map(drop))
+                }
+                Step::Finish => (None, context.finish(seen, &target).await),
+                Step::GiveUp(problem) => {
+                    return context
+                        .try_edit(seen.enter(Stage::GoingBack(problem)))
+                        .await
+                        .map(drop);
+                }
+                Step::Restore(names, problem) => {
+                    self.jobs.clear();
+                    for job in target.jobs.difference(&release.ran) {
+                        context.event_sender.end(job, &delivery(seen, job)).await;
+                    }
+                    return context.restore(seen, &before, names, problem).await;
+                }
+            };
+            if let Some(text) = refusal(done)? {
+                let stage = Stage::GoingBack(Problem { component, text });
+                return context.try_edit(seen.enter(stage)).await.map(drop);
+            }
+        }
+        Ok(())
+    }
+
+    fn parts(
+        &mut self,
+        context: &ApiContext,
+        seen: &Seen,
+        target: &Content,
+    ) -> BTreeMap<ComponentName, Part> {
+        let mut parts = BTreeMap::new();
+        for (name, wanted) in &target.components {
+            let differs = context
+                .catalog
+                .read()
+                .differs(name, wanted, &seen.project.members);
+            let runs = target.jobs.contains(name);
+            let health = match self.jobs.get(name) {
+                Some((health, _)) => health.borrow().clone(),
+                None if runs && (differs || !is_global(context, name)) => Health::Pending,
+                None if runs || seen.project.release.put.contains(name) => {
+                    self.observer.health(context, name, differs)
+                }
+                None => Health::Ready,
+            };
+            let after = wanted.after.clone();
+            parts.insert(
+                name.clone(),
+                Part {
+                    after,
+                    differs,
+                    runs,
+                    health,
+                },
+            );
+        }
+        parts
+    }
+
+    fn run_job(&mut self, context: &ApiContext, seen: &Seen, name: ComponentName) {
+        // Each node runs a global job by itself.
+        if self.jobs.contains_key(&name) || is_global(context, &name) {
+            return;
+        }
+        let ((result, health), dropped) =
+            (watch::channel(Health::Pending), CancellationToken::new());
+        self.jobs
+            .insert(name.clone(), (health, dropped.clone().drop_guard()));
+        let (sender, delivery) = (context.event_sender.clone(), delivery(seen, &name));
+        telemetry::spawn("job of a release", async move {
+            let ran = dropped.run_until_cancelled(sender.run_job(&name, delivery, true));
+            if let Some(ran) = ran.await {
+                result.send_replace(ran.map_or_else(Health::Failed, |()| Health::Ready));
+            }
+        });
+    }
+}
+
+fn is_global(context: &ApiContext, name: &ComponentName) -> bool {
+    let definitions = context.catalog.read();
+    definitions
+        .component(name)
+        .is_some_and(|entry| entry.value.is_global)
+}
+
+/// Identifies the run of a job, so that a node that takes over finds it.
+fn delivery(seen: &Seen, job: &ComponentName) -> String {
+    format!("release/{:016x}/{job}", seen.project.release.id)
+}
+
+/// Why an edit can never be made. The error is one that may pass.
+fn refusal(done: Result<(), EditError>) -> Result<Option<String>, EditError> {
+    match done {
+        Ok(()) => Ok(None),
+        Err(
+            error @ (EditError::Disk(_)
+            | EditError::Busy
+            | EditError::Stopping
+            | EditError::Overtaken),
+        ) => Err(error),
+        Err(error) => Ok(Some(error.to_string())),
+    }
+}
+
+impl ApiContext {
+    /// Makes an edit if the release has not moved on.
+    async fn edit_in(&self, seen: &Seen, edit: Edit) -> Result<(), EditError> {
+        self.try_edit(seen.with(Some(edit), |_, _| {}))
+            .await
+            .map(drop)
+    }
+
+    /// Gives a component the state that it has in `content`.
+    async fn put_member(
+        &self,
+        seen: &Seen,
+        content: &Content,
+        name: ComponentName,
+    ) -> Result<(), EditError> {
+        let Some(wanted) = content.components.get(&name) else {
+            return self
+                .edit_in(seen, components::remove(name, Expect::Any))
+                .await;
+        };
+        let (new, coming) = {
+            let definitions = self.catalog.read();
+            let others = content
+                .components
+                .iter()
+                .filter(|(other, _)| **other != name);
+            let others =
+                others.filter_map(|(other, wanted)| definitions.wanted(other, wanted).ok());
+            (
+                definitions.wanted(&name, wanted),
+                Vec::<Component>::from_iter(others),
+            )
+        };
+        let new = new.map_err(EditError::Invalid)?;
+        if new.kind == Kind::Worker {
+            for source in self
+                .member_sources(seen)
+                .iter()
+                .filter(|one| one.component == name)
+            {
+                self.edit_in(seen, sources::remove(source.name.clone(), Expect::Any))
+                    .await?;
+            }
+        }
+        let (component, home) = self
+            .bind(new, &coming)
+            .map_err(|error| EditError::Refused(error.message))?;
+        let put = components::Put {
+            component,
+            says_kind: true,
+            expect: Expect::Any,
+            ends: false,
+            home,
+            serves: self.serves(&name),
+        };
+        self.try_edit(seen.put(name, wanted.clone(), put.into()))
+            .await
+            .map(drop)
+    }
+
+    fn member_sources(&self, seen: &Seen) -> Vec<Source> {
+        let definitions = self.catalog.read();
+        let names = seen.project.members.sources.iter();
+        let found = names.filter_map(|name| definitions.sources.get(name));
+        found.map(|entry| Source::clone(&entry.value)).collect()
+    }
+
+    /// Gives the project the event sources of `content`.
+    async fn put_sources(&self, seen: &Seen, content: &Content) -> Result<(), EditError> {
+        for source in Vec::from_iter(dropped_sources(self.member_sources(seen).iter(), content)) {
+            self.edit_in(seen, sources::remove(source.name.clone(), Expect::Any))
+                .await?;
+        }
+        for (name, doc) in &content.sources {
+            let source = Source::parse(name, doc).map_err(EditError::Invalid)?;
+            let put = || self.edit_in(seen, sources::put(source.clone(), Expect::Any));
+            match put().await {
+                // Two sources exchange their hosts: the other one gets its new one in a moment.
+                Err(EditError::Taken { other })
+                    if other > *name && content.sources.contains_key(&other) =>
+                {
+                    self.edit_in(seen, sources::remove(other, Expect::Any))
+                        .await?;
+                    put().await?;
+                }
+                done => done?,
+            }
+        }
+        Ok(())
+    }
+
+    async fn finish(&self, seen: &Seen, target: &Content) -> Result<(), EditError> {
+        self.put_sources(seen, target).await?;
+        let members = seen.project.members.components.iter();
+        for name in members.filter(|name| target.prune && !target.components.contains_key(*name)) {
+            // One that is gone already, or that another component needs, does not undo the release.
+            refusal(self.put_member(seen, target, name.clone()).await)?;
+        }
+        self.try_edit(seen.enter(Stage::Done)).await.map(drop)
+    }
+
+    async fn restore(
+        &self,
+        seen: &Seen,
+        before: &Content,
+        names: BTreeSet<ComponentName>,
+        mut problem: Problem,
+    ) -> Result<(), EditError> {
+        let mut refusals = Vec::new();
+        for name in names {
+            let exists = self.catalog.read().component(&name).is_some();
+            if exists || before.components.contains_key(&name) {
+                let why = refusal(self.put_member(seen, before, name.clone()).await)?;
+                refusals.extend(why.map(|why| format!("; {name} could not go back: {why}")));
+            }
+        }
+        let why = refusal(self.put_sources(seen, before).await)?;
+        refusals.extend(why.map(|why| format!("; an event source could not go back: {why}")));
+        problem.text.extend(refusals);
+        self.try_edit(seen.enter(Stage::Failed(problem)))
+            .await
+            .map(drop)
+    }
+}

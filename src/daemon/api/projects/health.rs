@@ -1,0 +1,151 @@
+//! Observes how the components of a release are, from what all nodes report of their instances and jobs.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::daemon::api::ApiContext;
+use crate::daemon::node::cron_store::WARM;
+use crate::daemon::registry::rows::revisions;
+use crate::id::ComponentName;
+use crate::model::Component;
+use crate::model::component::Kind;
+use crate::model::instance::InstanceState;
+use crate::model::units::format_duration;
+use crate::placement::scheduler::needs;
+use crate::rollout::release::Health;
+use crate::rollout::{ChangeReason, Outcome, Revision, progress};
+use crate::telemetry;
+use crate::time::Mono;
+
+/// How long a component waits for a node that can run it. A node that is restarted is back sooner.
+const NO_NODE: Duration = Duration::from_secs(20);
+
+/// What the driver of a release has seen so far.
+#[derive(Debug, Default)]
+pub(super) struct Observer {
+    /// Since when each component is waited for, without the time in which its image was fetched.
+    pending: BTreeMap<ComponentName, Mono>,
+    /// The components without a minimum for which an instance was asked, and those that had a ready one.
+    woken: BTreeSet<ComponentName>,
+    was_ready: BTreeSet<ComponentName>,
+}
+
+impl Observer {
+    /// How a component is that the release has put. `differs`: it has another definition by now.
+    pub(super) fn health(
+        &mut self,
+        context: &ApiContext,
+        name: &ComponentName,
+        differs: bool,
+    ) -> Health {
+        let definitions = context.catalog.read();
+        let component = definitions
+            .component(name)
+            .map(|entry| Arc::clone(&entry.value));
+        let Some((component, revision)) = component.zip(revisions::in_force(&definitions, name))
+        else {
+            return Health::Pending;
+        };
+        drop(definitions);
+        if let (true, ChangeReason::Rollback { problem, .. }) = (differs, &revision.why) {
+            return Health::Failed(problem.clone());
+        }
+        match component.kind {
+            _ if component.orders.is_stopped => Health::Ready,
+            Kind::Job if component.is_global => global_runs(context, &component, &revision),
+            Kind::Job => Health::Ready,
+            Kind::Service | Kind::Function | Kind::Worker => {
+                self.instances(context, &component, &revision)
+            }
+        }
+    }
+
+    fn instances(
+        &mut self,
+        context: &ApiContext,
+        component: &Component,
+        revision: &Revision,
+    ) -> Health {
+        let (name, now) = (&component.name, context.clock.mono());
+        let (placement, needs) = (context.view.placement(), needs(component));
+        let status = context.view.status();
+        let (reports, failures) = (status.instance_reports(name), status.start_failures(name));
+        let (_, nodes) = progress(revision, Some(0), reports, failures);
+        let is_pulling =
+            (status.instance_reports(name)).any(|one| one.state == InstanceState::Pulling);
+        let fitting = status
+            .nodes
+            .keys()
+            .filter(|node| placement.refusal(**node, &needs).is_none());
+        let fitting = u32::try_from(fitting.count()).unwrap_or(u32::MAX);
+        drop(status);
+        let ready: u32 = nodes.values().map(|node| node.ready).sum();
+        if let (Some(Outcome::Failed { problem }), 0) = (&revision.outcome, ready) {
+            return Health::Failed(problem.clone());
+        }
+        let problem = nodes.values().find_map(|node| node.problem.as_ref());
+        if ready > 0 {
+            self.was_ready.insert(name.clone());
+        }
+        let has_enough = match component.min_instances {
+            _ if component.is_global => ready >= fitting.max(1),
+            0 if component.kind == Kind::Worker || revision.is_healthy() => true,
+            // It may have stopped again, because it is idle.
+            0 => self.was_ready.contains(name) && (ready > 0 || problem.is_none()),
+            min => ready >= min,
+        };
+        if has_enough && nodes.values().all(|node| node.old == 0) {
+            self.pending.remove(name);
+            return Health::Ready;
+        }
+        if component.min_instances == 0 && !has_enough && self.woken.insert(name.clone()) {
+            let (cron_store, name) = (Arc::clone(&context.cron_store), name.clone());
+            // The failure of a start is reported like any other one.
+            telemetry::spawn("start of a release", async move {
+                cron_store.warm(&name, WARM).await
+            });
+        }
+        let since = self.pending.entry(name.clone()).or_insert(now);
+        if is_pulling {
+            *since = now;
+        }
+        let waited = now.since(*since);
+        if waited >= NO_NODE && ready == 0 && fitting == 0 {
+            return Health::Failed(format!(
+                "no node can run it: {}",
+                placement.explain_no_fit(&needs)
+            ));
+        }
+        if waited < component.rollout.deadline {
+            return Health::Pending;
+        }
+        let why = problem
+            .cloned()
+            .unwrap_or_else(|| format!("`maelctl explain placement {name}` may say why"));
+        let time = format_duration(component.rollout.deadline);
+        Health::Failed(format!(
+            "after {time} only {ready} of its instances are ready: {why}"
+        ))
+    }
+}
+
+/// Whether a global job has run on each node that may run it.
+fn global_runs(context: &ApiContext, job: &Component, revision: &Revision) -> Health {
+    let (placement, status) = (context.view.placement(), context.view.status());
+    let mut health = Health::Ready;
+    for (node, info) in &status.nodes {
+        match info
+            .ran
+            .get(&job.name)
+            .filter(|run| run.version == revision.fingerprint)
+        {
+            Some(run) if let Some(problem) = &run.problem => {
+                return Health::Failed(format!("on node {}: {problem}", info.name));
+            }
+            None if placement.refusal(*node, &needs(job)).is_none() => health = Health::Pending,
+            Some(_) | None => {}
+        }
+    }
+    health
+}

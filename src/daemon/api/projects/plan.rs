@@ -1,0 +1,402 @@
+//! The plan of a release: what changes, and what that does to the instances. Refuses a release that could
+//! only fail, or would touch what the project has not put.
+//!
+//! Shows no value that may be a secret.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde_json::Value;
+
+use crate::admin::api::{Action, ApiError, Code, PlannedChange, ProjectPlan};
+use crate::daemon::api::ApiContext;
+use crate::daemon::registry::rows::Definitions;
+use crate::daemon::registry::rows::releases::{Content, Wanted};
+use crate::hash::hash64;
+use crate::id::{ComponentName, ProjectName, SourceName};
+use crate::model::component::{Kind, RestartOrder, VolumeKind};
+use crate::model::event_kind::EventKind;
+use crate::model::source::Trigger;
+use crate::model::{Component, Source};
+use crate::placement::scheduler::needs;
+use crate::rollout::release::{Members, Project};
+use crate::router::table::conflict;
+use crate::time::Wall;
+
+/// The fields whose values are shown, by their beginning.
+const SHOWN: [&str; 8] = [
+    "image",
+    "kind",
+    "port",
+    "instances",
+    "memory",
+    "cpu",
+    "user",
+    "stop",
+];
+
+impl ApiContext {
+    /// Sets the jobs of `target`. Also returns the state on which the plan is based.
+    pub(super) fn plan(
+        &self,
+        name: &ProjectName,
+        project: Option<&Project>,
+        target: &mut Content,
+        is_undo: bool,
+    ) -> Result<(ProjectPlan, Content), ApiError> {
+        let own = project.map(|one| one.members.clone()).unwrap_or_default();
+        let mut members = own.clone();
+        members.extend(target.members());
+        let definitions = self.catalog.read();
+        check_names(&definitions, target, &own)?;
+        let known = definitions.current_content(name).map(|content| &**content);
+        let before = definitions.snapshot(&members, &Vec::from_iter(known));
+        let source_changes = source_changes(&definitions, &before, target)?;
+        let mut changed = BTreeMap::new();
+        for (name, wanted) in &target.components {
+            if definitions.differs(name, wanted, &members) {
+                let invalid = |invalid| ApiError::fields(&format!("component {name}"), invalid);
+                let new = definitions.wanted(name, wanted).map_err(invalid)?;
+                let old = definitions
+                    .component(name)
+                    .map(|entry| Component::clone(&entry.value));
+                changed.insert(name.clone(), (old, new));
+            }
+        }
+        drop(definitions);
+        target.jobs = jobs(target, |name| changed.contains_key(name) && !is_undo);
+        let mut plan = ProjectPlan {
+            name: name.to_string(),
+            ..ProjectPlan::default()
+        };
+        for (name, wanted) in &target.components {
+            let runs = target.jobs.contains(name);
+            let (action, fields, effect) = match changed.get(name) {
+                None if runs => (Action::Run, Vec::new(), RUNS.to_owned()),
+                None => continue,
+                Some((old, new)) => {
+                    self.check_nodes_for(new, &mut plan.warnings)?;
+                    let left = old.as_ref().and_then(|old| new.left_data(old));
+                    plan.warnings
+                        .extend(left.map(|left| format!("{name}: {left}")));
+                    self.describe(
+                        old.as_ref().zip(before.components.get(name)),
+                        (new, wanted),
+                        runs,
+                    )
+                }
+            };
+            plan.changes
+                .push(planned(action, "component", name.as_str(), fields, effect));
+        }
+        for name in before
+            .components
+            .keys()
+            .filter(|one| !target.components.contains_key(*one))
+        {
+            match target.prune {
+                true => {
+                    let effect = "ends its instances; its volumes stay".to_owned();
+                    plan.changes.push(planned(
+                        Action::Remove,
+                        "component",
+                        name.as_str(),
+                        Vec::new(),
+                        effect,
+                    ));
+                }
+                false => plan.warnings.push(format!(
+                    "component {name} is no longer in the project, and stays; --prune removes it"
+                )),
+            }
+        }
+        plan.changes.extend(source_changes);
+        // A new secret is encrypted anew for each plan, so only the definitions and the changes count.
+        let docs = Vec::from_iter(target.components.values().map(|wanted| &wanted.doc));
+        let changes = plan
+            .changes
+            .iter()
+            .map(|one| (one.action, &one.name, &one.fields));
+        let base = (
+            project.map(|one| one.release.id),
+            &before,
+            docs,
+            Vec::from_iter(changes),
+        );
+        plan.base = format!(
+            "{:016x}",
+            hash64(&serde_json::to_vec(&base).unwrap_or_default())
+        );
+        Ok((plan, before))
+    }
+
+    fn check_nodes_for(&self, new: &Component, warnings: &mut Vec<String>) -> Result<(), ApiError> {
+        let (bound, _) = self.bind(new.clone(), &[])?;
+        let (placement, needs) = (self.view.placement(), needs(&bound));
+        if !placement.fits_anywhere(&needs) {
+            let why = placement.explain_no_fit(&needs);
+            warnings.push(format!("no node can run {} now: {why}", new.name));
+        }
+        Ok(())
+    }
+
+    /// The action, the fields and the effect of a change of a component.
+    fn describe(
+        &self,
+        old: Option<(&Component, &Wanted)>,
+        (new, wanted): (&Component, &Wanted),
+        runs: bool,
+    ) -> (Action, Vec<String>, String) {
+        let Some((old, was)) = old else {
+            return (Action::Create, Vec::new(), starts(new, runs));
+        };
+        let mut fields = fields(old, new);
+        let names = BTreeSet::from_iter(was.settings.keys().chain(wanted.settings.keys()));
+        let secrets = names
+            .into_iter()
+            .filter(|one| was.settings.get(*one) != wanted.settings.get(*one));
+        let secrets = Vec::from_iter(secrets.map(|name| format!("secret {name}")));
+        let is_replaced = old.fingerprint(None) != new.fingerprint(None)
+            || old.cfg != new.cfg
+            || !secrets.is_empty();
+        fields.extend(secrets);
+        let count = self
+            .view
+            .status()
+            .instance_reports(&new.name)
+            .filter(|one| one.serves())
+            .count();
+        let effect = match count {
+            _ if new.kind == Kind::Job => starts(new, runs),
+            _ if !is_replaced => "keeps its instances".to_owned(),
+            0 => starts(new, runs),
+            1 if new.restart_order == RestartOrder::StopFirst => {
+                let time = self.start_seconds(&new.name);
+                let time = time.map_or_else(
+                    || "until the new one is ready".to_owned(),
+                    |time| format!("for about {time} s"),
+                );
+                format!("replaces its instance; {} is away {time}", wanted.service)
+            }
+            1 => "replaces its instance; the new one starts first".to_owned(),
+            count => format!("replaces {count} instances, one after the other"),
+        };
+        let keeps_data = old
+            .kept_volumes()
+            .intersection(&new.kept_volumes())
+            .next()
+            .is_some();
+        let data = if is_replaced && keeps_data {
+            "; moves no data"
+        } else {
+            ""
+        };
+        (Action::Change, fields, format!("{effect}{data}"))
+    }
+
+    /// How long the last start of a component took, and a second for the stop before it.
+    fn start_seconds(&self, name: &ComponentName) -> Option<u64> {
+        let events = self.events_of(name);
+        let ready = events
+            .iter()
+            .rfind(|event| event.kind == EventKind::Ready.to_string())?;
+        let mut events = events.iter();
+        let began = events.rfind(|event| {
+            event.kind == EventKind::Starting.to_string() && event.subject == ready.subject
+        })?;
+        Some(
+            Wall::parse(&ready.at)?
+                .since(Wall::parse(&began.at)?)
+                .as_secs()
+                + 1,
+        )
+    }
+}
+
+const RUNS: &str = "runs once, before what depends on it is changed";
+
+fn planned(
+    action: Action,
+    kind: &str,
+    name: &str,
+    fields: Vec<String>,
+    effect: String,
+) -> PlannedChange {
+    PlannedChange {
+        action,
+        kind: kind.to_owned(),
+        name: name.to_owned(),
+        fields,
+        effect,
+    }
+}
+
+fn starts(component: &Component, runs: bool) -> String {
+    match (component.kind, component.min_instances) {
+        (Kind::Job, _) if component.is_global => "runs once on each node".to_owned(),
+        (Kind::Job, _) if runs => RUNS.to_owned(),
+        (Kind::Job, _) => "does not run now".to_owned(),
+        _ if component.is_global => "starts one instance on each node".to_owned(),
+        (Kind::Worker, 0) => "starts no instance".to_owned(),
+        (_, 0) => "starts an instance, which stops when it is idle".to_owned(),
+        (Kind::Worker, 1) => "starts 1 worker".to_owned(),
+        (Kind::Worker, count) => format!("starts {count} workers"),
+        (_, 1) => "starts 1 instance".to_owned(),
+        (_, count) => format!("starts {count} instances"),
+    }
+}
+
+/// The jobs that have to run: those that change, and those that come right before a change.
+fn jobs(target: &Content, changes: impl Fn(&ComponentName) -> bool) -> BTreeSet<ComponentName> {
+    let changed = target.components.iter().filter(|(name, _)| changes(name));
+    let concerned = changed.flat_map(|(name, wanted)| wanted.after.iter().chain([name]));
+    let runs = |name: &&ComponentName| target.components.get(*name).is_some_and(|one| one.runs);
+    concerned.filter(runs).cloned().collect()
+}
+
+/// What differs between two definitions.
+fn fields(old: &Component, new: &Component) -> Vec<String> {
+    let (gone, changed) = old.differences(new);
+    let (before, after) = (old.redacted(), new.redacted());
+    let value = |doc: &Value, path: &str| match doc.pointer(&format!("/{}", path.replace('.', "/")))
+    {
+        None | Some(Value::Null) => "none".to_owned(),
+        Some(value) => value
+            .as_str()
+            .map_or_else(|| value.to_string(), str::to_owned),
+    };
+    let mut all = Vec::new();
+    if before["image"] == after["image"] && before["pinned"] != after["pinned"] {
+        all.push(format!("image {}: another build", value(&after, "image")));
+    }
+    let files = new
+        .volumes
+        .iter()
+        .filter(|one| one.kind == VolumeKind::Files);
+    let files = Vec::from_iter(files.filter(|one| !old.volumes.contains(one)));
+    all.extend(files.iter().map(|one| format!("files at {}", one.target)));
+    for path in BTreeSet::from_iter(gone.into_iter().chain(changed)) {
+        if SHOWN.iter().any(|start| path.starts_with(start)) {
+            all.push(format!(
+                "{path}: {} -> {}",
+                value(&before, &path),
+                value(&after, &path)
+            ));
+        } else if path != "volumes" || files.is_empty() {
+            all.push(path);
+        }
+    }
+    all
+}
+
+/// Refuses names that exist and are not the project's own.
+fn check_names(definitions: &Definitions, target: &Content, own: &Members) -> Result<(), ApiError> {
+    let taken = |what: String, is_member: &dyn Fn(&Members) -> bool| {
+        let mut projects = definitions.projects.iter();
+        let whose = match projects.find(|(_, one)| is_member(&one.members)) {
+            Some((other, _)) => format!("belongs to project {other}"),
+            None => "exists already, and this project has not put it".to_owned(),
+        };
+        let hint = "give the project another name with --project-name, or rename the service";
+        Err(ApiError::new(Code::Conflict, format!("{what} {whose}")).hint(hint))
+    };
+    let is_claimed = |is_member: &dyn Fn(&Members) -> bool| {
+        definitions
+            .projects
+            .values()
+            .any(|one| is_member(&one.members))
+    };
+    for name in target
+        .components
+        .keys()
+        .filter(|name| !own.components.contains(*name))
+    {
+        let is_member = |members: &Members| members.components.contains(name);
+        if definitions.component(name).is_some() || is_claimed(&is_member) {
+            return taken(format!("component {name}"), &is_member);
+        }
+    }
+    for name in target
+        .sources
+        .keys()
+        .filter(|name| !own.sources.contains(*name))
+    {
+        let is_member = |members: &Members| members.sources.contains(name);
+        if definitions.sources.contains_key(name) || is_claimed(&is_member) {
+            return taken(format!("event source {name}"), &is_member);
+        }
+    }
+    Ok(())
+}
+
+/// The sources of the project that a release removes: those of a component that stays behind do not go.
+pub(super) fn dropped_sources<'a>(
+    present: impl Iterator<Item = &'a Source>,
+    target: &Content,
+) -> impl Iterator<Item = &'a Source> {
+    present.filter(|source| {
+        let is_managed = target.prune || target.components.contains_key(&source.component);
+        is_managed && !target.sources.contains_key(&source.name)
+    })
+}
+
+/// Also refuses a source whose host and path, or port, another one has.
+fn source_changes(
+    definitions: &Definitions,
+    before: &Content,
+    target: &Content,
+) -> Result<Vec<PlannedChange>, ApiError> {
+    let all = || definitions.sources.values().map(|entry| &*entry.value);
+    let own = all().filter(|source| before.sources.contains_key(&source.name));
+    let dropped = Vec::from_iter(dropped_sources(own, target));
+    let new = target.sources.iter();
+    let new = Vec::from_iter(new.filter_map(|(name, doc)| Source::parse(name, doc).ok()));
+    let staying =
+        all().filter(|one| !dropped.contains(one) && !target.sources.contains_key(&one.name));
+    let future = Vec::from_iter(staying.chain(&new));
+    let change = |action, source: &Source| {
+        planned(
+            action,
+            "source",
+            source.name.as_str(),
+            Vec::new(),
+            listens_to(source),
+        )
+    };
+    let mut changes = Vec::from_iter(dropped.iter().map(|one| change(Action::Remove, one)));
+    for source in &new {
+        let has_port =
+            |other: &&&Source| other.name != source.name && other.tcp_port() == source.tcp_port();
+        let port = source.tcp_port().and_then(|_| future.iter().find(has_port));
+        let other: Option<&SourceName> =
+            conflict(source, future.iter().copied()).or_else(|| Some(&port?.name));
+        if let Some(other) = other {
+            let message = format!("{} is taken by event source {other}", listens_to(source));
+            let hint = match before.sources.contains_key(other) {
+                true => "--prune removes what is no longer in the project",
+                false => "choose another host name with --host, or publish another port",
+            };
+            return Err(ApiError::new(Code::Conflict, message).hint(hint));
+        }
+        match before.sources.get(&source.name) {
+            None => changes.push(change(Action::Create, source)),
+            Some(doc) if *doc != source.to_doc() => changes.push(change(Action::Change, source)),
+            Some(_) => {}
+        }
+    }
+    Ok(changes)
+}
+
+/// What makes the events of a source, in a few words.
+pub(super) fn listens_to(source: &Source) -> String {
+    match &source.trigger {
+        Trigger::Http(http) => format!(
+            "http://{}{}",
+            http.host.as_deref().unwrap_or("*"),
+            http.path
+        ),
+        Trigger::Tcp(tcp) => format!("TCP port {}", tcp.listen.map_or(0, u16::from)),
+        Trigger::Cron(cron) => format!("schedule {}", cron.expression),
+        Trigger::Sqs(_) => "a queue".to_owned(),
+        Trigger::Once(once) => format!("once at {}", once.at),
+    }
+}

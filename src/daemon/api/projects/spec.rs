@@ -1,0 +1,176 @@
+//! Checks what a client wants a project to be, and turns it into the state that a release stores: images are
+//! pinned, and secrets encrypted.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Display;
+use std::str::FromStr;
+
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use futures_util::future::try_join_all;
+
+use crate::admin::api::{ApiError, ComponentSpec, ProjectSpec};
+use crate::daemon::api::{ApiContext, change};
+use crate::daemon::registry::image_digest::pin;
+use crate::daemon::registry::rows::Rows as _;
+use crate::daemon::registry::rows::releases::{Content, SettingRow, Wanted};
+use crate::daemon::registry::rows::settings::{Setting, SettingRows};
+use crate::daemon::registry::workers;
+use crate::id::{ComponentName, ProjectName, SourceName};
+use crate::model::cfg::CfgKey;
+use crate::model::component::{Kind, Workload};
+use crate::model::{Component, Source};
+use crate::rollout::release::circle;
+
+/// The most components in a project. The largest of 98 real compose files has 57 services.
+const COMPONENTS_MAX: usize = 200;
+
+fn parsed<T: FromStr<Err: Display>>(what: &str, text: &str) -> Result<T, ApiError> {
+    let wrong = |error| ApiError::invalid(format!("{what}: {text:.80} {error}"));
+    text.parse().map_err(wrong)
+}
+
+impl ApiContext {
+    /// Also returns the images that no registry has.
+    pub(super) async fn check_spec(
+        &self,
+        project: &ProjectName,
+        spec: ProjectSpec,
+    ) -> Result<(Content, Vec<String>), ApiError> {
+        if !(1..=COMPONENTS_MAX).contains(&spec.components.len()) {
+            let count = spec.components.len();
+            return Err(ApiError::invalid(format!(
+                "components: project {project} has {count}; allowed: 1 to {COMPONENTS_MAX}"
+            )));
+        }
+        let checked = spec.components.into_iter().map(async |(name, spec)| {
+            let name: ComponentName = parsed("components", &name)?;
+            Ok::<_, ApiError>((self.check_component(&name, spec).await?, name))
+        });
+        let (mut content, mut unresolved) = (Content::default(), BTreeSet::new());
+        for ((wanted, image), name) in try_join_all(checked).await? {
+            content.components.insert(name, wanted);
+            unresolved.extend(image);
+        }
+        let after = content.components.iter();
+        let after = BTreeMap::from_iter(after.map(|(name, one)| (name.clone(), one.after.clone())));
+        if let Some(other) = after
+            .values()
+            .flatten()
+            .find(|one| !after.contains_key(*one))
+        {
+            return Err(ApiError::invalid(format!(
+                "after: {other} is no component of the project"
+            )));
+        }
+        if let Some(names) = circle(&after) {
+            let names = Vec::from_iter(names.iter().map(ComponentName::as_str)).join(", ");
+            return Err(ApiError::invalid(format!(
+                "after: {names} wait for each other"
+            )));
+        }
+        for (name, doc) in spec.sources {
+            let name: SourceName = parsed("sources", &name)?;
+            let source = Source::parse(&name, &doc);
+            let source =
+                source.map_err(|invalid| ApiError::fields(&format!("source {name}"), invalid))?;
+            let wanted = content.components.get(&source.component);
+            if wanted
+                .is_none_or(|wanted| wanted.doc.get("kind").is_some_and(|kind| kind == "worker"))
+            {
+                return Err(ApiError::invalid(format!(
+                    "source {name}: {} is a worker, or no component of the project",
+                    source.component
+                )));
+            }
+            content.sources.insert(name, source.to_doc());
+        }
+        for (volume, digest) in spec.seeds {
+            content.seeds.insert(volume, parsed("seeds", &digest)?);
+        }
+        content.host = spec.host;
+        Ok((content, Vec::from_iter(unresolved)))
+    }
+
+    /// Also returns its image if no registry has that.
+    async fn check_component(
+        &self,
+        name: &ComponentName,
+        spec: ComponentSpec,
+    ) -> Result<(Wanted, Option<String>), ApiError> {
+        let mut doc = spec.definition;
+        if let Some(before) = self.catalog.read().component(name) {
+            before.value.unmask(&mut doc);
+        }
+        let (doc, unpinned) = pin(&self.runtime, &self.catalog, name, doc).await;
+        let component = Component::parse(name, &doc)
+            .map_err(|invalid| ApiError::fields(&format!("component {name}"), invalid))?;
+        if spec.runs && component.kind != Kind::Job {
+            return Err(ApiError::invalid(format!(
+                "runs: component {name} is no job"
+            )));
+        }
+        let mut canonical = component.to_doc();
+        if workers::says_kind(&doc) {
+            canonical["kind"] = serde_json::json!(component.kind);
+        }
+        let mut wanted = Wanted {
+            service: spec.service,
+            doc: canonical,
+            after: spec
+                .after
+                .iter()
+                .map(|one| parsed("after", one))
+                .collect::<Result<_, _>>()?,
+            runs: spec.runs,
+            settings: BTreeMap::new(),
+        };
+        for (setting, value) in spec.secrets {
+            let key = CfgKey {
+                component: Some(name.clone()),
+                name: parsed("secrets", &setting)?,
+            };
+            wanted
+                .settings
+                .insert(setting, self.secret_row(&key, value)?);
+        }
+        let image = match (&component.workload, unpinned) {
+            (Workload::Image(image), Some(unpinned)) if !unpinned.is_kept => {
+                Some(image.reference.clone())
+            }
+            (Workload::Image(_) | Workload::Command(_), _) => None,
+        };
+        Ok((wanted, image))
+    }
+
+    /// The row that is in force if it has this value, so that no instance is replaced for it.
+    fn secret_row(&self, key: &CfgKey, value: Option<String>) -> Result<SettingRow, ApiError> {
+        let current = self
+            .catalog
+            .read()
+            .settings
+            .get(key)
+            .and_then(Setting::row)
+            .cloned();
+        let Some(value) = value else {
+            let missing = || {
+                let hint = format!(
+                    "`maelctl cfg put {} --secret --file -` sets it",
+                    key.flags()
+                );
+                ApiError::invalid(format!("{key} has no value, and the cluster has none"))
+                    .hint(hint)
+            };
+            return current.as_ref().map(SettingRow::from).ok_or_else(missing);
+        };
+        let value = BASE64_STANDARD.decode(value);
+        let value =
+            value.map_err(|_| ApiError::invalid(format!("secrets: {key} is not base64")))?;
+        let place = SettingRows::key(&key.row_name()).map_err(change::refusal)?;
+        let is_same =
+            |row: &_| self.catalog.cluster_key.decrypt(&place, row).as_ref() == Ok(&value);
+        match current.filter(is_same) {
+            Some(row) => Ok((&row).into()),
+            None => Ok((&self.setting_row(key, &value, true)?.0).into()),
+        }
+    }
+}

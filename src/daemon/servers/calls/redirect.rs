@@ -1,0 +1,45 @@
+//! The one rule in the network namespace of a container that sends connections to any port of its names
+//! to one port. With that rule the node need not know the ports of a callee, and a caller may listen on
+//! the same port as its callee.
+//!
+//! The rule ends with the container. The firewall of the machine is never changed.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::fd::AsFd as _;
+use std::os::unix::fs::MetadataExt as _;
+use std::process::{Command, Stdio};
+
+use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
+
+use crate::runtime::names::{CALL_PORT, CONTAINER_RANGE};
+
+/// Adds the rule in the network of a process. It needs root, and `iptables`, as Docker does.
+pub(super) async fn add(pid: i32) -> io::Result<()> {
+    let (done, result) = tokio::sync::oneshot::channel();
+    // A thread of its own, because it stays in that network.
+    let thread = std::thread::Builder::new().name("redirect".to_owned());
+    thread.spawn(move || done.send(run(pid)))?;
+    result.await.map_err(io::Error::other)?
+}
+
+fn run(pid: i32) -> io::Result<()> {
+    let network = File::open(format!("/proc/{pid}/ns/net"))?;
+    if network.metadata()?.ino() == fs::metadata("/proc/self/ns/net")?.ino() {
+        return Err(io::Error::other("it has no network of its own"));
+    }
+    move_into_link_name_space(network.as_fd(), Some(LinkNameSpaceType::Network))?;
+    let path = std::env::var("PATH").unwrap_or_default();
+    let mut iptables = Command::new("iptables");
+    iptables.env("PATH", format!("{path}:/usr/sbin:/sbin"));
+    iptables.args(["--wait", "10", "-t", "nat", "-A", "OUTPUT", "-p", "tcp"]);
+    iptables.args(["-d", CONTAINER_RANGE, "-j", "DNAT", "--to-destination"]);
+    iptables.arg(format!(":{CALL_PORT}")).stdin(Stdio::null());
+    let failed = |why: &str| io::Error::other(format!("iptables: {}", why.trim()));
+    let ended = iptables.output();
+    let ended = ended.map_err(|error| failed(&error.to_string()))?;
+    match ended.status.success() {
+        true => Ok(()),
+        false => Err(failed(&String::from_utf8_lossy(&ended.stderr))),
+    }
+}

@@ -1,0 +1,116 @@
+//! The event sources `tcp`: every node listens on their ports, and passes the connections on to their
+//! components.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, PoisonError};
+use std::time::Duration;
+
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::Semaphore;
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+use super::{accept, pass_on};
+use crate::daemon::listeners::SourcePorts;
+use crate::daemon::node::Services;
+use crate::failure::Failure;
+use crate::model::Source;
+use crate::model::event_kind::EventKind;
+use crate::model::source::Trigger;
+use crate::proxy::tcp;
+use crate::runtime::names;
+use crate::source::event_sender::Components as _;
+use crate::telemetry;
+use crate::timeline::Subject;
+
+/// The most open connections of one source on one node, as for HTTP; more wait in the backlog.
+const CONNECTIONS_MAX: usize = 10_000;
+
+/// How often a port is tried again that could not be opened.
+const RETRY: Duration = Duration::from_secs(1);
+
+/// Follows the sources until `stop`.
+pub(super) async fn serve(services: Arc<Services>, ports: SourcePorts, stop: CancellationToken) {
+    let mut changes = services.catalog.changes();
+    let mut serving: BTreeMap<u16, (Arc<Source>, DropGuard)> = BTreeMap::new();
+    loop {
+        let wanted = services.catalog.read().sources.tcp();
+        serving.retain(|port, (source, _)| wanted.get(port) == Some(source));
+        ports.retain(|port| wanted.contains_key(&port));
+        let mut problems = BTreeMap::new();
+        for (port, source) in wanted {
+            if serving.contains_key(&port) {
+                continue;
+            }
+            match ports.open(port) {
+                Ok(socket) => {
+                    let ends = stop.child_token();
+                    serving.insert(port, (Arc::clone(&source), ends.clone().drop_guard()));
+                    let listen = listen(Arc::clone(&services), socket, source);
+                    telemetry::spawn("tcp source", ends.run_until_cancelled_owned(listen));
+                }
+                Err(error) => {
+                    let text = format!("this node cannot listen on port {port}: {error}");
+                    problems.insert(source.name.clone(), text);
+                }
+            }
+        }
+        let has_problems = !problems.is_empty();
+        {
+            let known = services.tcp_problems.lock();
+            let mut known = known.unwrap_or_else(PoisonError::into_inner);
+            for (name, text) in problems
+                .iter()
+                .filter(|(name, _)| !known.contains_key(name))
+            {
+                let subject = Subject::Source(name.to_string());
+                (services.event_log).note(EventKind::Failed, subject, None, text);
+            }
+            *known = problems;
+        }
+        tokio::select! {
+            biased;
+            () = stop.cancelled() => return,
+            // The sender lives as long as the catalog.
+            _ = changes.changed() => {}
+            () = tokio::time::sleep(RETRY), if has_problems => {}
+        }
+    }
+}
+
+async fn listen(services: Arc<Services>, socket: TcpListener, source: Arc<Source>) {
+    let Trigger::Tcp(settings) = &source.trigger else {
+        return;
+    };
+    let port = settings.port.map(u16::from);
+    let has_told = Arc::new(AtomicBool::new(false));
+    let serve = |mut stream: TcpStream, _, place| {
+        // A program has called a name at this port, which this source has on every address.
+        if stream
+            .local_addr()
+            .is_ok_and(|local| names::is_name(&local))
+        {
+            return tcp::set_reset(&stream, true);
+        }
+        let (services, component) = (Arc::clone(&services), source.component.clone());
+        let (name, has_told) = (source.name.clone(), Arc::clone(&has_told));
+        telemetry::spawn("tcp connection", async move {
+            let passed = match services.catalog.live(&component) {
+                Some(live) => pass_on(&services.forwarder, &mut stream, live, port).await,
+                None => Err(Failure::NoComponent(component)),
+            };
+            // Only the first of several failures in a row: anybody can connect.
+            let is_news = !has_told.swap(passed.is_err(), Ordering::Relaxed);
+            if let Err(failure) = passed {
+                tcp::set_reset(&stream, true);
+                if is_news {
+                    let text = format!("a connection was reset: {failure}");
+                    let subject = Subject::Source(name.to_string());
+                    (services.event_log).note(EventKind::Failed, subject, None, &text);
+                }
+            }
+            drop(place);
+        });
+    };
+    accept(&socket, &Arc::new(Semaphore::new(CONNECTIONS_MAX)), serve).await;
+}
