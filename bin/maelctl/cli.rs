@@ -7,14 +7,12 @@ use maelstrom::admin::api::Expect;
 use maelstrom::admin::client::Target;
 
 use crate::commands::Command;
+use crate::contexts::Contexts;
 use crate::exit::Failure;
-
-/// The node of this machine: the socket of the installed package, or the port of a node that was
-/// started by hand.
-pub(crate) const NODE: &str = "unix:/run/maelstrom/maelstrom.sock,http://127.0.0.1:8374";
 
 const EXAMPLES: &str = "\
 Examples:
+  maelctl apply -f compose.yaml
   maelctl comp put hello --command '/usr/local/bin/hello --fast'
   maelctl es put hello --component hello --http-host hello.example
   maelctl ps
@@ -43,10 +41,19 @@ pub(crate) struct Cli {
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Global options")]
 pub(crate) struct Global {
-    /// The node to connect to: http://HOST:PORT or unix:/PATH. Several are separated by commas, and
-    /// the first one that accepts the connection is used
-    #[arg(long, global = true, env = "MAEL_NODE", value_name = "URL", default_value = NODE, value_delimiter = ',')]
+    /// The node to connect to: ssh://USER@HOST, http://HOST:PORT or unix:/PATH. Several are separated by
+    /// commas, and the first one that answers is used [default: those of the current context]
+    #[arg(
+        long,
+        global = true,
+        env = "MAEL_NODE",
+        value_name = "URL",
+        value_delimiter = ','
+    )]
     pub(crate) node: Vec<Target>,
+    /// Use the nodes of this context, in place of --node and the current context
+    #[arg(long, global = true, value_name = "NAME")]
+    pub(crate) context: Option<String>,
     /// API token; no node asks for one yet
     #[arg(
         long,
@@ -72,6 +79,15 @@ pub(crate) struct Global {
     /// Print without colours; also if NO_COLOR is set or stdout is not a terminal
     #[arg(long, global = true)]
     pub(crate) no_color: bool,
+}
+
+impl Global {
+    pub(crate) fn nodes(&self) -> Result<Vec<Target>, Failure> {
+        match self.node.is_empty() || self.context.is_some() {
+            true => Contexts::read()?.nodes(self.context.as_deref()),
+            false => Ok(self.node.clone()),
+        }
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, ValueEnum)]
@@ -142,6 +158,7 @@ pub(crate) fn without_global_options(mut error: clap::Error) -> clap::Error {
         let mut usage = usage.to_string();
         for option in [
             " --node <URL>",
+            " --context <NAME>",
             " --token <TOKEN>",
             " --output <FORMAT>",
             " --no-headers",
@@ -228,11 +245,11 @@ mod tests {
             "http://localhost",
             "-o",
             "json",
-            "logs",
+            "invoke",
         ];
         let error = Cli::try_parse_from(words).expect_err("a name is missing");
         let text = without_global_options(error).to_string();
-        assert!(text.contains("Usage: maelctl logs <NAME>\n"), "{text}");
+        assert!(text.contains("Usage: maelctl invoke <NAME>\n"), "{text}");
     }
 
     #[test]

@@ -3,33 +3,56 @@
 //! A new command is a new file and one line in each of the lists here.
 
 use clap::Subcommand;
+use maelstrom::admin::client::{DIAL_COMMAND, serve_stdio};
 
 use crate::context::Context;
 use crate::exit::Failure;
 
+mod alert;
+mod apply;
 mod backup;
 mod cfg;
 mod comp;
 mod completions;
+mod context;
 mod cron;
 mod es;
 mod events;
+mod exec;
 mod explain;
 mod help;
 mod invoke;
 mod logs;
 mod node;
+mod port_forward;
+mod project;
 mod ps;
 mod queue;
 mod restart;
 mod run;
 mod scale;
 mod stop;
+mod top;
+mod ui;
 mod version;
 mod volume;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
+    /// Run a project from its compose file: show the plan, and carry it out
+    #[command(alias = "up")]
+    Apply(apply::Apply),
+    /// Show what `apply` would change
+    Diff(apply::Diff),
+    /// Remove the project of a compose file
+    #[command(alias = "down")]
+    Delete(apply::Delete),
+    /// Projects: list them, follow a release, and undo it
+    #[command(subcommand, alias = "projects")]
+    Project(project::Project),
+    /// Print a project as a compose file, without its secrets
+    #[command(before_help = "Examples:\n  maelctl export shop > compose.yaml\n")]
+    Export(project::Name),
     /// Components: deploy, list, change and remove them
     #[command(subcommand, alias = "component", alias = "components")]
     Comp(comp::Comp),
@@ -48,12 +71,20 @@ pub(crate) enum Command {
     /// Nodes: list, drain and remove them
     #[command(subcommand, alias = "nodes")]
     Node(node::Node),
-    /// Volumes: see where the data of components are, and remove them
+    /// Volumes: see where the data of components are, move them, and remove them
     #[command(subcommand, alias = "volumes")]
     Volume(volume::Volume),
+    /// Alerts: get a message when something is wrong, and when it is over
+    #[command(subcommand, alias = "alerts")]
+    Alert(alert::Alert),
     /// Explain why a component runs where it does
     #[command(subcommand)]
     Explain(explain::Explain),
+    /// Open the page: whether all is green, what is slow, and what happened
+    #[command(alias = "dashboard")]
+    Ui(ui::Args),
+    /// Watch problems, nodes, components, schedules and queues in the terminal
+    Top(top::Args),
     /// List instances
     Ps(ps::Args),
     /// Replace the instances of components with new ones
@@ -64,7 +95,7 @@ pub(crate) enum Command {
     Stop(stop::Stop),
     /// Start components that were stopped
     Start(stop::Start),
-    /// Print the logs of a component
+    /// Print or search the logs of components
     Logs(logs::Args),
     /// Save what the cluster knows to a file, without the data of volumes
     Backup(backup::Args),
@@ -74,6 +105,16 @@ pub(crate) enum Command {
     Invoke(Box<invoke::Args>),
     /// Run a job, print its output and end with its exit code
     Run(run::Args),
+    /// Run a command or a shell in an instance
+    Exec(exec::Args),
+    /// Forward a port of this machine to a component
+    PortForward(port_forward::Args),
+    /// Contexts: the clusters that this machine talks to, usually over ssh
+    #[command(subcommand, alias = "contexts")]
+    Context(context::Command),
+    /// Connects standard input and output to the node, for `--node ssh://...`
+    #[command(name = DIAL_COMMAND, hide = true, before_help = "Examples:\n  maelctl dial-stdio\n")]
+    DialStdio,
     /// Print a completion script for your shell
     Completions(completions::Args),
     /// Print the versions of maelctl and the node
@@ -85,8 +126,25 @@ pub(crate) enum Command {
     Help(help::Args),
 }
 
+impl Command {
+    /// Whether it must work whatever the current context is.
+    pub(crate) fn ignores_context(&self) -> bool {
+        matches!(
+            self,
+            Self::Context(_) | Self::DialStdio | Self::Help(_) | Self::Completions(_)
+        )
+    }
+}
+
 pub(crate) async fn run(command: Command, context: &Context) -> Result<(), Failure> {
     match command {
+        Command::Apply(args) => apply::apply(args, context).await,
+        Command::Diff(args) => apply::diff(args, context).await,
+        Command::Delete(args) => apply::delete(args, context).await,
+        Command::Project(command) => project::run(command, context).await,
+        Command::Export(which) => project::export(&which, context).await,
+        Command::Context(command) => context::run(command, context).await,
+        Command::DialStdio => Ok(serve_stdio(&context.client).await?),
         Command::Comp(command) => comp::run(command, context).await,
         Command::Es(command) => es::run(command, context).await,
         Command::Cron(command) => cron::run(command, context).await,
@@ -94,7 +152,10 @@ pub(crate) async fn run(command: Command, context: &Context) -> Result<(), Failu
         Command::Queue(command) => queue::run(command, context).await,
         Command::Node(command) => node::run(command, context).await,
         Command::Volume(command) => volume::run(command, context).await,
+        Command::Alert(command) => alert::run(command, context).await,
         Command::Explain(command) => explain::run(command, context).await,
+        Command::Ui(args) => ui::run(args, context).await,
+        Command::Top(args) => top::run(&args, context).await,
         Command::Ps(args) => ps::run(&args, context).await,
         Command::Restart(args) => restart::run(&args, context).await,
         Command::Scale(args) => scale::run(&args, context).await,
@@ -105,6 +166,8 @@ pub(crate) async fn run(command: Command, context: &Context) -> Result<(), Failu
         Command::Events(args) => events::run(args, context).await,
         Command::Invoke(args) => invoke::run(*args, context).await,
         Command::Run(args) => run::run(args, context).await,
+        Command::Exec(args) => exec::run(args, context).await,
+        Command::PortForward(args) => port_forward::run(args, context).await,
         Command::Completions(args) => completions::run(&args, context),
         Command::Version => version::run(context).await,
         Command::Help(args) => help::run(&args, context),

@@ -7,7 +7,7 @@ use std::io::{self, IsTerminal as _, Write as _};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use maelstrom::admin::api::{List, PutAnswer};
-use maelstrom::admin::client::{Client, ClientError};
+use maelstrom::admin::client::{Client, ClientError, Target};
 use maelstrom::model::terminal::sanitized;
 use maelstrom::time::Wall;
 use serde::Serialize;
@@ -24,7 +24,7 @@ pub(crate) struct Context {
     pub(crate) client: Client,
     pub(crate) format: Format,
     pub(crate) terminal: bool,
-    style: Style,
+    pub(crate) style: Style,
     /// When the command was started.
     pub(crate) now: Wall,
 }
@@ -34,15 +34,15 @@ impl Context {
         clippy::disallowed_methods,
         reason = "ages are shown relative to when the command was typed"
     )]
-    pub(crate) fn new(global: &Global) -> Result<Self, Failure> {
+    pub(crate) fn new(global: &Global, nodes: Vec<Target>) -> Result<Self, Failure> {
         let now = SystemTime::now()
             .duration_since(UNIX_EPOCH)
             .unwrap_or_default();
         let terminal = io::stdout().is_terminal();
         let set = |name: &str| std::env::var_os(name).is_some_and(|value| !value.is_empty());
-        let dumb = std::env::var_os("TERM").is_some_and(|term| term == "dumb");
+        let dumb = crate::terminal::is_dumb();
         Ok(Self {
-            client: Client::new(global.node.clone(), global.token.as_deref())?
+            client: Client::new(nodes, global.token.as_deref())?
                 // Unique in a cluster, as nobody starts two commands with one number in a nanosecond.
                 .with_call(
                     format!("{}-{}", std::process::id(), now.as_nanos())

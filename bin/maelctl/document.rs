@@ -17,9 +17,12 @@ use crate::input;
 /// Returns the name of an element of a list.
 type NameOf = fn(&Value) -> Option<&str>;
 
-/// The lists whose flags change single elements, and what names an element: the setting of `cfg`, the
-/// target of a volume, the label of a constraint.
-const NAMED: [(&str, NameOf); 3] = [
+/// The lists whose flags change single elements, and what names an element: the host name in `uses`, the
+/// setting of `cfg`, the target of a volume, the label of a constraint.
+const NAMED: [(&str, NameOf); 5] = [
+    ("uses", |item| item.as_str()?.split(['=', ':']).next()),
+    // A port has no name, and the node ignores one that is given twice.
+    ("expose", |_| None),
     ("cfg", |item| match item.as_str() {
         Some(text) => text.split('=').next(),
         None => item["name"].as_str(),
@@ -213,7 +216,11 @@ fn add(list: &mut Value, items: Value, name: NameOf) {
         }
     };
     let Value::Array(items) = items else { return };
-    let is_kept = |old: &Value| items.iter().all(|item| name(item) != name(old));
+    let is_kept = |old: &Value| {
+        items
+            .iter()
+            .all(|item| name(item).is_none() || name(item) != name(old))
+    };
     let kept: Vec<Value> = before.into_iter().filter(is_kept).collect();
     *list = kept.into_iter().chain(items).collect();
 }

@@ -3,7 +3,7 @@
 use std::io::Write as _;
 use std::process::ExitCode;
 
-use maelstrom::admin::client::ClientError;
+use maelstrom::admin::client::{ClientError, Target};
 use maelstrom::admin::{ApiError, Code};
 use maelstrom::model::terminal::sanitized;
 use serde::Serialize;
@@ -160,6 +160,14 @@ impl Failure {
 impl From<ClientError> for Failure {
     fn from(error: ClientError) -> Self {
         match error {
+            ClientError::Unreachable { target: target @ Target::Ssh { .. }, source } => {
+                match source.kind() == std::io::ErrorKind::PermissionDenied {
+                    true => Self::new(Exit::Auth, format!("node {target}: the user there is not in the group maelstrom"))
+                        .hint("run this on the server: `sudo usermod -aG maelstrom $USER`"),
+                    false => Self::new(Exit::Unreachable, format!("node {target} cannot be reached: {source}"))
+                        .hint("`ssh HOST maelctl version` must work from this machine"),
+                }
+            }
             error @ ClientError::Unreachable { .. } if error.is_denied() => {
                 Self::new(Exit::Auth, format!("{error}: no permission to open its socket"))
                     .hint("join the group: `sudo usermod -aG maelstrom $USER`, then log in again; or use sudo")

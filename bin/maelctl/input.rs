@@ -1,5 +1,6 @@
 //! Reads what the command line names: a file, or stdin as `-`.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Read};
 
@@ -21,4 +22,11 @@ pub(crate) fn read(path: &str, max: usize) -> Result<Vec<u8>, Failure> {
         return Err(failed(format!("{name} is larger than {max} bytes")));
     }
     Ok(bytes)
+}
+
+/// The variables of the shell that are text.
+pub(crate) fn environment() -> BTreeMap<String, String> {
+    let all = std::env::vars_os();
+    all.filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()))
+        .collect()
 }

@@ -9,12 +9,15 @@ use clap::{CommandFactory as _, Parser as _};
 mod cli;
 mod commands;
 mod context;
+mod contexts;
 mod document;
 mod exit;
 mod input;
 mod interrupt;
+mod moment;
 mod names;
 mod output;
+mod terminal;
 mod wait;
 
 use cli::Cli;
@@ -44,7 +47,11 @@ fn main() -> ExitCode {
         }
     };
     let done = runtime.block_on(async {
-        let context = Context::new(&cli.global)?;
+        let nodes = match cli.command.ignores_context() && cli.global.node.is_empty() {
+            true => contexts::Contexts::default().nodes(None)?,
+            false => cli.global.nodes()?,
+        };
+        let context = Context::new(&cli.global, nodes)?;
         commands::run(cli.command, &context).await
     });
     // Do not wait for a DNS lookup that still runs in the background.

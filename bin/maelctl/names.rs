@@ -7,6 +7,8 @@ use clap_complete::engine::{ArgValueCandidates, CompletionCandidate};
 use maelstrom::admin::api::List;
 use maelstrom::admin::client::{Client, ClientError, Target};
 
+use crate::contexts::Contexts;
+
 /// The variable with which a shell requests completions.
 pub(crate) const VARIABLE: &str = "MAELCTL_COMPLETE";
 
@@ -17,12 +19,20 @@ pub(crate) fn components() -> ArgValueCandidates {
     names(Client::components, |component| component.name)
 }
 
+pub(crate) fn projects() -> ArgValueCandidates {
+    names(Client::projects, |project| project.name)
+}
+
 pub(crate) fn sources() -> ArgValueCandidates {
     names(Client::sources, |source| source.name)
 }
 
 pub(crate) fn settings() -> ArgValueCandidates {
     names(Client::settings, |setting| setting.name)
+}
+
+pub(crate) fn alerts() -> ArgValueCandidates {
+    names(Client::alerts, |alert| alert.name)
 }
 
 pub(crate) fn nodes() -> ArgValueCandidates {
@@ -56,9 +66,13 @@ fn names<T: 'static>(
 
 fn ask<T>(list: impl AsyncFn(&Client) -> Result<List<T>, ClientError>) -> Option<Vec<T>> {
     // The command line is not parsed during completion, so `--node` has no effect here.
-    let node = std::env::var("MAEL_NODE").unwrap_or_else(|_| crate::cli::NODE.to_owned());
     let token = std::env::var("MAEL_TOKEN").ok();
-    let targets: Option<Vec<Target>> = node.split(',').map(|target| target.parse().ok()).collect();
+    let targets: Option<Vec<Target>> = match std::env::var("MAEL_NODE") {
+        Ok(nodes) => nodes.split(',').map(|target| target.parse().ok()).collect(),
+        Err(_) => Contexts::read().and_then(|all| all.nodes(None)).ok(),
+    };
+    // A login takes too long, and may ask for a password.
+    let targets = targets.filter(|all| !all.iter().any(|one| matches!(one, Target::Ssh { .. })));
     let client = Client::new(targets?, token.as_deref()).ok()?;
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()

@@ -1,26 +1,26 @@
 //! `maelctl events`: prints what happened in the cluster.
 
-use std::time::Duration;
-
 use maelstrom::admin::api::{EVENTS_MAX, EventQuery, EventView, List};
 use maelstrom::id::{ComponentName, NodeName};
 use maelstrom::model::terminal::sanitized;
 
-use crate::cli::{self, Format};
+use crate::cli::Format;
 use crate::context::Context;
 use crate::exit::Failure;
+use crate::moment::{self, Moment};
 use crate::names;
 
 const EXAMPLES: &str = "\
 Examples:
   maelctl events --since 10m
+  maelctl events --since 'yesterday 14:00' --until 'yesterday 14:10'
   maelctl events -f --component hello
   maelctl events --on n2 -o wide
   maelctl events -f -o json | jq -r .text
 ";
 
 const AFTER: &str = "\
-    Each node keeps its last 512 entries in memory, and has copies of the entries of all other nodes.";
+    Nodes keep events as long as logs, by default for 7 days. With --since or --until, all nodes are asked.";
 
 #[derive(Debug, clap::Args)]
 #[command(before_help = EXAMPLES, after_help = AFTER)]
@@ -34,9 +34,12 @@ pub(crate) struct Args {
     /// Only entries from or about this node, by name or ID
     #[arg(long, value_name = "NODE", add = names::nodes())]
     on: Option<NodeName>,
-    /// Only entries that are newer than this, such as 10m
-    #[arg(long, value_name = "DURATION", value_parser = cli::duration)]
-    since: Option<Duration>,
+    /// Only entries from this time on: 10m, 14:05, "yesterday 14:05", "2026-01-31 14:05" or RFC 3339
+    #[arg(long, value_name = "TIME")]
+    since: Option<Moment>,
+    /// Only entries up to this time
+    #[arg(long, value_name = "TIME", conflicts_with = "follow")]
+    until: Option<Moment>,
     /// Number of entries, the newest ones [default: 100; with --since all]
     #[arg(short = 'n', long, value_name = "ENTRIES", value_parser = clap::value_parser!(u32).range(0..=i64::from(EVENTS_MAX)))]
     tail: Option<u32>,
@@ -51,6 +54,7 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
         component,
         on,
         since,
+        until,
         tail,
     } = args;
     if follow && context.format == Format::Yaml {
@@ -59,12 +63,14 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
                 .hint("use -o json, which prints one object per line"),
         );
     }
-    let since_ms = since.map(|since| u64::try_from(since.as_millis()).unwrap_or(u64::MAX));
+    let (since, until) = moment::range(since, until, context.now)?;
     let tail = tail.or_else(|| since.is_none().then_some(TAIL));
     let query = EventQuery {
         component,
         node: on,
-        since_ms,
+        since_ms: None,
+        since,
+        until,
         tail,
         follow,
     };
@@ -72,7 +78,10 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
     if !follow {
         let mut list = List::new(Vec::new());
         while let Some(event) = events.next().await? {
-            list.items.push(event);
+            match event.kind.as_str() {
+                "gap" => context.say(&sanitized(&event.text)),
+                _ => list.items.push(event),
+            }
         }
         let table = context
             .table(&list.items, |event| &event.subject)
@@ -82,9 +91,7 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
             .column("KIND", |event| &event.kind)
             .column("SUBJECT", subject)
             .column("WHY", |event| &event.text);
-        let empty =
-            "no events; the nodes keep only the newest ones, and lose them when all nodes stop";
-        return context.list(&list, &table, empty);
+        return context.list(&list, &table, "no events");
     }
     while let Some(event) = events.next().await? {
         context.stream(&event, sanitized(&event.subject), line(&event))?;

@@ -1,4 +1,4 @@
-//! `maelctl logs`: prints the output of a component.
+//! `maelctl logs`: prints and searches the output of components, and their access logs.
 
 use std::borrow::Cow;
 
@@ -9,12 +9,17 @@ use maelstrom::model::terminal::sanitized;
 use crate::cli::{self, Format};
 use crate::context::Context;
 use crate::exit::{Exit, Failure};
+use crate::moment::{self, Moment};
 use crate::names;
 
 const EXAMPLES: &str = "\
 Examples:
   maelctl logs hello
   maelctl logs -f -n 0 hello
+  maelctl logs web db --since 'yesterday 14:00' --until 'yesterday 14:10'
+  maelctl logs --since 2d --grep '(?i)error|timeout'
+  maelctl logs --run nightly/2026-11-28T02:00:00Z
+  maelctl logs hello --access --since 1d | goaccess --log-format=COMBINED -
   maelctl logs hello --stream stderr --raw
   maelctl logs hello -o json | jq -r .text
 ";
@@ -22,15 +27,30 @@ Examples:
 #[derive(Debug, clap::Args)]
 #[command(before_help = EXAMPLES)]
 pub(crate) struct Args {
-    /// Name of the component
-    #[arg(value_parser = cli::name, add = names::components())]
-    name: String,
+    /// Names of components [default: all]
+    #[arg(value_name = "NAME", value_parser = cli::name, add = names::components())]
+    names: Vec<String>,
     /// Keep printing new lines
     #[arg(short, long)]
     follow: bool,
-    /// Number of lines, the newest ones
-    #[arg(short = 'n', long, value_name = "LINES", default_value_t = 100, value_parser = clap::value_parser!(u32).range(0..=i64::from(TAIL_MAX)))]
-    tail: u32,
+    /// Only lines from this time on: 10m, 14:05, "yesterday 14:05", "2026-01-31 14:05" or RFC 3339
+    #[arg(long, value_name = "TIME")]
+    since: Option<Moment>,
+    /// Only lines up to this time
+    #[arg(long, value_name = "TIME", conflicts_with = "follow")]
+    until: Option<Moment>,
+    /// Only lines that match this regular expression, each with its whole stack trace
+    #[arg(long, value_name = "REGEX", allow_hyphen_values = true)]
+    grep: Option<String>,
+    /// Only lines of this run of a schedule, as `maelctl cron history NAME -o name` prints it
+    #[arg(long, value_name = "ID")]
+    run: Option<String>,
+    /// Print the access log instead, which `comp put --access-log` switches on
+    #[arg(long, conflicts_with_all = ["stream", "instance", "run"])]
+    access: bool,
+    /// Number of lines, the newest ones [default: 100; with --since or --run 100000]
+    #[arg(short = 'n', long, value_name = "LINES", value_parser = clap::value_parser!(u32).range(0..=i64::from(TAIL_MAX)))]
+    tail: Option<u32>,
     /// Only lines of this instance
     #[arg(long, value_name = "ID", add = names::instances())]
     instance: Option<InstanceId>,
@@ -50,42 +70,60 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
         return Err(Failure::usage("this command does not support -o yaml")
             .hint("use -o json, which prints one object per line"));
     }
-    let Args {
-        name,
-        follow,
-        tail,
-        instance,
-        stream,
-        timestamps,
-        raw,
-    } = args;
+    let (since, until) = moment::range(args.since, args.until, context.now)?;
     let query = LogQuery {
-        tail: Some(tail),
-        follow,
-        instance,
-        stream,
+        components: Some(args.names.join(",")),
+        since,
+        until,
+        grep: args.grep,
+        run: args.run,
+        tail: args.tail,
+        follow: args.follow,
+        instance: args.instance,
+        stream: args
+            .stream
+            .or_else(|| args.access.then(|| "access".to_owned())),
     };
-    let mut lines = context.client.logs(&name, &query).await?;
-    let (mut none, mut partial) = (true, false);
+    let mut lines = context.client.all_logs(&query).await?;
+    let (mut count, mut partial) = (0, false);
     while let Some(line) = lines.next().await? {
-        if line.missing {
-            partial = true;
+        partial |= line.missing;
+        // Programs read an access log, so it gets no other lines.
+        if line.missing || (line.stream == "system" && line.instance.is_empty()) {
             context.say(&line.text);
             continue;
         }
-        none = false;
-        let text = text(&line, raw, timestamps, context);
+        count += 1;
+        let text = text(&line, args.raw, args.timestamps, context);
         context.stream(&line, &text, &text)?;
     }
-    if follow {
+    if args.follow {
         context.say("the node closed the connection");
-    } else if none {
-        context.say(&format!("no log lines for component {name}"));
+    } else if count == 0 {
+        context.say(&nothing(&args.names, args.access));
+    } else if count == TAIL_MAX && args.tail.is_none() {
+        context.say(&format!(
+            "these are the last {TAIL_MAX} lines; --until shows earlier ones"
+        ));
     }
     if partial {
         Err(Failure::silent(Exit::Partial))
     } else {
         Ok(())
+    }
+}
+
+fn nothing(names: &[String], access: bool) -> String {
+    let of = match names {
+        [] => String::new(),
+        [name] => format!(" for component {name}"),
+        names => format!(" for components {}", names.join(", ")),
+    };
+    match access {
+        true => format!(
+            "no log lines{of}; `maelctl comp set NAME --access-log combined` switches an access log on"
+        ),
+        false => format!("no log lines{of}"),
     }
 }
 
@@ -104,6 +142,9 @@ fn text(line: &LogLine, raw: bool, timestamps: bool, context: &Context) -> Strin
     } else {
         String::new()
     };
+    if line.stream == "access" {
+        return format!("{at}{text}");
+    }
     let mark = if line.stream == "system" { '*' } else { '|' };
     format!("{at}{} {} {mark} {text}", line.node, line.instance)
 }

@@ -28,7 +28,7 @@ waits for it; Ctrl-C again leaves at once.
 ";
 
 /// The exit code for all failures that are not those of the job, as with `docker run`.
-const OWN_FAILURE: u8 = 125;
+pub(super) const OWN_FAILURE: u8 = 125;
 
 /// How often to ask for the exit code after the connection was lost, and how many failures are too
 /// many: a job without a caller is ended after 15 seconds.

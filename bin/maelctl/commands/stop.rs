@@ -49,7 +49,7 @@ pub(crate) struct Start {
 }
 
 /// The ID of an instance is longer than the name of its component.
-fn name_or_instance(text: &str) -> Result<String, String> {
+pub(super) fn name_or_instance(text: &str) -> Result<String, String> {
     match text.parse::<InstanceId>() {
         Ok(id) => Ok(id.into()),
         Err(_) => cli::name(text),

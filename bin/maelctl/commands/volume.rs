@@ -1,4 +1,4 @@
-//! `maelctl volume`: lists the volumes of the cluster, and removes them.
+//! `maelctl volume`: lists the volumes of the cluster, moves them, and removes them.
 
 use clap::Subcommand;
 use maelstrom::admin::api::VolumeView;
@@ -7,15 +7,20 @@ use crate::context::Context;
 use crate::exit::Failure;
 use crate::names;
 
+mod move_to;
+
 #[derive(Debug, Subcommand)]
 #[command(
-    before_help = "Examples:\n  maelctl volume ls\n  maelctl volume rm pgdata\n",
+    before_help = "Examples:\n  maelctl volume ls\n  maelctl volume move pgdata node2\n  maelctl volume rm pgdata\n",
     disable_help_subcommand = true
 )]
 pub(crate) enum Volume {
     /// List the volumes of components, on all nodes
     #[command(alias = "list", before_help = "Examples:\n  maelctl volume ls\n")]
     Ls,
+    /// Move a volume to another node, with the components that mount it
+    #[command(alias = "mv")]
+    Move(move_to::Args),
     /// Remove volumes with their data
     #[command(alias = "delete")]
     Rm(Rm),
@@ -24,7 +29,8 @@ pub(crate) enum Volume {
 #[derive(Debug, clap::Args)]
 #[command(
     before_help = "Examples:\n  maelctl volume rm pgdata\n  maelctl volume rm pgdata --on node2\n",
-    after_help = "The data is lost. A volume that a component uses is not removed."
+    after_help = "The data is lost. A volume that a component uses is not removed, but the old copy \
+                  that a move has left is."
 )]
 pub(crate) struct Rm {
     /// Names of the volumes
@@ -38,6 +44,7 @@ pub(crate) struct Rm {
 pub(crate) async fn run(command: Volume, context: &Context) -> Result<(), Failure> {
     match command {
         Volume::Ls => list(context).await,
+        Volume::Move(args) => move_to::run(&args, context).await,
         Volume::Rm(args) => remove(&args, context).await,
     }
 }
@@ -53,7 +60,12 @@ async fn list(context: &Context) -> Result<(), Failure> {
         .column("NAME", |volume| &volume.name)
         .column("NODE", |volume| &volume.node)
         .column("COMPONENT", components)
-        .column("IN USE", |volume| if volume.in_use { "yes" } else { "no" });
+        .column("IN USE", |volume| match (volume.moving, volume.stale) {
+            (true, _) => "moving",
+            (false, true) => "no (old copy)",
+            (false, false) if volume.in_use => "yes",
+            (false, false) => "no",
+        });
     context.list(&list, &table, "no volumes")
 }
 

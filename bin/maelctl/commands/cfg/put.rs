@@ -3,10 +3,12 @@
 //! Never prints the value, not even in an error.
 
 use maelstrom::admin::api::BODY_MAX;
+use maelstrom::compose::{Notes, read_env_file};
 use maelstrom::model::cfg::{CfgName, VALUE_MAX};
 
 use super::Whose;
 use crate::cli::Precondition;
+use crate::commands::apply::told;
 use crate::context::Context;
 use crate::exit::{Exit, Failure};
 use crate::input;
@@ -16,6 +18,7 @@ Examples:
   maelctl cfg put LOG_LEVEL=debug
   maelctl cfg put LOG_LEVEL=trace --component api
   maelctl cfg put TLS_KEY --secret --file /etc/ssl/private/api.key
+  maelctl cfg put --env-file .env --component api --secret
   pass show db | maelctl cfg put DATABASE_URL --secret --file -
 ";
 
@@ -28,8 +31,11 @@ const AFTER: &str = "\
 #[command(before_help = EXAMPLES, after_help = AFTER)]
 pub(crate) struct Args {
     /// Name and value, or only the name with --file
-    #[arg(value_name = "NAME[=VALUE]")]
-    what: String,
+    #[arg(value_name = "NAME[=VALUE]", required_unless_present = "env_file")]
+    what: Option<String>,
+    /// Put each variable of a .env file, or of stdin with `-`; it is read as docker compose reads it
+    #[arg(long, value_name = "PATH", conflicts_with_all = ["what", "file", "if_version"])]
+    env_file: Option<String>,
     /// Read the value from this file, or from stdin with `-`
     #[arg(short, long, value_name = "PATH")]
     file: Option<String>,
@@ -46,15 +52,39 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
-    let (name, value) = value(&args.what, args.file.as_deref())?;
+    let all = match &args.env_file {
+        Some(path) => env_file(path, context)?,
+        None => vec![value(
+            args.what.as_deref().unwrap_or_default(),
+            args.file.as_deref(),
+        )?],
+    };
     let expect = args.precondition.expect();
-    let key = args.whose.key(&name);
     let what = if args.secret { "secret" } else { "setting" };
-    let answer = context
-        .client
-        .put_setting(&key, value, args.secret, &expect, args.dry_run)
-        .await;
-    context.put(what, answer, args.dry_run)
+    let put = async |(name, value): &(CfgName, Vec<u8>)| {
+        let key = args.whose.key(name);
+        let answer =
+            (context.client).put_setting(&key, value.clone(), args.secret, &expect, args.dry_run);
+        context.put(what, answer.await, args.dry_run)
+    };
+    context.each(&all, put).await
+}
+
+/// The variables of a file. Fails before any is put if one of them cannot be.
+fn env_file(path: &str, context: &Context) -> Result<Vec<(CfgName, Vec<u8>)>, Failure> {
+    let text = String::from_utf8(input::read(path, BODY_MAX)?);
+    let text = text.map_err(|_| Failure::new(Exit::Failure, format!("{path} is not UTF-8")))?;
+    let notes = Notes::default();
+    let mut all = read_env_file(&text, path, input::environment(), &notes);
+    if all.remove("PORT").is_some() {
+        context.say(
+            "note: PORT is left out; `maelctl comp set NAME --port` sets the port of a component",
+        );
+    }
+    let all = told((!notes.has_errors()).then_some(all), &notes, context)?;
+    all.iter()
+        .map(|(name, text)| value(&format!("{name}={text}"), None))
+        .collect()
 }
 
 /// The name and the value, which is on the command line or in a file.

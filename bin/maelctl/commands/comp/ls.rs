@@ -1,6 +1,6 @@
 //! `maelctl comp ls`: lists components.
 
-use maelstrom::admin::api::ComponentView;
+use maelstrom::admin::api::{ComponentView, Rates, RecentRates};
 use serde_json::Value;
 
 use crate::context::Context;
@@ -12,6 +12,7 @@ const RUNS_MAX: usize = 40;
 
 pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
     let list = context.client.components().await?;
+    let recent = Recent::ask(context).await;
     let problem = |component: &ComponentView| {
         let problem = component.problem.as_ref();
         optional(problem.map(|problem| problem.message.clone()))
@@ -22,6 +23,9 @@ pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
         .column("STATE", state)
         .column("INSTANCES", instances)
         .column("WAITING", |component| component.waiting)
+        .column("REQUESTS", |component| recent.requests(component))
+        .column("ERRORS", |component| recent.errors(component))
+        .column("P95", |component| recent.p95(component))
         .column("SOURCES", |component| component.sources.len())
         .long("IMAGE/COMMAND", RUNS_MAX, |component| {
             runs(&component.definition)
@@ -30,7 +34,77 @@ pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
         .column("AGE", |component| context.ago(&component.updated_at))
         .wide("PROBLEM", problem);
     let empty = "no components; `maelctl comp put NAME --image IMAGE` creates one";
-    context.list(&list, &table, empty)
+    context.list(&list, &table, empty)?;
+    recent.name_missing(context);
+    let exposed = list.items.iter().filter(|one| !one.exposed_on.is_empty());
+    for component in exposed {
+        let (name, nodes) = (&component.name, component.exposed_on.join(", "));
+        context.say(&format!(
+            "warning: {name} listens on every address of node {nodes}, so other machines reach it \
+             without the node; let it listen on 127.0.0.1"
+        ));
+    }
+    Ok(())
+}
+
+/// The requests of the last five minutes. A value is empty for a component without any.
+pub(super) struct Recent(RecentRates);
+
+impl Recent {
+    /// A node that cannot tell is no reason to show nothing.
+    pub(super) async fn ask(context: &Context) -> Self {
+        Self(context.client.rates().await.unwrap_or_default())
+    }
+
+    fn cell(&self, component: &ComponentView, text: impl Fn(&Rates, f64) -> String) -> String {
+        let rates = self
+            .0
+            .rates
+            .get(&component.name)
+            .filter(|rates| rates.requests > 0.0);
+        optional(rates.map(|rates| text(rates, self.0.span_ms as f64 / 1000.0)))
+    }
+
+    fn requests(&self, component: &ComponentView) -> String {
+        self.cell(component, |rates, seconds| {
+            format!("{:.0}", rates.requests * seconds)
+        })
+    }
+
+    fn errors(&self, component: &ComponentView) -> String {
+        self.cell(component, |rates, seconds| {
+            format!("{:.0}", rates.errors * seconds)
+        })
+    }
+
+    fn p95(&self, component: &ComponentView) -> String {
+        self.cell(component, |rates, _| match rates.p95_ms {
+            ms @ ..10.0 => format!("{ms:.1}ms"),
+            ms @ ..1000.0 => format!("{ms:.0}ms"),
+            ms => format!("{:.1}s", ms / 1000.0),
+        })
+    }
+
+    /// All three values as a sentence.
+    pub(super) fn sentence(&self, component: &ComponentView) -> String {
+        let (requests, errors, p95) = (
+            self.requests(component),
+            self.errors(component),
+            self.p95(component),
+        );
+        self.cell(component, |_, _| {
+            format!("{requests} in the last 5m, {errors} with a 5xx or no answer, p95 {p95}")
+        })
+    }
+
+    fn name_missing(&self, context: &Context) {
+        if !self.0.missing.is_empty() && !self.0.rates.is_empty() {
+            context.say(&format!(
+                "the requests of node {} are missing",
+                self.0.missing.join(", ")
+            ));
+        }
+    }
 }
 
 /// The state of a component in one word.

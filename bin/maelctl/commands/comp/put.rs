@@ -27,6 +27,7 @@ Examples:
   maelctl comp put backup --kind job --command '/usr/local/bin/backup --all'
   maelctl comp put orders --kind function --image orders:3 --handler app.handler
   maelctl comp put mails --kind worker --command 'celery -A shop worker'
+  maelctl comp put shop --image shop:1 --uses db --uses cache=shop-cache
   maelctl comp put hello -f hello.yml --memory 256MiB --wait
   maelctl comp put hello --image hello:2 --cfg DATABASE_URL --cfg TLS_KEY=/etc/tls.key
   maelctl comp show hello -o json | jq -c .definition | maelctl comp put twin -f -
@@ -93,13 +94,28 @@ struct What {
     /// handle
     #[arg(long, value_name = "NAME")]
     dead_letter: Option<String>,
-    /// Working directory of a program
-    #[arg(long, value_name = "DIR")]
+    /// Working directory
+    #[arg(long, value_name = "DIR", aliases = ["workdir", "working-dir"])]
     cwd: Option<String>,
     /// Port on which it listens [default: the exposed port of the image, or 8080; a program gets a
     /// free port in the variable PORT]
     #[arg(long)]
     port: Option<u16>,
+    /// Whether a container gets its port in the variable PORT; if not, its port is the first that it opens
+    /// [default: true]
+    #[arg(long, value_name = "BOOL")]
+    port_variable: Option<String>,
+    /// Component that it calls by its name, as in db:5432; added to those that it has. A program also
+    /// needs the PORT, unless that is the port of the component or stands in its own variables
+    #[arg(long, value_name = "[NAME=]COMPONENT[:PORT]", value_delimiter = ',', add = names::components())]
+    uses: Vec<String>,
+    /// Further port that callers may reach; added to those that it has
+    #[arg(long, value_name = "PORT", value_delimiter = ',')]
+    expose: Vec<u16>,
+    /// What callers send to its port: `tcp` (bytes) or `http` (requests, each to any instance)
+    /// [default: http for a job, a function and with --health-path, else tcp]
+    #[arg(long, value_name = "NAME")]
+    protocol: Option<String>,
     /// Environment variable; added to those that it has
     #[arg(long = "env", short, value_name = "NAME=VALUE", value_parser = cli::pair)]
     env: Vec<(String, String)>,
@@ -124,6 +140,10 @@ struct Scale {
     #[arg(long, value_name = "N")]
     #[serde(rename = "instances.per_node")]
     per_node: Option<u32>,
+    /// Run one instance on each node, or a job once on each
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    #[serde(rename = "instances.global")]
+    global: Option<String>,
     /// Run at most one instance: `strict` (never two, even during a network partition) or
     /// `best-effort`
     #[arg(long, value_name = "KIND")]
@@ -161,6 +181,9 @@ struct Scale {
     /// Largest request body, such as 64MiB, or `unlimited`
     #[arg(long, value_name = "SIZE")]
     max_body: Option<String>,
+    /// Log each request, as `json` or `combined`; `maelctl logs NAME --access` prints the lines
+    #[arg(long, value_name = "FORMAT")]
+    access_log: Option<String>,
 }
 
 #[derive(Debug, clap::Args, Serialize)]
@@ -197,7 +220,7 @@ struct Life {
     #[arg(long = "health-header", value_name = "NAME=VALUE", value_parser = cli::pair)]
     #[serde(rename = "health.headers")]
     health_headers: Vec<(String, String)>,
-    /// Command that checks a worker: exit code 0 means that it is healthy
+    /// Command that checks an instance, run beside it: exit code 0 means that it is healthy
     #[arg(long, value_name = "'CMD ARGS'")]
     #[serde(rename = "health.command")]
     health_command: Option<String>,
@@ -233,6 +256,10 @@ struct Life {
     #[arg(long, value_name = "DURATION")]
     #[serde(rename = "rollout.deadline")]
     rollout_deadline: Option<String>,
+    /// How long the answers of a new definition are judged while an old instance stands by; 0s for not at all
+    #[arg(long, value_name = "DURATION")]
+    #[serde(rename = "rollout.trial")]
+    rollout_trial: Option<String>,
     /// Signal that asks an instance to stop, such as SIGTERM
     #[arg(long, value_name = "SIGNAL")]
     #[serde(rename = "stop.signal")]
@@ -266,6 +293,45 @@ struct Container {
     /// Volume or path to mount; added to those that it has
     #[arg(long = "volume", short, value_name = "SRC:DST[:ro]")]
     volumes: Vec<String>,
+    /// User in the container, by name or number
+    #[arg(long, value_name = "USER[:GROUP]")]
+    user: Option<String>,
+    /// Host name of the container
+    #[arg(long, value_name = "NAME")]
+    hostname: Option<String>,
+    /// Do not let it change the files of its image
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    read_only: Option<String>,
+    /// Give it all capabilities and all devices of its node
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    privileged: Option<String>,
+    /// Linux capability that it gets, such as NET_ADMIN
+    #[arg(long, value_name = "NAME")]
+    cap_add: Vec<String>,
+    /// Linux capability that it loses, or ALL
+    #[arg(long, value_name = "NAME")]
+    cap_drop: Vec<String>,
+    /// Security option of Docker, such as no-new-privileges
+    #[arg(long, value_name = "OPTION")]
+    security_opt: Vec<String>,
+    /// Limit of a resource, such as nofile=4096:8192
+    #[arg(long = "ulimit", value_name = "NAME=SOFT[:HARD]", value_parser = cli::pair)]
+    ulimits: Vec<(String, String)>,
+    /// Kernel parameter of the container
+    #[arg(long = "sysctl", value_name = "NAME=VALUE", value_parser = cli::pair)]
+    sysctls: Vec<(String, String)>,
+    /// Size of /dev/shm, such as 256MiB
+    #[arg(long, value_name = "SIZE")]
+    shm_size: Option<String>,
+    /// Maximum number of processes and threads
+    #[arg(long, value_name = "N")]
+    pids_limit: Option<u32>,
+    /// Line for its hosts file
+    #[arg(long = "add-host", value_name = "NAME:ADDRESS")]
+    extra_hosts: Vec<String>,
+    /// Device of the node that it gets
+    #[arg(long = "device", value_name = "PATH[:PATH][:rwm]")]
+    devices: Vec<String>,
     /// Container network
     #[arg(long, value_name = "NAME")]
     network: Option<String>,
@@ -443,11 +509,13 @@ impl Args {
     /// The lists of the definition for which there are flags.
     fn lists(&self) -> Vec<&'static str> {
         let lists = [
-            ("cfg", &self.what.cfg),
-            ("volumes", &self.container.volumes),
-            ("constraints", &self.container.constraints),
+            ("cfg", self.what.cfg.len()),
+            ("uses", self.what.uses.len()),
+            ("expose", self.what.expose.len()),
+            ("volumes", self.container.volumes.len()),
+            ("constraints", self.container.constraints.len()),
         ];
-        let given = lists.into_iter().filter(|(_, flags)| !flags.is_empty());
+        let given = lists.into_iter().filter(|(_, flags)| *flags > 0);
         given.map(|(name, _)| name).collect()
     }
 }
@@ -509,11 +577,15 @@ mod tests {
     fn every_flag_ends_in_a_field_that_a_component_has() {
         let line = "put api --image nginx:1 --kind service --command x --port 80 --env A=1 --cfg B --min 1 --max 1 --per-node 2 \
                     --singleton strict --concurrency 10 --concurrency-target 8 --connections 9 --affinity cookie --memory 64MiB --memory-limit 128MiB --cpu 0.5 --queue 5 \
-                    --max-body 1MiB --idle 5m --freeze-after never --start-timeout 10s --request-timeout 20s \
+                    --max-body 1MiB --access-log json --idle 5m --freeze-after never --start-timeout 10s --request-timeout 20s \
                     --health-path /h --health-host a.example --health-header x-token=1 --health-interval 5s --health-timeout 1s --health-failures 3 --before m \
-                    --restart stop-first --rollout-order series --rollback false --rollout-deadline 2m \
+                    --restart stop-first --rollout-order series --rollback false --rollout-deadline 2m --rollout-trial 1m \
                     --stop-signal SIGINT --stop-grace 3s --entrypoint /bin/x --init --pull always \
-                    --volume /a:/b:ro --network n --log-driver local --log-opt max-size=1m --label a=b --constraint zone=a";
+                    --volume /a:/b:ro --network n --log-driver local --log-opt max-size=1m --label a=b --constraint zone=a \
+                    --uses db,cache=redis --expose 9090 --protocol http --health-command true --cwd /app --port-variable false \
+                    --global=false --user 1000 --hostname h --read-only --privileged --cap-add NET_ADMIN --cap-drop ALL \
+                    --security-opt no-new-privileges --ulimit nofile=10:20 --sysctl a.b=1 --shm-size 1MiB --pids-limit 9 \
+                    --add-host a:192.0.2.1 --device /dev/fuse";
         let args = Line::try_parse_from(line.split_whitespace())
             .expect("flags")
             .args;

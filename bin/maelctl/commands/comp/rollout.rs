@@ -107,6 +107,9 @@ async fn undo(args: &Undo, context: &Context) -> Result<(), Failure> {
 /// exit when they first need something that is missing.
 const STEADY: u32 = 15;
 
+/// For how many more answers a revision that fails requests is waited for: a minute.
+const DOUBTFUL: u32 = 300;
+
 /// Waits until a rollout is done or has failed, and prints the result. If no instance runs, this
 /// starts one to test the definition.
 pub(in crate::commands) async fn wait(
@@ -115,7 +118,7 @@ pub(in crate::commands) async fn wait(
     context: &Context,
 ) -> Result<(), Failure> {
     let (mut printed, mut steady, mut is_asked) = (String::new(), 0, false);
-    let mut was_ready = false;
+    let (mut was_ready, mut doubtful) = (false, 0);
     let problem = format!("component {name} is not ready yet");
     let hint = format!(
         "the rollout continues; `maelctl comp rollout status {name}` says what it waits for"
@@ -137,7 +140,17 @@ pub(in crate::commands) async fn wait(
         } else {
             0
         };
-        let is_done = view.state == "done" && (view.healthy || steady >= STEADY);
+        let is_in_doubt = view.trial.is_some_and(|trial| trial.in_doubt);
+        if is_in_doubt && doubtful == 0 {
+            context.say(&format!(
+                "revision {} fails requests; waiting for the verdict",
+                view.revision
+            ));
+        }
+        doubtful += u32::from(is_in_doubt);
+        let is_done = view.state == "done"
+            && (view.healthy || steady >= STEADY)
+            && (!is_in_doubt || doubtful > DOUBTFUL);
         let is_over =
             is_done || matches!(view.state.as_str(), "failed" | "rolled-back" | "stopped");
         if !is_over && view.message != printed {
@@ -177,6 +190,10 @@ fn show(view: &RolloutView, context: &Context) -> Result<(), Failure> {
         let instances = instances(node.ready, node.coming, node.old);
         format!("{}: {instances}{problem}", node.node)
     });
+    let trial = view.trial.map(|trial| match trial.answers {
+        0 => "no request yet".to_owned(),
+        answers => format!("{} of {answers} requests failed", trial.failed),
+    });
     let mut details = Details::default();
     details
         .field("name", &view.name)
@@ -187,6 +204,7 @@ fn show(view: &RolloutView, context: &Context) -> Result<(), Failure> {
         )
         .field("instances", instances(view.ready, view.coming, view.old))
         .field("nodes", Vec::from_iter(nodes).join("\n"))
+        .field("trial", optional(trial))
         .field("problem", optional(view.problem.as_ref()));
     context.show(view, &view.name, details)
 }

@@ -49,6 +49,7 @@ fn home(component: &str, home: &HomeView) -> String {
 
 pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
     let component = context.client.component(&args.name).await?;
+    let recent = ls::Recent::ask(context).await;
     let updated = context.ago(&component.updated_at);
     let mut details = Details::default();
     details
@@ -58,6 +59,7 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
         .field("state", ls::state(&component))
         .field("instances", ls::instances(&component))
         .field("waiting", component.waiting)
+        .field("requests", recent.sentence(&component))
         .field("sources", component.sources.join(", "))
         .field(
             "home",

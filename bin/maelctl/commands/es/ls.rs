@@ -64,6 +64,7 @@ fn trigger(source: &SourceView) -> String {
                 text("/http/path")
             )
         }
+        "tcp" => format!(":{}", source.definition["tcp"]["listen"]),
         "cron" => text("/cron/schedule").to_owned(),
         "sqs" => {
             let is_prefix = source.definition.pointer("/sqs/prefix") == Some(&Value::Bool(true));

@@ -16,6 +16,7 @@ const EXAMPLES: &str = "\
 Examples:
   maelctl es put web --component hello --http-host hello.example
   maelctl es put api --component hello --http-host '*.example' --http-path /api --strip-prefix
+  maelctl es put ssh --component gitea --tcp 2222 --port 22
   maelctl es put nightly --component hello --cron '0 3 * * *' --tz Europe/Berlin --path /clean
   maelctl es put jobs --component hello --sqs jobs --path /job --concurrency 20
   maelctl es put web -f web.yml
@@ -30,6 +31,10 @@ pub(crate) struct Args {
     /// The component that handles the requests
     #[arg(long, short, value_name = "NAME", add = names::components())]
     component: Option<String>,
+    /// Port of the component that gets the requests of a route, or the connections of --tcp [default:
+    /// its main port]
+    #[arg(long)]
+    port: Option<u16>,
     /// Create it disabled; `maelctl es enable` starts it
     #[arg(long)]
     disabled: bool,
@@ -37,6 +42,8 @@ pub(crate) struct Args {
     put: PutFlags,
     #[command(flatten)]
     http: Http,
+    #[command(flatten)]
+    tcp: Tcp,
     #[command(flatten)]
     cron: Cron,
     #[command(flatten)]
@@ -61,6 +68,14 @@ struct Http {
     /// Remove the prefix from the path that the component gets
     #[arg(long)]
     strip_prefix: bool,
+}
+
+#[derive(Debug, clap::Args, Serialize)]
+#[command(next_help_heading = "TCP ports")]
+struct Tcp {
+    /// Port that every node opens; its connections reach the component as bytes
+    #[arg(long = "tcp", value_name = "PORT")]
+    listen: Option<u16>,
 }
 
 #[derive(Debug, clap::Args, Serialize)]
@@ -168,8 +183,8 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
     let document = document(args)?;
     if !Trigger::NAMES.iter().any(|trigger| document.has(trigger)) {
         return Err(
-            Failure::usage("a route, a schedule or a queue is required").hint(
-                "use --http-host or --http-path, --cron, --sqs, or -f FILE; `maelctl es put \
+            Failure::usage("a route, a port, a schedule or a queue is required").hint(
+                "use --http-host or --http-path, --tcp, --cron, --sqs, or -f FILE; `maelctl es put \
                  --help` has examples",
             ),
         );
@@ -196,8 +211,9 @@ fn document(args: Args) -> Result<Document, Failure> {
         doc.set("enabled", false);
     }
     // The flags of each kind, and those that select it.
-    let kinds: [(_, _, &[&str]); 3] = [
+    let kinds: [(_, _, &[&str]); 4] = [
         ("http", given(&args.http), &["host", "path"]),
+        ("tcp", given(&args.tcp), &["listen"]),
         ("cron", given(&args.cron), &["schedule"]),
         ("sqs", given(&args.sqs), &["queue"]),
     ];
@@ -219,12 +235,18 @@ fn document(args: Args) -> Result<Document, Failure> {
         }
         doc.set_all(kind, &flags);
     }
+    if let Some(port) = args.port {
+        let section = ["http", "tcp"].into_iter().find(|name| doc.has(name));
+        let section =
+            section.ok_or_else(|| Failure::usage("--port only works with a route or --tcp"))?;
+        doc.set(&format!("{section}.port"), port);
+    }
     let Request { path, timeout } = args.request;
     for (flag, field, value) in [("--path", "path", path), ("--timeout", "timeout", timeout)] {
         let Some(value) = value else { continue };
         let Some(section) = Trigger::NAMES
             .iter()
-            .find(|name| **name != "http" && doc.has(name))
+            .find(|name| !["http", "tcp"].contains(name) && doc.has(name))
         else {
             return Err(
                 Failure::usage(format!("{flag} only works with --cron or --sqs"))
@@ -261,9 +283,12 @@ mod tests {
                     "--http-path",
                     "/a",
                     "--strip-prefix",
+                    "--port",
+                    "9090",
                 ],
                 "http",
             ),
+            (vec!["--tcp", "2222", "--port", "22"], "tcp"),
             (
                 vec![
                     "--cron",

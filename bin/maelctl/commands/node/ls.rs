@@ -51,6 +51,12 @@ pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
         .column("INSTANCES", |node| known(node, &node.instances))
         .column("LOAD", load)
         .column("MEMORY", memory)
+        .column("DISK", |node| {
+            optional(
+                node.disk
+                    .map(|disk| format!("{}%", (disk.used * 100).div_ceil(disk.total.max(1)))),
+            )
+        })
         .column("RTT", rtt)
         .column("LAG", lag)
         .column("CLOCK", offset)

@@ -1,0 +1,210 @@
+//! `maelctl alert`: where the cluster tells of its problems. Never prints a URL, not even in an error.
+
+use std::time::Duration;
+
+use clap::Subcommand;
+use clap::builder::{PossibleValuesParser, TypedValueParser};
+use maelstrom::admin::api::{AlertSpec, AlertView, Code, Expect};
+use maelstrom::admin::client::ClientError;
+use maelstrom::id::AlertName;
+use maelstrom::model::alert::{self, AlertFormat, ProblemKind};
+
+use crate::context::Context;
+use crate::exit::{Exit, Failure};
+use crate::output::{age, optional};
+use crate::{cli, input, names};
+
+const PUT_EXAMPLES: &str = "\
+Examples:
+  maelctl alert put https://ntfy.sh/my-secret-topic
+  maelctl alert put backups mailto:me@example.com --on failed-run,missing-run
+  maelctl alert put http://alertmanager.internal:9093 --format alertmanager
+  maelctl alert put https://hc-ping.com/UUID --format heartbeat
+  pass show slack-webhook | maelctl alert put team -
+";
+
+const PUT_AFTER: &str = "\
+    One node sends a message when a problem begins, and another one when it is over. A heartbeat is the opposite: its \
+    URL is called each minute while no problem is open, so that another service notices when all nodes are dead. The \
+    URL is stored encrypted and never shown again.";
+
+/// The most bytes that are read as a URL. The node has the exact limit.
+const INPUT_MAX: usize = 64 * 1024;
+
+#[derive(Debug, Subcommand)]
+#[command(
+    before_help = "Examples:\n  maelctl alert put https://ntfy.sh/my-secret-topic\n  maelctl alert test ntfy\n  maelctl alert ls\n",
+    disable_help_subcommand = true
+)]
+pub(crate) enum Alert {
+    /// Create or replace an alert
+    Put(Put),
+    /// List alerts, with their last delivery and error
+    #[command(
+        alias = "list",
+        before_help = "Examples:\n  maelctl alert ls\n  maelctl alert ls -o wide\n"
+    )]
+    Ls,
+    /// Remove alerts
+    #[command(
+        alias = "delete",
+        before_help = "Examples:\n  maelctl alert rm slack\n"
+    )]
+    Rm(Names),
+    /// Send a test message, and say whether the receiver took it
+    #[command(before_help = "Examples:\n  maelctl alert test slack\n")]
+    Test(Names),
+}
+
+#[derive(Debug, clap::Args)]
+#[command(before_help = PUT_EXAMPLES, after_help = PUT_AFTER, allow_missing_positional = true)]
+pub(crate) struct Put {
+    /// Name of the alert [default: that of its format]
+    #[arg(add = names::alerts())]
+    name: Option<String>,
+    /// https://..., http://... or mailto:ADDRESS; `-` reads it from stdin
+    url: String,
+    /// The kinds of problems, separated by commas [default: all but slow]
+    #[arg(long, value_name = "KINDS", value_delimiter = ',', value_parser = one_of(&ProblemKind::ALL))]
+    on: Vec<ProblemKind>,
+    /// What the receiver takes [default: by the URL, or else webhook]
+    #[arg(long, value_parser = one_of(&AlertFormat::ALL))]
+    format: Option<AlertFormat>,
+    /// Collect problems this long for one message [default: 10s]
+    #[arg(long, value_name = "DURATION", value_parser = cli::duration)]
+    wait: Option<Duration>,
+    /// A problem is over when it has been gone this long [default: 5m]
+    #[arg(long, value_name = "DURATION", value_parser = cli::duration)]
+    quiet: Option<Duration>,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Names {
+    /// Names of the alerts
+    #[arg(required = true, value_name = "NAME", add = names::alerts())]
+    names: Vec<AlertName>,
+}
+
+pub(crate) async fn run(command: Alert, context: &Context) -> Result<(), Failure> {
+    match command {
+        Alert::Put(args) => put(args, context).await,
+        Alert::Ls => ls(context).await,
+        Alert::Rm(Names { names }) => {
+            let remove = async |name: &AlertName| {
+                let removed = context.client.delete_alert(name.as_str()).await?;
+                context.show(&removed, name, format!("alert {name} removed"))
+            };
+            context.each(&names, remove).await
+        }
+        Alert::Test(Names { names }) => {
+            let test = async |name: &AlertName| {
+                let tested = context.client.test_alert(name.as_str()).await?;
+                let text = format!(
+                    "alert {name}: node {} delivered a test message",
+                    tested.node
+                );
+                context.show(&tested, name, text)
+            };
+            context.each(&names, test).await
+        }
+    }
+}
+
+async fn put(args: Put, context: &Context) -> Result<(), Failure> {
+    let url = match &*args.url {
+        "-" => String::from_utf8_lossy(&input::read("-", INPUT_MAX)?)
+            .trim()
+            .to_owned(),
+        _ => args.url,
+    };
+    let format = args.format.unwrap_or_else(|| AlertFormat::of(&url));
+    // Without a name, a second receiver must not take the place of the first one.
+    let (name, expect) = match args.name {
+        Some(name) => (name, Expect::Any),
+        None => (format.to_string(), Expect::Absent),
+    };
+    // clap would print a URL that stands in the place of the name.
+    cli::name(&name).map_err(|problem| {
+        Failure::usage(format!("the name {problem}")).hint("the name comes before the URL")
+    })?;
+    let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
+    let spec = AlertSpec {
+        url,
+        format: Some(format),
+        on: args.on,
+        wait_ms: args.wait.map(millis),
+        quiet_ms: args.quiet.map(millis),
+    };
+    let answer = context.client.put_alert(&name, &spec, &expect).await;
+    if matches!(&answer, Err(ClientError::Refused(error)) if error.code == Code::Conflict) {
+        return Err(
+            Failure::new(Exit::Conflict, format!("alert {name} exists already")).hint(format!(
+                "`maelctl alert put {name} URL` replaces it; another name adds a second alert"
+            )),
+        );
+    }
+    let answer = answer.map(|mut answer| {
+        answer.notes.push(format!(
+            "its format is {format}; `maelctl alert test {name}` tries it"
+        ));
+        answer
+    });
+    context.put("alert", answer, false)
+}
+
+async fn ls(context: &Context) -> Result<(), Failure> {
+    let list = context.client.alerts().await?;
+    let ago = |at: &String| format!("{} ago", context.ago(at));
+    let error = |alert: &AlertView| {
+        let failed = alert.error.as_ref().zip(alert.failed_at.as_ref());
+        optional(failed.map(|(error, at)| format!("{}: {error}", ago(at))))
+    };
+    let table = context
+        .table(&list.items, |alert| &alert.name)
+        .column("NAME", |alert| &alert.name)
+        .column("FORMAT", |alert| alert.format)
+        .column("ON", kinds)
+        .column("STATE", state)
+        .column("OPEN", |alert| alert.open.len())
+        .column("PENDING", |alert| alert.pending)
+        .column("DELIVERED", |alert| {
+            optional(alert.delivered_at.as_ref().map(ago))
+        })
+        .wide("NODE", |alert| &alert.node)
+        .wide("WAIT", |alert| age(alert.wait_ms))
+        .wide("QUIET", |alert| age(alert.quiet_ms))
+        .long("ERROR", 70, error);
+    context.list(
+        &list,
+        &table,
+        "no alerts; `maelctl alert put URL` creates one",
+    )
+}
+
+fn state(view: &AlertView) -> &'static str {
+    match (&view.error, &view.delivered_at) {
+        (Some(_), _) => "failing",
+        (None, Some(_)) => "ok",
+        (None, None) => "idle",
+    }
+}
+
+fn kinds(view: &AlertView) -> String {
+    if view.on.len() == ProblemKind::ALL.len() {
+        "all".to_owned()
+    } else if view.on.iter().eq(&alert::Alert::usual(view.format).on) {
+        "all but slow".to_owned()
+    } else {
+        Vec::from_iter(view.on.iter().map(ToString::to_string)).join(",")
+    }
+}
+
+/// Reads one of the names in a list. The help and the completion show them.
+fn one_of<T: Copy + Send + Sync>(
+    all: &'static [(T, &'static str)],
+) -> impl TypedValueParser<Value = T> {
+    PossibleValuesParser::new(all.iter().map(|(_, name)| *name)).try_map(move |text| {
+        let found = all.iter().find(|(_, name)| *name == text);
+        found.map(|(value, _)| *value).ok_or("is unknown")
+    })
+}

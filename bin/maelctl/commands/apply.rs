@@ -1,0 +1,210 @@
+//! `maelctl apply`, `diff` and `delete`: a whole project, from its compose file.
+//!
+//! Reads the file and sends what it brings. The node makes the plan and carries it out.
+
+use std::io::IsTerminal as _;
+use std::path::PathBuf;
+
+use maelstrom::admin::Code;
+use maelstrom::admin::api::{ProjectPlan, ReleaseQuery};
+use maelstrom::admin::client::ClientError;
+use maelstrom::compose::{Docker, Files, Notes, Options};
+
+use super::project::{self, Confirm};
+use crate::context::Context;
+use crate::exit::{Exit, Failure};
+use crate::wait::WaitOptions;
+
+mod bring;
+
+use bring::Brought;
+
+const APPLY: &str = "\
+Examples:
+  maelctl apply
+  maelctl apply --host shop.example.com
+  maelctl apply -f compose.yaml -f compose.prod.yaml --env-file prod.env --yes
+  maelctl apply --prune --profile workers
+";
+
+const AFTER: &str = "\
+    The cluster carries out the release, and it goes on if this command ends. If one service fails, all go back. \
+    `maelctl project undo NAME` takes back a release that has succeeded.";
+
+/// Which project is meant.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Which {
+    /// The compose file; further ones are merged into it [default: the one that docker compose takes]
+    #[arg(short, long = "file", value_name = "FILE")]
+    files: Vec<PathBuf>,
+    /// Name of the project [default: `name` in the file, else that of its folder]
+    #[arg(short = 'p', long, value_name = "NAME")]
+    project_name: Option<String>,
+    /// File with the values of variables [default: .env beside the compose file]
+    #[arg(long = "env-file", value_name = "FILE")]
+    env_files: Vec<PathBuf>,
+    /// Also start the services of this profile
+    #[arg(long = "profile", value_name = "NAME")]
+    profiles: Vec<String>,
+}
+
+#[derive(Debug, clap::Args)]
+#[command(
+    before_help = "Examples:\n  maelctl diff\n  maelctl diff -f compose.prod.yaml --prune -o json\n",
+    after_help = "The exit code is 3 if there are changes. Images are built, but nothing is sent."
+)]
+pub(crate) struct Diff {
+    #[command(flatten)]
+    which: Which,
+    /// Host name of the project; it is remembered [default: PROJECT.localhost]
+    #[arg(long, value_name = "NAME")]
+    host: Option<String>,
+    /// Remove the components of this project that the file no longer has; their volumes stay
+    #[arg(long)]
+    prune: bool,
+    /// Build no image, and send the ones that this machine has
+    #[arg(long)]
+    no_build: bool,
+}
+
+#[derive(Debug, clap::Args)]
+#[command(before_help = APPLY, after_help = AFTER)]
+pub(crate) struct Apply {
+    #[command(flatten)]
+    what: Diff,
+    #[command(flatten)]
+    confirm: Confirm,
+    /// End when the release has begun
+    #[arg(short, long)]
+    detach: bool,
+    #[command(flatten)]
+    time: WaitOptions,
+}
+
+#[derive(Debug, clap::Args)]
+#[command(
+    before_help = "Examples:\n  maelctl delete\n  maelctl delete -f shop/compose.yaml --yes\n",
+    after_help = "The volumes stay; `maelctl volume rm` removes them."
+)]
+pub(crate) struct Delete {
+    #[command(flatten)]
+    which: Which,
+    #[command(flatten)]
+    confirm: Confirm,
+}
+
+/// Prints the notes. Fails if there is no `result`.
+pub(super) fn told<T>(result: Option<T>, notes: &Notes, context: &Context) -> Result<T, Failure> {
+    notes
+        .take()
+        .iter()
+        .for_each(|note| context.say(&note.to_string()));
+    result.ok_or_else(|| {
+        Failure::new(
+            Exit::Failure,
+            "nothing was changed, because of the errors above",
+        )
+    })
+}
+
+impl Which {
+    fn open(self, notes: &Notes, context: &Context) -> Result<Files, Failure> {
+        let failed = |error| {
+            Failure::new(
+                Exit::Failure,
+                format!("cannot find the current folder: {error}"),
+            )
+        };
+        let options = Options {
+            files: self.files,
+            env_files: self.env_files,
+            name: self.project_name,
+            profiles: self.profiles,
+            environment: crate::input::environment(),
+            working_dir: std::env::current_dir().map_err(failed)?,
+        };
+        Files::open(&options, notes).map_or_else(|| told(None, notes, context), Ok)
+    }
+}
+
+impl Diff {
+    /// Reads the project, builds its images, and has the node make the plan.
+    async fn plan(
+        self,
+        context: &Context,
+    ) -> Result<(Brought, ReleaseQuery, ProjectPlan), Failure> {
+        let notes = Notes::default();
+        let files = self.which.open(&notes, context)?;
+        let (name, client) = (&files.name, &context.client);
+        let before = match client.project(name).await {
+            Err(ClientError::Refused(error)) if error.code == Code::NotFound => Ok(None),
+            view => view.map(|view| view.host),
+        };
+        let host = self
+            .host
+            .or_else(|| files.host())
+            .or_else(|| before.as_ref().ok()?.clone());
+        let project = told(
+            files.translate(host.as_deref(), !self.no_build, &notes),
+            &notes,
+            context,
+        )?;
+        // After the notes, which help also without a node.
+        before?;
+        let docker = Docker {
+            cache: crate::contexts::folder("XDG_CACHE_HOME", ".cache")
+                .map(|dir| dir.join("images")),
+            is_verbose: std::io::stderr().is_terminal(),
+        };
+        let mut brought = Brought::new(project, docker, !self.no_build, context).await?;
+        let query = ReleaseQuery {
+            dry_run: true,
+            prune: self.prune,
+            base: None,
+        };
+        let mut plan = client.release(name, Some(&brought.spec), &query).await?;
+        if brought.add_unresolved(&plan.unresolved, context).await? {
+            plan = client.release(name, Some(&brought.spec), &query).await?;
+        }
+        let unknown = plan.unresolved.iter().map(|image| {
+            format!("neither a registry nor this machine has image {image}; it starts only on nodes that have it")
+        });
+        plan.warnings.extend(Vec::from_iter(unknown));
+        Ok((brought, query, plan))
+    }
+}
+
+pub(crate) async fn diff(args: Diff, context: &Context) -> Result<(), Failure> {
+    let (_, _, plan) = args.plan(context).await?;
+    project::warn(&plan, context);
+    context.show(&plan, &plan.name, project::plan_text(&plan))?;
+    match plan.changes.is_empty() {
+        true => Ok(()),
+        false => Err(Failure::silent(Exit::Diff)),
+    }
+}
+
+pub(crate) async fn apply(args: Apply, context: &Context) -> Result<(), Failure> {
+    let (mut brought, query, plan) = args.what.plan(context).await?;
+    let is_changed = args.confirm.plan(&plan, context)?;
+    // Also without a change: the nodes that had an image may be gone.
+    brought.send(is_changed, context).await?;
+    if !is_changed {
+        return project::unchanged(&plan, context).await;
+    }
+    let query = ReleaseQuery {
+        dry_run: false,
+        base: Some(plan.base.clone()),
+        ..query
+    };
+    let begun = context
+        .client
+        .release(&plan.name, Some(&brought.spec), &query)
+        .await?;
+    project::begun(&plan, &begun, (!args.detach).then_some(args.time), context).await
+}
+
+pub(crate) async fn delete(args: Delete, context: &Context) -> Result<(), Failure> {
+    let files = args.which.open(&Notes::default(), context)?;
+    project::remove(&files.name, args.confirm, context).await
+}

@@ -1,0 +1,262 @@
+//! What a project brings from this machine: its images, its files, and the content of its data folders. Only the
+//! blobs that the cluster lacks are sent.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{IsTerminal as _, Write as _};
+use std::path::PathBuf;
+
+use maelstrom::admin::Code;
+use maelstrom::admin::api::{BlobList, ProjectSpec};
+use maelstrom::admin::client::ClientError;
+use maelstrom::compose::{Blob, Docker, LocalImage, Project};
+use maelstrom::model::blob::Digest;
+use maelstrom::model::units::round_bytes;
+
+use crate::context::Context;
+use crate::exit::{Exit, Failure};
+
+/// How often a blob is sent if its connection breaks, as it does when a laptop sleeps.
+const TRIES: u32 = 3;
+
+#[derive(Debug)]
+pub(super) struct Brought {
+    pub(super) spec: ProjectSpec,
+    docker: Docker,
+    /// The processors of the nodes that run containers.
+    processors: BTreeSet<String>,
+    blobs: BTreeMap<Digest, Blob>,
+    /// The folders that fill volumes, by volume.
+    folders: BTreeMap<String, PathBuf>,
+}
+
+fn failed(text: String) -> Failure {
+    let (first, rest) = text.split_once('\n').unwrap_or((&text, ""));
+    let failure = Failure::new(Exit::Failure, first);
+    if rest.is_empty() {
+        failure
+    } else {
+        failure.hint(rest)
+    }
+}
+
+fn list(sizes: impl IntoIterator<Item = (Digest, u64)>) -> BlobList {
+    let blobs = sizes
+        .into_iter()
+        .map(|(digest, size)| (digest.to_string(), size));
+    BlobList {
+        blobs: blobs.collect(),
+    }
+}
+
+impl Brought {
+    /// Builds the images, and pins those that only this machine has.
+    pub(super) async fn new(
+        project: Project,
+        docker: Docker,
+        builds: bool,
+        context: &Context,
+    ) -> Result<Self, Failure> {
+        let nodes = context.client.nodes().await?.items.into_iter();
+        let processors = BTreeSet::from_iter(
+            nodes
+                .map(|node| node.processor)
+                .filter(|one| !one.is_empty()),
+        );
+        let only = processors.first().filter(|_| processors.len() == 1);
+        for (image, build) in project.builds.iter().filter(|_| builds) {
+            context.say(&format!("building image {image}"));
+            docker
+                .build(image, build, only.map(String::as_str))
+                .map_err(failed)?;
+        }
+        let blobs = project
+            .blobs
+            .into_iter()
+            .map(|blob| (blob.digest, blob))
+            .collect();
+        let (spec, folders) = (project.spec, project.folders);
+        let mut this = Self {
+            spec,
+            docker,
+            processors,
+            blobs,
+            folders,
+        };
+        for name in this.open_images() {
+            let is_built = project.builds.contains_key(&name);
+            if let Some(image) = this
+                .docker
+                .inspect(&name)
+                .filter(|image| is_built || !image.has_digest())
+            {
+                this.add_image(&name, &image, context).await?;
+            }
+        }
+        Ok(this)
+    }
+
+    /// The images of the components that say nothing of where theirs comes from.
+    fn open_images(&self) -> BTreeSet<String> {
+        let docs = self.spec.components.values().map(|one| &one.definition);
+        let open = docs.filter(|doc| doc.get("pinned").or_else(|| doc.get("pull")).is_none());
+        open.filter_map(|doc| Some(doc["image"].as_str()?.to_owned()))
+            .collect()
+    }
+
+    /// Brings those of these images that this machine has. Returns whether there was one.
+    pub(super) async fn add_unresolved(
+        &mut self,
+        images: &[String],
+        context: &Context,
+    ) -> Result<bool, Failure> {
+        let mut is_added = false;
+        for name in self
+            .open_images()
+            .iter()
+            .filter(|name| images.contains(name))
+        {
+            if let Some(image) = self.docker.inspect(name) {
+                self.add_image(name, &image, context).await?;
+                is_added = true;
+            }
+        }
+        Ok(is_added)
+    }
+
+    async fn add_image(
+        &mut self,
+        name: &str,
+        image: &LocalImage,
+        context: &Context,
+    ) -> Result<(), Failure> {
+        let processor = &image.architecture;
+        let others = Vec::from_iter(
+            self.processors
+                .iter()
+                .filter(|one| *one != processor)
+                .map(String::as_str),
+        );
+        if let Some(other) = others.first() {
+            let problem = format!(
+                "image {name} is made for {processor}, and nodes have {}",
+                others.join(" and ")
+            );
+            if !self.processors.contains(processor) {
+                let hint =
+                    format!("nothing was sent; build or pull it with `--platform linux/{other}`");
+                return Err(Failure::new(Exit::Failure, problem).hint(hint));
+            }
+            context.say(&format!(
+                "warning: {problem}; keep it from those with `x-maelstrom: {{constraints: [...]}}`"
+            ));
+        }
+        let manifest = match self.docker.remembered(image) {
+            Some((manifest, sizes))
+                if context
+                    .client
+                    .missing_blobs(&list(sizes.clone()))
+                    .await?
+                    .blobs
+                    .is_empty() =>
+            {
+                manifest
+            }
+            Some(_) | None => {
+                let (manifest, blobs) = self.docker.save(image).map_err(failed)?;
+                self.blobs
+                    .extend(blobs.into_iter().map(|blob| (blob.digest, blob)));
+                manifest
+            }
+        };
+        let docs = self
+            .spec
+            .components
+            .values_mut()
+            .map(|one| &mut one.definition);
+        for doc in docs.filter(|doc| {
+            doc["image"] == name && doc.get("pinned").or_else(|| doc.get("pull")).is_none()
+        }) {
+            let plain = name.split('@').next().unwrap_or(name);
+            (doc["image"], doc["pinned"]) = (plain.into(), format!("{plain}@{manifest}").into());
+            doc["pull"] = "cluster".into();
+        }
+        Ok(())
+    }
+
+    /// Sends what the cluster lacks. If it `fills` volumes, also the folders for those that do not exist yet.
+    pub(super) async fn send(&mut self, fills: bool, context: &Context) -> Result<(), Failure> {
+        if fills && !self.folders.is_empty() {
+            let volumes = context.client.volumes().await?.items;
+            for (name, folder) in &self.folders {
+                if volumes.iter().any(|one| one.name == *name) {
+                    let folder = folder.display();
+                    context.say(&format!("note: volume {name} exists and keeps its data; {folder} is not copied again"));
+                    continue;
+                }
+                let blob = Blob::of_volume(name, folder).map_err(|error| {
+                    let hint = "stop the containers that use the folder, and run this as a user who can read it";
+                    failed(format!("cannot fill volume {name}: {error}")).hint(hint)
+                })?;
+                self.spec
+                    .seeds
+                    .insert(name.clone(), blob.digest.to_string());
+                self.blobs.insert(blob.digest, blob);
+            }
+        }
+        let all = list(self.blobs.values().map(|blob| (blob.digest, blob.size)));
+        let missing = context.client.missing_blobs(&all).await?.blobs;
+        let total: u64 = missing.values().sum();
+        if !missing.is_empty() {
+            let (count, of) = (missing.len(), all.blobs.len());
+            context.say(&format!(
+                "sending {}: {count} of {of} layers and files",
+                round_bytes(total)
+            ));
+        }
+        let (mut done, shows) = (0, std::io::stderr().is_terminal());
+        // Nobody would read an error of the terminal.
+        let show = |text: &str| _ = shows.then(|| write!(std::io::stderr(), "\r\x1b[K{text}"));
+        for blob in self
+            .blobs
+            .values()
+            .filter(|blob| missing.contains_key(&blob.digest.to_string()))
+        {
+            for tries in 1.. {
+                let file = blob
+                    .open()
+                    .map_err(|error| failed(format!("cannot read a temporary file: {error}")))?;
+                let progress = |sent| {
+                    show(&format!(
+                        "{} of {}",
+                        round_bytes(done + sent),
+                        round_bytes(total)
+                    ))
+                };
+                let sent = context
+                    .client
+                    .put_blob(
+                        (blob.digest, blob.size),
+                        tokio::fs::File::from_std(file),
+                        progress,
+                    )
+                    .await;
+                show("");
+                match sent {
+                    Ok(()) => break,
+                    // The node also gives up if no bytes come.
+                    Err(ClientError::Refused(error)) if error.code != Code::Unavailable => {
+                        return Err(ClientError::Refused(error).into());
+                    }
+                    Err(error) if tries < TRIES => context.say(&format!("{error}; sending again")),
+                    Err(error) => {
+                        let hint = "nothing was changed; the next `maelctl apply` sends only what is still missing";
+                        return Err(Failure::from(error).hint(hint));
+                    }
+                }
+                tokio::time::sleep(std::time::Duration::from_secs(tries.into())).await;
+            }
+            done += blob.size;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,150 @@
+//! `maelctl context`: names for the clusters that this machine talks to.
+
+use clap::Subcommand;
+use maelstrom::admin::client::{Client, Target};
+use serde::Serialize;
+
+use crate::cli;
+use crate::context::Context;
+use crate::contexts::{Contexts, DEFAULT, LOCAL_NODE};
+use crate::exit::Failure;
+
+#[derive(Debug, Subcommand)]
+#[command(
+    before_help = "Examples:\n  maelctl context add prod ssh://admin@n1.example.com ssh://admin@n2.example.com\n  \
+                   maelctl context use prod\n  maelctl --context default ps\n",
+    after_help = "With ssh:// your own keys and ~/.ssh/config apply, and no port is opened on the server. The user \
+                  there must be in the group maelstrom.",
+    disable_help_subcommand = true
+)]
+pub(crate) enum Command {
+    /// Give the nodes of a cluster a name, and check that they answer
+    #[command(
+        alias = "create",
+        before_help = "Examples:\n  maelctl context add prod ssh://admin@n1.example.com\n"
+    )]
+    Add {
+        /// Name of the context
+        #[arg(value_parser = cli::name)]
+        name: String,
+        /// Its nodes; the first that answers is used
+        #[arg(required = true, value_name = "URL", value_delimiter = ',')]
+        nodes: Vec<Target>,
+    },
+    /// Send all commands to this context from now on
+    #[command(
+        before_help = "Examples:\n  maelctl context use prod\n  maelctl context use default\n"
+    )]
+    Use {
+        /// Name of the context; `default` is the node of this machine
+        name: String,
+    },
+    /// List the contexts
+    #[command(alias = "list", before_help = "Examples:\n  maelctl context ls\n")]
+    Ls,
+    /// Forget a context; its cluster is not changed
+    #[command(
+        alias = "delete",
+        before_help = "Examples:\n  maelctl context rm staging\n"
+    )]
+    Rm {
+        /// Name of the context
+        name: String,
+    },
+}
+
+#[derive(Debug, Serialize)]
+struct Row {
+    name: String,
+    nodes: Vec<String>,
+    current: bool,
+}
+
+fn rows(all: &Contexts) -> Vec<Row> {
+    let own = (
+        DEFAULT.to_owned(),
+        LOCAL_NODE.split(',').map(str::to_owned).collect(),
+    );
+    let current = all.current.as_deref().unwrap_or(DEFAULT);
+    let row = |(name, nodes)| Row {
+        current: name == current,
+        name,
+        nodes,
+    };
+    [own]
+        .into_iter()
+        .chain(all.contexts.clone())
+        .map(row)
+        .collect()
+}
+
+pub(crate) async fn run(command: Command, context: &Context) -> Result<(), Failure> {
+    let mut all = Contexts::read()?;
+    let (name, done) = match command {
+        Command::Ls => {
+            let rows = rows(&all);
+            let table = context
+                .table(&rows, |row| &row.name)
+                .column("NAME", |row| &row.name)
+                .column("CURRENT", |row| if row.current { "*" } else { "" })
+                .column("NODES", |row| row.nodes.join(","));
+            return context.show_table(&serde_json::json!({"items": rows}), &table, "");
+        }
+        Command::Add { name, .. } | Command::Rm { name } if name == DEFAULT => {
+            return Err(Failure::usage(
+                "the context default is always the node of this machine",
+            ));
+        }
+        Command::Add { name, nodes } => {
+            check(&nodes, context).await?;
+            all.contexts.insert(
+                name.clone(),
+                nodes.iter().map(ToString::to_string).collect(),
+            );
+            let done = format!("added; `maelctl context use {name}` sends all commands there");
+            (name, done)
+        }
+        Command::Use { name } => {
+            all.nodes(Some(&name))?;
+            all.current = Some(name.clone()).filter(|name| name != DEFAULT);
+            if std::env::var_os("MAEL_NODE").is_some() {
+                context.say("warning: MAEL_NODE is set, and wins over the current context");
+            }
+            (name, "is in use".to_owned())
+        }
+        Command::Rm { name } => {
+            all.contexts
+                .remove(&name)
+                .map_or_else(|| all.nodes(Some(&name)).map(drop), |_| Ok(()))?;
+            all.current.take_if(|current| *current == name);
+            (name, "removed".to_owned())
+        }
+    };
+    all.write()?;
+    context.show(
+        &serde_json::json!({"name": name}),
+        &name,
+        format!("context {name} {done}"),
+    )
+}
+
+/// Fails if no node answers, and warns of each one that does not.
+async fn check(nodes: &[Target], context: &Context) -> Result<(), Failure> {
+    let mut failures = Vec::new();
+    for node in nodes {
+        failures.extend(
+            Client::new([node.clone()], None)?
+                .version()
+                .await
+                .err()
+                .map(Failure::from),
+        );
+    }
+    let last = (failures.len() == nodes.len())
+        .then(|| failures.pop())
+        .flatten();
+    for failure in failures {
+        context.say(&format!("warning: {}", failure.message()));
+    }
+    last.map_or(Ok(()), Err)
+}

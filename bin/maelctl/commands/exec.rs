@@ -1,0 +1,239 @@
+//! `maelctl exec`: runs a command in an instance, like `docker exec`.
+
+use std::io::{self, IsTerminal as _, Read as _, Write as _};
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use maelstrom::admin::client::Connection;
+use maelstrom::session::{CHUNK, Exec, Frame, HEARTBEAT, SILENCE, START_TIMEOUT, WINDOW};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, ReadHalf, WriteHalf};
+use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::sync::{Semaphore, mpsc};
+use tokio::time::timeout;
+
+use super::run::OWN_FAILURE;
+use super::stop::name_or_instance;
+use crate::context::Context;
+use crate::exit::{Exit, Failure};
+use crate::names;
+use crate::terminal::{self, RawMode};
+
+const EXAMPLES: &str = "\
+Examples:
+  maelctl exec web
+  maelctl exec -it db -- psql -U postgres
+  maelctl exec db -- pg_dump -U postgres > dump.sql
+  maelctl exec -i db -- psql -U postgres < dump.sql
+  maelctl exec --new -it web -- python manage.py createsuperuser
+";
+
+const AFTER: &str = "Ends with the exit code of the command, or with 125 if the command could not be run \
+                     or the session was cut off. A service or function that sleeps is woken. When \
+                     maelctl ends, the command and all that it has started end too.";
+
+/// How long the node may take to clean up after the command: a container is removed within a second.
+const END_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The exit codes of a program that SIGHUP and SIGPIPE have ended.
+const HUNG_UP: u8 = 129;
+const BROKEN_PIPE: u8 = 141;
+
+/// Undoes what a full-screen program may have set when it is cut off: the other screen, a hidden cursor,
+/// colours, special cursor keys, reports of the mouse, and marks around pasted text. Then it moves to the
+/// last line, because the place of the cursor on the first screen is not known.
+const RESET: &[u8] = b"\x1b[?1047l\x1b[?25h\x1b[m\x1b[?1;1000;1002;1003;1006;2004l\x1b[999B\r\n";
+
+#[derive(Debug, clap::Args)]
+#[command(before_help = EXAMPLES, after_help = AFTER)]
+pub(crate) struct Args {
+    /// Name of a component, or ID of an instance as `maelctl ps` shows it
+    #[arg(value_parser = name_or_instance, add = names::components())]
+    name: String,
+    /// Pass standard input to the command
+    #[arg(short, long, alias = "stdin")]
+    interactive: bool,
+    /// Run the command in a terminal
+    #[arg(short, long)]
+    tty: bool,
+    /// Run the command in a new instance with the image, settings and volumes of the component. The
+    /// instance gets no events, and is removed afterwards
+    #[arg(long)]
+    new: bool,
+    /// The program and its arguments [default: an interactive shell]
+    #[arg(trailing_var_arg = true, value_name = "COMMAND")]
+    command: Vec<String>,
+}
+
+pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
+    match exec(args, context).await {
+        Ok(0) => Ok(()),
+        Ok(code) => Err(Failure::silent(Exit::Failure).with_code(code)),
+        Err(failure) => Err(failure.with_code(OWN_FAILURE)),
+    }
+}
+
+/// Returns the exit code.
+async fn exec(args: Args, context: &Context) -> Result<u8, Failure> {
+    let is_shell = args.command.is_empty();
+    let has_input = args.interactive || is_shell;
+    let mut has_terminal = args.tty || (is_shell && context.can_ask());
+    if has_terminal && has_input && !io::stdin().is_terminal() {
+        context.say("standard input is not a terminal, so the command gets none");
+        has_terminal = false;
+    }
+    // Before the size is read, so that no change is missed.
+    let resized = listen(SignalKind::window_change())?;
+    let exec = Exec {
+        command: args.command,
+        new: args.new,
+        terminal: has_terminal.then(terminal::size),
+        term: has_terminal.then(|| std::env::var("TERM").unwrap_or_else(|_| "xterm".to_owned())),
+    };
+    let (receive, mut send) = tokio::io::split(context.client.exec(&args.name, &exec).await?);
+    let mut frames = Frames(receive, BytesMut::new());
+    match frames.next(START_TIMEOUT + SILENCE).await {
+        Some(Frame::Started) => {}
+        Some(Frame::Failed(reason)) => return Err(Failure::new(Exit::Failure, reason)),
+        Some(_) | None => return Err(cut_off(&args.name)),
+    }
+
+    let signalled = signalled()?;
+    let raw_mode = (has_terminal && has_input).then(RawMode::enter);
+    let window = Semaphore::new(WINDOW);
+    let input = read_input(has_input);
+    let (code, is_orderly) = tokio::select! {
+        ended = print_output(&mut frames, &window) => ended,
+        () = send_input(&mut send, input, resized, &window, raw_mode.is_some()) => (Some(HUNG_UP), false),
+        code = signalled => (Some(code), false),
+    };
+    if !is_orderly && has_terminal && context.terminal {
+        // Not through `stdout()`, whose lock a thread may hold.
+        let _ = rustix::io::write(io::stdout(), RESET);
+    }
+    drop(raw_mode);
+    let code = code.ok_or_else(|| cut_off(&args.name))?;
+    let cleaned_up = async {
+        let _ = send.shutdown().await;
+        while frames.next(END_TIMEOUT).await.is_some() {}
+    };
+    let _ = timeout(END_TIMEOUT, cleaned_up).await;
+    Ok(code)
+}
+
+fn cut_off(name: &str) -> Failure {
+    let message = format!("the session in {name} was cut off, and its command is ended");
+    Failure::new(Exit::Failure, message).hint(
+        "its instance has ended, or a node was stopped, upgraded or lost; `maelctl events` says which",
+    )
+}
+
+/// What the node sends, and the part of it that is no whole frame yet.
+struct Frames(ReadHalf<Connection>, BytesMut);
+
+impl Frames {
+    /// `None` if the connection has ended, or was silent for `limit`.
+    async fn next(&mut self, limit: Duration) -> Option<Frame> {
+        loop {
+            if let Some(frame) = Frame::take(&mut self.1).ok()? {
+                return Some(frame);
+            }
+            self.1.reserve(CHUNK);
+            let read = timeout(limit, self.0.read_buf(&mut self.1)).await;
+            read.ok()?.ok().filter(|count| *count > 0)?;
+        }
+    }
+}
+
+/// Returns the exit code, unless the session was cut off, and whether the command has ended by itself.
+async fn print_output(frames: &mut Frames, window: &Semaphore) -> (Option<u8>, bool) {
+    while let Some(frame) = frames.next(SILENCE).await {
+        // In another thread: the heartbeat goes on while a pager reads nothing.
+        let written = if let Frame::Stdout(bytes) = frame {
+            let write = move || {
+                io::stdout()
+                    .write_all(&bytes)
+                    .and_then(|()| io::stdout().flush())
+            };
+            tokio::task::spawn_blocking(write).await
+        } else if let Frame::Stderr(bytes) = frame {
+            tokio::task::spawn_blocking(move || io::stderr().write_all(&bytes)).await
+        } else if let Frame::Exit(code) = frame {
+            return (Some(code), true);
+        } else {
+            window.add_permits(usize::from(frame == Frame::Taken));
+            continue;
+        };
+        match written {
+            Ok(Ok(())) => {}
+            Ok(Err(error)) if error.kind() != io::ErrorKind::BrokenPipe => {
+                let _ = writeln!(io::stderr(), "error: cannot write the output: {error}");
+                return (Some(OWN_FAILURE), false);
+            }
+            Ok(Err(_)) | Err(_) => return (Some(BROKEN_PIPE), false),
+        }
+    }
+    (None, false)
+}
+
+/// Standard input in pieces. An empty one is its end.
+fn read_input(has_input: bool) -> mpsc::Receiver<Bytes> {
+    let (pieces, input) = mpsc::channel(1);
+    std::thread::spawn(move || {
+        let mut buffer = vec![0; CHUNK];
+        while has_input && let Ok(count @ 1..) = io::stdin().read(&mut buffer) {
+            let _ = pieces.blocking_send(Bytes::copy_from_slice(&buffer[..count]));
+        }
+        let _ = pieces.blocking_send(Bytes::new());
+    });
+    input
+}
+
+/// Sends input, sizes and the heartbeat. Returns only if the input is a terminal, and that was closed.
+async fn send_input(
+    send: &mut WriteHalf<Connection>,
+    mut input: mpsc::Receiver<Bytes>,
+    mut resized: Signal,
+    window: &Semaphore,
+    is_terminal: bool,
+) {
+    let mut heartbeat = tokio::time::interval(HEARTBEAT);
+    loop {
+        let next = async {
+            let room = window.acquire().await.ok()?;
+            let piece = input.recv().await?;
+            room.forget();
+            Some(piece)
+        };
+        let frame = tokio::select! {
+            Some(piece) = next => Frame::Input(piece),
+            _ = resized.recv() => Frame::Resize(terminal::size()),
+            _ = heartbeat.tick() => Frame::Alive,
+        };
+        if is_terminal && frame == Frame::Input(Bytes::new()) {
+            return;
+        }
+        // The other direction notices a connection that is lost.
+        let _ = send.write_all(&frame.encode()).await;
+    }
+}
+
+fn listen(kind: SignalKind) -> Result<Signal, Failure> {
+    signal(kind)
+        .map_err(|error| Failure::new(Exit::Failure, format!("cannot receive signals: {error}")))
+}
+
+/// Takes over the signals that end a program. The future gives the exit code for the first one.
+fn signalled() -> Result<impl Future<Output = u8>, Failure> {
+    let mut hangup = listen(SignalKind::hangup())?;
+    let mut interrupt = listen(SignalKind::interrupt())?;
+    let mut quit = listen(SignalKind::quit())?;
+    let mut terminate = listen(SignalKind::terminate())?;
+    Ok(async move {
+        tokio::select! {
+            _ = hangup.recv() => HUNG_UP,
+            _ = interrupt.recv() => Failure::INTERRUPTED,
+            _ = quit.recv() => 131,
+            _ = terminate.recv() => 143,
+        }
+    })
+}

@@ -1,0 +1,104 @@
+//! `maelctl port-forward`: a port of this machine that leads to a component, like `kubectl port-forward`.
+
+use std::net::Ipv4Addr;
+use std::num::NonZeroU16;
+
+use maelstrom::admin::client::{Client, ClientError};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::task::JoinSet;
+
+use crate::cli;
+use crate::context::Context;
+use crate::exit::{Exit, Failure};
+use crate::names;
+
+const EXAMPLES: &str = "\
+Examples:
+  maelctl port-forward db 5432
+  maelctl port-forward db 15432:5432
+  maelctl port-forward web :8080
+";
+
+const AFTER: &str = "Listens on 127.0.0.1 until Ctrl-C. Each connection goes to an instance on any node, \
+                     and wakes the component if it sleeps.";
+
+/// Connections at once; more wait in the system's backlog. A node takes 48 long requests, and some are
+/// left for other commands.
+const CONNECTIONS_MAX: usize = 40;
+
+#[derive(Debug, clap::Args)]
+#[command(before_help = EXAMPLES, after_help = AFTER)]
+pub(crate) struct Args {
+    /// Name of the component
+    #[arg(value_parser = cli::name, add = names::components())]
+    name: String,
+    /// The port of the component, and in front of it the port of this machine if that is another one.
+    /// With :PORT the system chooses a free one
+    #[arg(value_name = "[LOCAL:]PORT", value_parser = ports)]
+    ports: (u16, NonZeroU16),
+}
+
+fn ports(text: &str) -> Result<(u16, NonZeroU16), String> {
+    let (local, port) = text.split_once(':').unwrap_or((text, text));
+    let local = if local.is_empty() { "0" } else { local };
+    let ports = local.parse().ok().zip(port.parse().ok());
+    ports.ok_or_else(|| "use PORT, LOCAL:PORT or :PORT, with ports from 1 to 65535".to_owned())
+}
+
+pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
+    let (name, (local, port)) = (args.name, args.ports);
+    // A wrong name is reported now, and not at the first connection.
+    context.client.component(&name).await?;
+    let failed = |error| {
+        let message = format!("cannot listen on 127.0.0.1:{local}: {error}");
+        let hint = format!("`maelctl port-forward {name} :{port}` takes a free port");
+        Failure::new(Exit::Failure, message).hint(hint)
+    };
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, local)).await;
+    let listener = listener.map_err(failed)?;
+    let address = listener.local_addr().map_err(failed)?;
+    context.print(format!("forwarding {address} to {name}:{port}"))?;
+    let mut connections = JoinSet::new();
+    loop {
+        tokio::select! {
+            accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX => {
+                let (stream, _) = accepted.map_err(failed)?;
+                connections.spawn(forward(context.client.clone(), name.clone(), port, stream));
+            }
+            Some(ended) = connections.join_next() => {
+                if let Ok(Err(error)) = ended {
+                    context.say(&format!("a connection failed: {}", Failure::from(error).message()));
+                }
+            }
+        }
+    }
+}
+
+async fn forward(
+    client: Client,
+    name: String,
+    port: NonZeroU16,
+    mut stream: TcpStream,
+) -> Result<(), ClientError> {
+    let mut node = client.connect_to(&name, port).await?;
+    let _ = stream.set_nodelay(true);
+    // Either side may reset its connection, which is its own business.
+    let _ = tokio::io::copy_bidirectional(&mut stream, &mut node).await;
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ports_are_written_as_for_kubectl() {
+        let read = |text| ports(text).ok().map(|(local, port)| (local, port.get()));
+        assert_eq!(read("5432"), Some((5432, 5432)));
+        assert_eq!(read("1:2"), Some((1, 2)));
+        assert_eq!(read(":2"), Some((0, 2)));
+        for wrong in ["", "0", "1:", "1:2:3", "65536", "db"] {
+            assert_eq!(read(wrong), None, "{wrong}");
+        }
+    }
+}

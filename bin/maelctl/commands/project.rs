@@ -1,0 +1,434 @@
+//! `maelctl project` and `maelctl export`: the projects that `apply` has put. Also shows the plan of a release, and
+//! follows the release.
+
+use std::collections::BTreeMap;
+
+use clap::Subcommand;
+use maelstrom::admin::api::{Action, LogQuery, ProjectPlan, ProjectView, ReleaseQuery};
+use maelstrom::admin::client::ClientError;
+use maelstrom::model::terminal::sanitized;
+
+use crate::cli::{self, Format};
+use crate::context::Context;
+use crate::exit::{Exit, Failure};
+use crate::output::{Details, optional};
+use crate::wait::WaitOptions;
+use crate::{interrupt, names};
+
+/// How many lines of the component that has failed are printed.
+const LAST_LINES: u32 = 15;
+
+#[derive(Debug, Subcommand)]
+#[command(
+    before_help = "Examples:\n  maelctl project ls\n  maelctl project show shop\n  maelctl project undo shop\n",
+    disable_help_subcommand = true
+)]
+pub(crate) enum Project {
+    /// List projects
+    #[command(alias = "list", before_help = "Examples:\n  maelctl project ls\n")]
+    Ls,
+    /// Show a project with its latest release
+    #[command(
+        alias = "get",
+        before_help = "Examples:\n  maelctl project show shop\n  maelctl project show shop --wait\n"
+    )]
+    Show {
+        #[command(flatten)]
+        which: Name,
+        /// Wait until the release is done or has failed (then exit code 1)
+        #[arg(long)]
+        wait: bool,
+        #[command(flatten)]
+        time: WaitOptions,
+    },
+    /// Take back the last release, or end the one that is under way
+    #[command(
+        before_help = "Examples:\n  maelctl project undo shop\n",
+        after_help = "Definitions, files, secrets and routes go back. The data of volumes do not, and no job runs. A \
+                      second undo takes back the first."
+    )]
+    Undo {
+        #[command(flatten)]
+        which: Name,
+        #[command(flatten)]
+        confirm: Confirm,
+        #[command(flatten)]
+        time: WaitOptions,
+    },
+    /// Remove a project with all that it has put; its volumes stay
+    #[command(
+        alias = "delete",
+        before_help = "Examples:\n  maelctl project rm shop\n"
+    )]
+    Rm {
+        #[command(flatten)]
+        which: Name,
+        #[command(flatten)]
+        confirm: Confirm,
+    },
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Name {
+    /// Name of the project
+    #[arg(value_parser = cli::name, add = names::projects())]
+    name: String,
+}
+
+#[derive(Debug, Clone, Copy, clap::Args)]
+pub(crate) struct Confirm {
+    /// Do not ask; without a terminal nobody is asked either
+    #[arg(short, long)]
+    yes: bool,
+}
+
+impl Confirm {
+    fn ask(self, question: &str, context: &Context) -> Result<(), Failure> {
+        match self.yes || !context.can_ask() || context.ask(&format!("{question} [y/N] "))? {
+            true => Ok(()),
+            false => Err(Failure::new(Exit::Failure, "nothing was changed")),
+        }
+    }
+
+    /// Shows a plan, and asks whether to carry it out. Returns whether it changes anything.
+    pub(super) fn plan(self, plan: &ProjectPlan, context: &Context) -> Result<bool, Failure> {
+        warn(plan, context);
+        if plan.changes.is_empty() {
+            return Ok(false);
+        }
+        match context.format {
+            Format::Table | Format::Wide => context.print(plan_text(plan))?,
+            Format::Json | Format::Yaml | Format::Name => {
+                plan_text(plan).lines().for_each(|line| context.say(line))
+            }
+        }
+        self.ask("Carry this out?", context).map(|()| true)
+    }
+}
+
+pub(super) fn warn(plan: &ProjectPlan, context: &Context) {
+    plan.warnings
+        .iter()
+        .for_each(|warning| context.say(&format!("warning: {warning}")));
+}
+
+pub(super) fn plan_text(plan: &ProjectPlan) -> String {
+    if plan.changes.is_empty() {
+        return format!("project {}: no changes", plan.name);
+    }
+    let mut lines = vec![format!("project {}:", plan.name)];
+    let width = plan
+        .changes
+        .iter()
+        .map(|change| change.name.len())
+        .max()
+        .unwrap_or(0);
+    for change in &plan.changes {
+        let action = match change.action {
+            Action::Create => "+ create",
+            Action::Change => "~ change",
+            Action::Remove => "- remove",
+            Action::Run => "> run   ",
+        };
+        lines.push(format!(
+            "  {action} {:9} {:width$}  {}",
+            change.kind, change.name, change.effect
+        ));
+        lines.extend(change.fields.iter().map(|field| format!("      {field}")));
+    }
+    Vec::from_iter(lines.iter().map(|line| sanitized(line))).join("\n")
+}
+
+pub(crate) async fn run(command: Project, context: &Context) -> Result<(), Failure> {
+    match command {
+        Project::Ls => list(context).await,
+        Project::Show { which, wait, time } => {
+            let view = context.client.project(&which.name).await?;
+            match wait {
+                true => {
+                    ended(
+                        &follow(&view.name, &view.release, time, context).await?,
+                        context,
+                    )
+                    .await
+                }
+                false => show(&view, context),
+            }
+        }
+        Project::Undo {
+            which,
+            confirm,
+            time,
+        } => undo(&which.name, confirm, time, context).await,
+        Project::Rm { which, confirm } => remove(&which.name, confirm, context).await,
+    }
+}
+
+async fn list(context: &Context) -> Result<(), Failure> {
+    let list = context.client.projects().await?;
+    let table = context
+        .table(&list.items, |project| &project.name)
+        .column("NAME", |project| &project.name)
+        .column("RELEASE", |project| project.number)
+        .column("STATE", |project| &project.state)
+        .column("AGE", |project| context.ago(&project.began_at))
+        .column("COMPONENTS", |project| project.components.len())
+        .column("URL", |project| {
+            optional(project.sources.values().find(|one| one.starts_with("http")))
+        });
+    context.list(&list, &table, "no projects; `maelctl apply` puts one")
+}
+
+fn show(view: &ProjectView, context: &Context) -> Result<(), Failure> {
+    let lines = |all: &BTreeMap<String, String>| {
+        Vec::from_iter(all.iter().map(|(name, text)| format!("{name}: {text}"))).join("\n")
+    };
+    let undo = if view.undo { " (undo)" } else { "" };
+    let mut details = Details::default();
+    details
+        .field("name", &view.name)
+        .field(
+            "release",
+            format!(
+                "{}{undo}, began {} ago",
+                view.number,
+                context.ago(&view.began_at)
+            ),
+        )
+        .field("state", &view.state)
+        .field("problem", problem(view))
+        .field("components", lines(&view.components))
+        .field("sources", lines(&view.sources));
+    context.show(view, &view.name, details)
+}
+
+fn problem(view: &ProjectView) -> String {
+    optional(view.failed.as_ref().map(|name| format!("{name}: ")))
+        + view.problem.as_deref().unwrap_or_default()
+}
+
+async fn undo(
+    name: &str,
+    confirm: Confirm,
+    time: WaitOptions,
+    context: &Context,
+) -> Result<(), Failure> {
+    let query = ReleaseQuery {
+        dry_run: true,
+        ..ReleaseQuery::default()
+    };
+    let plan = context.client.release(name, None, &query).await?;
+    let query = ReleaseQuery {
+        dry_run: false,
+        base: Some(plan.base.clone()),
+        ..query
+    };
+    if let Some(open) = &plan.release {
+        confirm.ask(
+            &format!("A release of {name} is under way. End it, and go back?"),
+            context,
+        )?;
+        context.client.release(name, None, &query).await?;
+        let view = follow(name, open, time, context).await?;
+        return context.show(
+            &view,
+            name,
+            format!("project {name}: release {} was taken back", view.number),
+        );
+    }
+    if !confirm.plan(&plan, context)? {
+        return unchanged(&plan, context).await;
+    }
+    begun(
+        &plan,
+        &context.client.release(name, None, &query).await?,
+        Some(time),
+        context,
+    )
+    .await
+}
+
+pub(super) async fn remove(name: &str, confirm: Confirm, context: &Context) -> Result<(), Failure> {
+    let view = context.client.project(name).await?;
+    let components = Vec::from_iter(view.components.into_keys());
+    confirm.ask(
+        &format!("Remove project {name} with {}?", components.join(", ")),
+        context,
+    )?;
+    let volumes = context.client.volumes().await?.items.into_iter();
+    let volumes =
+        volumes.filter(|volume| volume.components.iter().any(|one| components.contains(one)));
+    let volumes = Vec::from_iter(volumes.map(|volume| volume.name)).join(" ");
+    let view = context.client.remove_project(name).await?;
+    if !volumes.is_empty() {
+        context.say(&format!(
+            "note: its volumes stay; when its instances have ended, `maelctl volume rm {volumes}` removes them"
+        ));
+    }
+    context.show(&view, name, format!("project {name} removed"))
+}
+
+/// Ends a command whose plan is empty.
+pub(super) async fn unchanged(plan: &ProjectPlan, context: &Context) -> Result<(), Failure> {
+    context.show(
+        &context.client.project(&plan.name).await?,
+        &plan.name,
+        plan_text(plan),
+    )
+}
+
+/// Ends a command whose release has `begun`, after the plan that was `shown`. With a `time`, follows the release.
+pub(super) async fn begun(
+    shown: &ProjectPlan,
+    begun: &ProjectPlan,
+    time: Option<WaitOptions>,
+    context: &Context,
+) -> Result<(), Failure> {
+    let name = &begun.name;
+    for warning in begun
+        .warnings
+        .iter()
+        .filter(|one| !shown.warnings.contains(one))
+    {
+        context.say(&format!("warning: {warning}"));
+    }
+    match begun.release.as_ref().zip(time) {
+        Some((release, time)) => ended(&follow(name, release, time, context).await?, context).await,
+        None => {
+            let text = format!(
+                "project {name}: the release has begun; `maelctl project show {name} --wait` follows it"
+            );
+            context.show(&context.client.project(name).await?, name, text)
+        }
+    }
+}
+
+/// Prints each step of a release until it has ended.
+async fn follow(
+    name: &str,
+    release: &str,
+    time: WaitOptions,
+    context: &Context,
+) -> Result<ProjectView, Failure> {
+    let hint = format!(
+        "the release goes on; `maelctl project show {name} --wait` follows it, and `maelctl project undo {name}` ends it"
+    );
+    let (mut printed, mut is_lost, problem) = (
+        None::<ProjectView>,
+        false,
+        format!("the release of {name} has not ended"),
+    );
+    let view = time.until(&problem, &hint, async || {
+        let view = match context.client.project(name).await {
+            Err(error @ ClientError::Refused(_)) => return Err(error.into()),
+            // The laptop has slept, or the node is restarted.
+            Err(error) => {
+                if !std::mem::replace(&mut is_lost, true) {
+                    context.say(&format!(
+                        "{error}; the release goes on, and this command keeps asking"
+                    ));
+                }
+                tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+                return Ok(None);
+            }
+            Ok(view) => view,
+        };
+        is_lost = false;
+        if view.release != release {
+            let text = format!(
+                "somebody else has begun release {} of project {name}, which replaces this one",
+                view.number
+            );
+            return Err(
+                Failure::new(Exit::Conflict, text).hint("`maelctl diff` shows what differs now")
+            );
+        }
+        if ["done", "failed"].contains(&&*view.state) {
+            return Ok(Some(view));
+        }
+        for (component, state) in view.components.iter().filter(|_| view.state == "rolling") {
+            let before = printed
+                .as_ref()
+                .and_then(|before| before.components.get(component));
+            if before.is_some_and(|before| before != state) && state != "no instance" {
+                context.say(&format!("{component}: {state}"));
+            }
+        }
+        printed = Some(view);
+        Ok(None)
+    });
+    interrupt::watched(view, &hint).await
+}
+
+/// Prints the result of a release: where the project answers, or the last lines of what has failed.
+async fn ended(view: &ProjectView, context: &Context) -> Result<(), Failure> {
+    let ProjectView { name, number, .. } = view;
+    if view.state == "done" {
+        let urls = view
+            .sources
+            .values()
+            .filter(|one| one.starts_with("http") || one.starts_with("TCP"));
+        let port = context.client.nodes().await.ok().and_then(|nodes| {
+            let own = nodes.items.into_iter().find(|node| node.own)?;
+            Some(own.address.rsplit_once(':')?.1.to_owned()).filter(|port| port != "80")
+        });
+        let with_port = |url: &String| match (
+            url.strip_prefix("http://")
+                .and_then(|rest| rest.split_once('/')),
+            &port,
+        ) {
+            (Some((host, path)), Some(port)) => format!("\n  http://{host}:{port}/{path}"),
+            _ => format!("\n  {url}"),
+        };
+        return context.show(
+            view,
+            name,
+            format!(
+                "project {name}: release {number} is done{}",
+                String::from_iter(urls.map(with_port))
+            ),
+        );
+    }
+    let mut hint = "`maelctl events` shows what happened".to_owned();
+    if let Some(component) = &view.failed {
+        let query = LogQuery {
+            tail: Some(LAST_LINES),
+            ..LogQuery::default()
+        };
+        if let Ok(mut lines) = context.client.logs(component, &query).await {
+            while let Ok(Some(line)) = lines.next().await {
+                // To the second; both are in UTC.
+                if line.at.get(..19) < view.began_at.get(..19) {
+                    continue;
+                }
+                context.say(&format!(
+                    "{} {} {}",
+                    line.instance,
+                    if line.stream == "system" { '*' } else { '|' },
+                    line.text
+                ));
+            }
+        }
+        hint = match problem(view).contains("exited with code 0") {
+            true => {
+                "if it is meant to end, add `x-maelstrom: {kind: job}` to the service".to_owned()
+            }
+            false => format!("`maelctl logs {component}` shows more of its output"),
+        };
+    }
+    let text = format!(
+        "release {number} of project {name} has failed, and was taken back: {}",
+        problem(view)
+    );
+    Err(Failure::new(Exit::Failure, text).hint(hint))
+}
+
+pub(crate) async fn export(which: &Name, context: &Context) -> Result<(), Failure> {
+    let file = maelstrom::compose::export(
+        &which.name,
+        &context.client.project_spec(&which.name).await?,
+    );
+    let text = serde_saphyr::to_string(&file)
+        .map_err(|error| Failure::new(Exit::Failure, error.to_string()))?;
+    context.show(&file, &which.name, text.strip_suffix('\n').unwrap_or(&text))
+}

@@ -1,0 +1,122 @@
+//! `maelctl top`: the first screen of the page, in the terminal.
+
+use std::io::{self, IsTerminal as _};
+use std::time::Duration;
+
+use maelstrom::admin::api::Overview;
+use tokio::io::AsyncReadExt as _;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::time::{sleep, timeout};
+
+use crate::cli::Format;
+use crate::context::Context;
+use crate::exit::Failure;
+use crate::terminal::{self, RawMode};
+
+mod screen;
+
+use screen::Screen;
+
+const EXAMPLES: &str = "\
+Examples:
+  maelctl top
+  maelctl top --once
+  maelctl top --once -o name
+  maelctl top --once -o json | jq .rates
+";
+
+const AFTER: &str = "Rates are those of the last 10 seconds. The key q ends it. With -o name it prints the open \
+                     problems, one in a line, and nothing if all is green. `maelctl ui` shows the same in a browser.";
+
+/// The pause between two questions.
+const INTERVAL: Duration = Duration::from_secs(1);
+
+/// How long the screen may show an old state before it says so. The node waits half a second for its peers.
+const SILENCE: Duration = Duration::from_secs(4);
+
+#[derive(Debug, clap::Args)]
+#[command(before_help = EXAMPLES, after_help = AFTER)]
+pub(crate) struct Args {
+    /// Print everything once and end; also if the output is not a terminal, or TERM is dumb
+    #[arg(long)]
+    once: bool,
+}
+
+pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
+    let overview = context.client.overview().await?;
+    let is_for_people = matches!(context.format, Format::Table | Format::Wide);
+    if args.once || !is_for_people || !context.terminal || terminal::is_dumb() {
+        let screen = Screen::new(&overview, context.style, columns(context));
+        let mut keys = screen.problems.iter().map(|problem| &problem.key);
+        if context.format == Format::Name {
+            return keys.try_for_each(|key| context.print(key));
+        }
+        return context.show(&overview, "", screen.lines(usize::MAX).join("\n"));
+    }
+    let _raw = RawMode::enter();
+    // The alternate screen, without a cursor.
+    context.data(b"\x1b[?1049h\x1b[?25l")?;
+    let ended = tokio::select! {
+        failed = watch(overview, context) => failed,
+        () = quit() => Ok(()),
+    };
+    context.data(b"\x1b[?25h\x1b[?1049l")?;
+    ended
+}
+
+fn columns(context: &Context) -> usize {
+    match context.terminal {
+        true => terminal::size().columns.into(),
+        false => usize::MAX,
+    }
+}
+
+/// Draws the screen again and again.
+async fn watch(mut overview: Overview, context: &Context) -> Result<(), Failure> {
+    loop {
+        draw(&overview, None, context)?;
+        sleep(INTERVAL).await;
+        overview = loop {
+            // The question goes on after the silence: the client may be on its way to another node.
+            let mut asking = std::pin::pin!(context.client.overview());
+            let answer = match timeout(SILENCE, &mut asking).await {
+                Ok(answer) => answer,
+                Err(_) => {
+                    draw(&overview, Some("the node does not answer"), context)?;
+                    asking.await
+                }
+            };
+            match answer {
+                Ok(overview) => break overview,
+                Err(error) => draw(&overview, Some(&error.to_string()), context)?,
+            }
+            sleep(INTERVAL).await;
+        };
+    }
+}
+
+fn draw(overview: &Overview, silence: Option<&str>, context: &Context) -> Result<(), Failure> {
+    let mut screen = Screen::new(overview, context.style, columns(context));
+    screen.silence = silence;
+    let lines = screen.lines(terminal::size().rows.into());
+    // Each line is erased just before it is written, so nothing flickers.
+    let text = lines.join("\r\n\x1b[K");
+    context.data(format!("\x1b[H\x1b[K{text}\x1b[J").as_bytes())
+}
+
+/// Waits for q, Ctrl-C, Ctrl-D or a signal to end.
+async fn quit() {
+    let key = async {
+        if !io::stdin().is_terminal() {
+            std::future::pending::<()>().await;
+        }
+        let mut keys = tokio::io::stdin();
+        while !matches!(keys.read_u8().await, Ok(b'q' | 3 | 4) | Err(_)) {}
+    };
+    let terminated = async { signal(SignalKind::terminate()).ok()?.recv().await };
+    tokio::select! {
+        () = key => {}
+        Some(()) = terminated => {}
+        Ok(()) = tokio::signal::ctrl_c() => {}
+    }
+}

@@ -1,0 +1,331 @@
+//! Turns an overview into the lines of `maelctl top`. Knows nothing of the terminal but its size.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use maelstrom::admin::api::{Overview, ProblemView, Rates, Usage};
+use maelstrom::model::instance::InstanceState;
+use maelstrom::model::node_mode::NodeMode;
+use maelstrom::model::terminal::sanitized;
+use maelstrom::time::Wall;
+
+use crate::output::{Style, Table, age, bytes, optional};
+
+const BOLD: &str = "1";
+const RED: &str = "1;31";
+const GREEN: &str = "1;32";
+
+/// Longer lines of sentences are hard to read.
+const TEXT_WIDTH: usize = 110;
+
+#[derive(Debug)]
+pub(super) struct Screen<'a> {
+    overview: &'a Overview,
+    style: Style,
+    columns: usize,
+    /// The open ones, newest first.
+    pub(super) problems: Vec<&'a ProblemView>,
+    /// Why the overview is old.
+    pub(super) silence: Option<&'a str>,
+}
+
+impl<'a> Screen<'a> {
+    pub(super) fn new(overview: &'a Overview, style: Style, columns: usize) -> Self {
+        let problems = overview.problems.values();
+        let mut problems: Vec<_> = problems.filter(|it| it.until.is_none()).collect();
+        problems.sort_by_key(|problem| Reverse(problem.since));
+        Self {
+            overview,
+            style,
+            columns,
+            problems,
+            silence: None,
+        }
+    }
+
+    /// At most `rows` lines. The longest parts lose their ends first.
+    pub(super) fn lines(&self, rows: usize) -> Vec<String> {
+        let mut parts = vec![
+            self.answer(),
+            self.problems.iter().flat_map(|it| self.told(it)).collect(),
+            self.nodes(),
+            self.components(),
+            self.schedules(),
+            self.queues(),
+        ];
+        parts.retain(|part| !part.is_empty());
+        let height = |most: usize| parts.iter().map(|it| it.len().min(most) + 1).sum::<usize>() - 1;
+        let longest = parts.iter().map(Vec::len).max().unwrap_or(0);
+        let most = (3..=longest).rev().find(|most| height(*most) <= rows);
+        let most = most.unwrap_or(3);
+        for part in parts.iter_mut().filter(|part| part.len() > most) {
+            let hidden = part.drain(most - 1..).count();
+            part.push(format!("... {hidden} more lines: maelctl top --once"));
+        }
+        let lines = parts.join(&String::new());
+        let lines = lines.iter().take(rows);
+        lines.map(|line| fitted(line, self.columns)).collect()
+    }
+
+    fn answer(&self) -> Vec<String> {
+        let Overview { nodes, rates, .. } = self.overview;
+        let at = Wall(self.overview.at / 1000 * 1000);
+        let answer = match (self.silence, self.problems.len()) {
+            (Some(why), _) => self.painted(RED, &format!("Unknown: {why}. This is from {at}.")),
+            (None, 0) => self.painted(GREEN, "All green."),
+            (None, count) => self.painted(RED, &format!("{}.", counted(count, "problem"))),
+        };
+        let members = nodes.values().filter(|node| node.state != "left").count();
+        let answering = nodes.values().filter(|node| node.answered).count();
+        let total = Rates {
+            requests: rates.values().fold(0.0, |sum, it| sum + it.requests),
+            errors: rates.values().fold(0.0, |sum, it| sum + it.errors),
+            ..Rates::default()
+        };
+        let facts = format!(
+            "{answering} of {} up, {}, {}, {:.1} req/s, {} errors",
+            counted(members, "node"),
+            counted(self.overview.components.len(), "component"),
+            counted(self.overview.instances.len(), "instance"),
+            total.requests,
+            error_share(&total),
+        );
+        vec![answer, facts]
+    }
+
+    fn told(&self, problem: &ProblemView) -> Vec<String> {
+        let title = format!("! {} (for {})", problem.title, self.since(problem.since));
+        let before = problem.before.iter().map(|event| {
+            let ago = self.since(event.at);
+            format!("Just before, {ago} ago: {} {}", event.subject, event.text)
+        });
+        let width = self.columns.min(TEXT_WIDTH).saturating_sub(2);
+        let texts = [problem.text.clone()].into_iter().chain(before);
+        let texts = texts.flat_map(|text| wrapped(&text, width));
+        let commands = problem.commands.iter();
+        let commands = commands.map(|[command, why]| format!("$ {command}  # {why}"));
+        let details = texts.chain(commands);
+        let details = details.map(|line| format!("  {}", sanitized(&line)));
+        [self.painted(RED, &title)]
+            .into_iter()
+            .chain(details)
+            .collect()
+    }
+
+    fn nodes(&self) -> Vec<String> {
+        let nodes: Vec<_> = self.overview.nodes.iter().collect();
+        let usage = |usage: Usage| format!("{}/{}", bytes(usage.used), bytes(usage.total));
+        let table = Table::new(&nodes, self.style, |it| it.0)
+            .column("NODE", |it| it.0)
+            .column("STATE", |(_, node)| match node.mode {
+                NodeMode::Cordoned | NodeMode::Draining if node.state == "alive" => {
+                    node.mode.to_string()
+                }
+                NodeMode::Active | NodeMode::Cordoned | NodeMode::Draining => node.state.clone(),
+            })
+            .column("INSTANCES", |(name, _)| {
+                let instances = self.overview.instances.values();
+                instances.filter(|it| it.node == **name).count()
+            })
+            .column("LOAD", |it| optional(it.1.load.map(|n| format!("{n:.2}"))))
+            .column("MEMORY", |it| optional(it.1.memory.map(usage)))
+            .column("DISK", |it| optional(it.1.disk.map(usage)));
+        self.table(&table)
+    }
+
+    /// Those with a problem come first, then those that run.
+    fn components(&self) -> Vec<String> {
+        let mut states = BTreeMap::<&str, Vec<InstanceState>>::new();
+        for instance in self.overview.instances.values() {
+            let states = states.entry(&instance.component).or_default();
+            states.push(instance.state);
+        }
+        let states = |name: &str| states.get(name).map_or(&[][..], Vec::as_slice);
+        let is_ill = |name: &str| {
+            let mut problems = self.problems.iter();
+            problems.any(|problem| problem.component.as_deref() == Some(name))
+        };
+        let rate = |name: &str, cell: fn(&Rates) -> String| {
+            let rates = self.overview.rates.get(name);
+            optional(rates.filter(|rates| rates.requests > 0.0).map(cell))
+        };
+        let mut components: Vec<_> = self.overview.components.iter().collect();
+        components.sort_by_key(|(name, _)| (!is_ill(name), states(name).is_empty()));
+        let table = Table::new(&components, self.style, |it| it.0)
+            .column("COMPONENT", |it| it.0)
+            .column("STATE", |(name, component)| match states(name) {
+                _ if is_ill(name) => "failing".to_owned(),
+                _ if component.stopped => "stopped".to_owned(),
+                all if all.contains(&InstanceState::Ready) => "ready".to_owned(),
+                [first, ..] => first.to_string(),
+                [] => "asleep".to_owned(),
+            })
+            .column("REQ/S", |it| rate(it.0, |r| format!("{:.1}", r.requests)))
+            .column("ERRORS", |it| rate(it.0, error_share))
+            .column("P95", |it| rate(it.0, |r| format!("{:.0}ms", r.p95_ms)))
+            .column("INSTANCES", |it| states(it.0).len())
+            .column("REVISION", |(_, component)| match component.rolling {
+                Some([new, all]) => format!("{} ({new} of {all})", component.revision),
+                None => component.revision.to_string(),
+            });
+        self.table(&table)
+    }
+
+    fn schedules(&self) -> Vec<String> {
+        let mut schedules: Vec<_> = self.overview.schedules.iter().collect();
+        schedules.sort_by_key(|(_, schedule)| schedule.problem.is_none());
+        let ago = |at| format!("{} ago", self.since(at));
+        let ahead = |at: u64| format!("in {}", age(at.saturating_sub(self.overview.at)));
+        let table = Table::new(&schedules, self.style, |it| it.0)
+            .column("SCHEDULE", |it| it.0)
+            .column("LAST RUN", |(_, schedule)| {
+                let last = schedule.runs.last();
+                optional(last.map(|run| format!("{} {}", run.status, ago(run.planned))))
+            })
+            .column("LAST OK", |it| optional(it.1.last_ok.map(ago)))
+            .column("NEXT", |it| optional(it.1.next.map(ahead)))
+            .column("COMPONENT", |it| &it.1.component);
+        self.table(&table)
+    }
+
+    fn queues(&self) -> Vec<String> {
+        let mut queues: Vec<_> = self.overview.queues.iter().collect();
+        queues.sort_by_key(|(_, queue)| Reverse(queue.waiting));
+        let table = Table::new(&queues, self.style, |it| it.0)
+            .column("QUEUE", |it| it.0)
+            .column("WAITING", |it| it.1.waiting)
+            .column("IN FLIGHT", |it| it.1.in_flight)
+            .column("DONE", |it| it.1.done)
+            .column("DEAD", |it| it.1.dead)
+            .column("COMPONENT", |it| &it.1.component);
+        self.table(&table)
+    }
+
+    /// No lines for a table without rows.
+    fn table<T>(&self, table: &Table<'_, T>) -> Vec<String> {
+        if table.names.is_empty() {
+            return Vec::new();
+        }
+        let mut lines: Vec<String> = table.to_string().lines().map(str::to_owned).collect();
+        if let Some(header) = lines.first_mut().filter(|_| self.style.headers) {
+            *header = self.painted(BOLD, header);
+        }
+        lines
+    }
+
+    fn painted(&self, code: &str, text: &str) -> String {
+        match self.style.colour {
+            true => format!("\u{1b}[{code}m{}\u{1b}[0m", sanitized(text)),
+            false => sanitized(text).into_owned(),
+        }
+    }
+
+    fn since(&self, at: u64) -> String {
+        age(self.overview.at.saturating_sub(at))
+    }
+}
+
+fn counted(count: usize, what: &str) -> String {
+    format!("{count} {what}{}", if count == 1 { "" } else { "s" })
+}
+
+fn error_share(rates: &Rates) -> String {
+    match rates.errors > 0.0 && rates.requests > 0.0 {
+        true => format!("{:.1}%", rates.errors / rates.requests * 100.0),
+        false => "0%".to_owned(),
+    }
+}
+
+/// Breaks a text between its words.
+fn wrapped(text: &str, width: usize) -> Vec<String> {
+    let mut lines: Vec<String> = Vec::new();
+    for word in text.split_whitespace() {
+        match lines.last_mut() {
+            Some(line) if line.chars().count() + word.chars().count() < width => {
+                line.extend([" ", word]);
+            }
+            _ => lines.push(word.to_owned()),
+        }
+    }
+    lines
+}
+
+/// Cuts a line so that the last column stays free, where terminals differ. Colour codes take no room.
+fn fitted(line: &str, columns: usize) -> String {
+    let room = columns.saturating_sub(1);
+    if sanitized(line).chars().count() <= room {
+        return line.to_owned();
+    }
+    let (mut shown, mut is_code) = (0, false);
+    let kept = line.chars().filter(|&sign| {
+        if is_code || sign == '\u{1b}' {
+            is_code = sign != 'm';
+            return true;
+        }
+        shown += 1;
+        shown < room
+    });
+    kept.chain(['…']).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    /// Fifty components, of which the last has a problem with a text that would clear the screen.
+    fn overview() -> Overview {
+        let component = json!({"kind": "service", "revision": 2, "max": 1, "stopped": false});
+        let component = serde_json::from_value(component).expect("a component");
+        let problem = json!({
+            "key": "errors/c49", "kind": "errors", "what": "component", "subject": "c49", "component": "c49",
+            "title": "c49 answers with errors", "text": "It said \u{1b}[2J and much more than fits in a line.",
+            "since": 60_000, "commands": [["maelctl logs c49", "read why"]],
+        });
+        let problem = serde_json::from_value(problem).expect("a problem");
+        let names = (0..50).map(|number| format!("c{number:02}"));
+        Overview {
+            at: 240_000,
+            components: names.zip(std::iter::repeat(component)).collect(),
+            problems: [("errors/c49".to_owned(), problem)].into(),
+            ..Overview::default()
+        }
+    }
+
+    fn style(colour: bool) -> Style {
+        Style {
+            wide: false,
+            headers: true,
+            colour,
+        }
+    }
+
+    #[test]
+    fn a_small_terminal_shows_the_problem_and_its_component_first() {
+        let lines = Screen::new(&overview(), style(true), 40).lines(14);
+        let lines: Vec<_> = lines.iter().map(|line| sanitized(line)).collect();
+        assert_eq!(lines.len(), 14, "{lines:#?}");
+        assert!(lines.iter().all(|line| line.chars().count() < 40));
+        assert_eq!(lines[0], "1 problem.");
+        assert_eq!(lines[3], "! c49 answers with errors (for 3m)");
+        assert!(lines[9].starts_with("c49        failing"), "{lines:#?}");
+        assert!(lines[13].starts_with("... 46 more lines"), "{lines:#?}");
+    }
+
+    #[test]
+    fn without_colours_nothing_controls_the_terminal() {
+        let lines = Screen::new(&overview(), style(false), usize::MAX).lines(usize::MAX);
+        assert!(!lines.concat().contains('\u{1b}'), "{lines:#?}");
+        assert!(lines.last().is_some_and(|line| line.starts_with("c48")));
+    }
+
+    #[test]
+    fn a_silent_node_is_never_green() {
+        let overview = Overview::default();
+        let mut screen = Screen::new(&overview, style(false), 80);
+        assert_eq!(screen.lines(24)[0], "All green.");
+        screen.silence = Some("no answer");
+        assert!(screen.lines(24)[0].starts_with("Unknown: no answer."));
+    }
+}

@@ -1,0 +1,230 @@
+//! `maelctl ui`: shows the page of a node in the browser of this machine.
+//!
+//! A loopback port passes the requests of the page on to the node. Other users of this machine and other web pages can
+//! reach that port too, so every address begins with a random key. A cookie would not do: browsers send it to all
+//! ports of a host.
+
+use std::convert::Infallible;
+use std::net::Ipv4Addr;
+use std::process::Stdio;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use bytes::Bytes;
+use http::header::{CONTENT_TYPE, LOCATION, X_CONTENT_TYPE_OPTIONS};
+use http::{HeaderValue, Method, Request, Response, StatusCode};
+use http_body_util::{Either, Full};
+use hyper::body::Incoming;
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use maelstrom::admin::client::{Client, ClientError};
+use maelstrom::admin::{ApiError, Code};
+use percent_encoding::{CONTROLS, utf8_percent_encode};
+use ring::digest::{SHA256, digest};
+use ring::rand::{SecureRandom as _, SystemRandom};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::task::JoinSet;
+
+use crate::context::Context;
+use crate::exit::{Exit, Failure};
+
+const EXAMPLES: &str = "\
+Examples:
+  maelctl ui
+  maelctl ui /schedules
+  maelctl ui '/c/shop?at=yesterday 14:05'
+  maelctl --context production ui --no-open --port 8400
+";
+
+const AFTER: &str = "Listens on 127.0.0.1 until Ctrl-C. The page changes nothing. Whoever has its address, \
+                     with the key in it, can read logs and the definitions of components.";
+
+/// Connections at once; more wait in the system's backlog. A browser opens six.
+const CONNECTIONS_MAX: usize = 32;
+
+/// For the head of a request, and for the next one on a connection that is kept.
+const HEAD_TIMEOUT: Duration = Duration::from_secs(15);
+
+#[derive(Debug, clap::Args)]
+#[command(before_help = EXAMPLES, after_help = AFTER)]
+pub(crate) struct Args {
+    /// The view to open; the page shows the path of each view at its bottom
+    #[arg(default_value = "/", value_parser = view)]
+    path: String,
+    /// The port of this machine [default: a free one]
+    #[arg(long)]
+    port: Option<u16>,
+    /// Print the address, and do not open a browser
+    #[arg(long)]
+    no_open: bool,
+}
+
+fn view(path: &str) -> Result<String, &'static str> {
+    const ESCAPED: &percent_encoding::AsciiSet = &CONTROLS.add(b' ').add(b'"');
+    match path.starts_with('/') {
+        true => Ok(utf8_percent_encode(path, ESCAPED).to_string()),
+        false => Err("must begin with a slash, such as /c/NAME, /schedules or /logs"),
+    }
+}
+
+pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
+    // A node that cannot be reached is reported here, and ssh asks for its password now.
+    context.client.page("/").await?;
+    let port = args.port.unwrap_or(0);
+    let failed = |error| {
+        let message = format!("cannot listen on 127.0.0.1:{port}: {error}");
+        Failure::new(Exit::Failure, message).hint("without --port a free port is taken")
+    };
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await;
+    let listener = listener.map_err(failed)?;
+    let address = listener.local_addr().map_err(failed)?;
+    let (key, ticket) = (random_key()?, random_key()?);
+    let url = |key: &str| format!("http://{address}/{key}/#{}", args.path);
+    context.print(url(&key))?;
+    let is_opened = !args.no_open && open_browser(&url(&ticket));
+    context.say(match is_opened {
+        true => "opening this address in your browser; Ctrl-C ends the page",
+        false => "open this address in a browser; Ctrl-C ends the page",
+    });
+    let gate = Arc::new(Gate {
+        client: context.client.clone(),
+        key,
+        ticket: Mutex::new(is_opened.then_some(ticket)),
+    });
+    let mut connections = JoinSet::new();
+    loop {
+        tokio::select! {
+            accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX => {
+                let (stream, _) = accepted.map_err(failed)?;
+                connections.spawn(serve(Arc::clone(&gate), stream));
+            }
+            Some(_) = connections.join_next() => {}
+        }
+    }
+}
+
+fn random_key() -> Result<String, Failure> {
+    let mut bytes = [0; 18];
+    let filled = SystemRandom::new().fill(&mut bytes);
+    filled.map_err(|_| Failure::new(Exit::Failure, "the system gives no random numbers"))?;
+    Ok(URL_SAFE_NO_PAD.encode(bytes))
+}
+
+/// Whether a browser was started.
+fn open_browser(url: &str) -> bool {
+    let variable = |name| std::env::var_os(name).filter(|value| !value.is_empty());
+    let has_screen = variable("DISPLAY").is_some() || variable("WAYLAND_DISPLAY").is_some();
+    let program = match variable("BROWSER") {
+        Some(browser) => browser,
+        None if cfg!(target_os = "macos") => "open".into(),
+        None if has_screen => "xdg-open".into(),
+        None => return false,
+    };
+    let mut command = tokio::process::Command::new(program);
+    // In a group of its own, the browser outlives Ctrl-C.
+    command.arg(url).process_group(0).stdin(Stdio::null());
+    command.stdout(Stdio::null()).stderr(Stdio::null());
+    command.spawn().is_ok()
+}
+
+async fn serve(gate: Arc<Gate>, stream: TcpStream) {
+    let _ = stream.set_nodelay(true);
+    let service = service_fn(|request| {
+        let gate = Arc::clone(&gate);
+        async move { Ok::<_, Infallible>(gate.answer(request).await.unwrap_or_else(refusal)) }
+    });
+    let mut http = http1::Builder::new();
+    http.timer(TokioTimer::new())
+        .header_read_timeout(HEAD_TIMEOUT);
+    // A browser closes connections as it likes, and the page tells if the node is silent.
+    let _ = http.serve_connection(TokioIo::new(stream), service).await;
+}
+
+type Answer = Response<Either<Incoming, Full<Bytes>>>;
+
+/// Decides which requests reach the node.
+struct Gate {
+    client: Client,
+    key: String,
+    /// Leads to the key, once. The browser gets it in its command line, which all users can read.
+    ticket: Mutex<Option<String>>,
+}
+
+impl Gate {
+    async fn answer(&self, request: Request<Incoming>) -> Result<Answer, ApiError> {
+        let denied = |message| Err(ApiError::new(Code::Unauthorized, message));
+        let target = request.uri().path_and_query().map_or("", |it| it.as_str());
+        let target = target.trim_start_matches('/');
+        let (key, target) = target.split_at(target.find('/').unwrap_or(target.len()));
+        if self.takes_ticket(key) {
+            return Ok(self.redirect());
+        }
+        if !is_same(key, &self.key) {
+            return denied("the key is wrong; open the address that `maelctl ui` has printed");
+        }
+        if target.is_empty() {
+            return Ok(self.redirect());
+        }
+        if request.method() != Method::GET || !is_for_page(target) {
+            return denied("`maelctl ui` passes on only what the page reads");
+        }
+        match self.client.page(target).await {
+            Ok(answer) => Ok(answer.map(Either::Left)),
+            Err(ClientError::Refused(error)) => Err(error),
+            Err(error) => Err(ApiError::new(Code::Unavailable, error.to_string())),
+        }
+    }
+
+    fn takes_ticket(&self, key: &str) -> bool {
+        let mut ticket = self.ticket.lock().ok();
+        let ticket = ticket.as_mut();
+        ticket.is_some_and(|ticket| ticket.take_if(|it| is_same(key, it)).is_some())
+    }
+
+    /// The browser keeps the view, which stands after the `#`.
+    fn redirect(&self) -> Answer {
+        let mut answer = Response::new(Either::Right(Full::default()));
+        *answer.status_mut() = StatusCode::SEE_OTHER;
+        let location = HeaderValue::try_from(format!("/{}/", self.key));
+        let location = location.ok().map(|location| (LOCATION, location));
+        answer.headers_mut().extend(location);
+        answer
+    }
+}
+
+/// Compares digests, so that the time of the comparison tells nothing of the key.
+fn is_same(given: &str, key: &str) -> bool {
+    digest(&SHA256, given.as_bytes()).as_ref() == digest(&SHA256, key.as_bytes()).as_ref()
+}
+
+/// Whether the page needs this path, which may have a query.
+fn is_for_page(target: &str) -> bool {
+    let path = target.split('?').next().unwrap_or_default();
+    let is_name = |name| maelstrom::id::check_name(name).is_ok();
+    match path.split('/').collect::<Vec<_>>()[..] {
+        ["", ""]
+        | [
+            "",
+            "v1",
+            "overview" | "live" | "history" | "logs" | "events",
+        ] => true,
+        ["", "page", file] => file.split('.').all(is_name),
+        ["", "v1", "components", name, "revisions"] | ["", "v1", "sources", name, "runs"] => {
+            is_name(name)
+        }
+        _ => false,
+    }
+}
+
+fn refusal(error: ApiError) -> Answer {
+    let body = serde_json::to_vec(&error).unwrap_or_default();
+    let mut answer = Response::new(Either::Right(Full::from(body)));
+    *answer.status_mut() = error.code.status();
+    let headers = answer.headers_mut();
+    headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+    answer
+}

@@ -1,0 +1,97 @@
+//! `maelctl volume move`: begins the move of a volume, and shows its progress. The nodes carry it out.
+
+use std::time::Duration;
+
+use maelstrom::admin::api::{Code, MoveState, MoveView};
+use maelstrom::admin::client::ClientError;
+use maelstrom::model::units::round_bytes;
+
+use crate::context::Context;
+use crate::exit::{Exit, Failure};
+use crate::{cli, interrupt, names};
+
+/// Time between two requests.
+const PAUSE: Duration = Duration::from_millis(200);
+
+/// After how many requests the progress of a copy is shown again: every two seconds.
+const PROGRESS_EVERY: u32 = 10;
+
+#[derive(Debug, clap::Args)]
+#[command(
+    before_help = "Examples:\n  maelctl volume move pgdata node2\n  maelctl volume rm pgdata --on node1    # afterwards: the old copy\n",
+    after_help = "The components that mount the volume stop, and their other volumes move too. Events \
+                  wait meanwhile. If the move fails, the components go on where they were. The old \
+                  copy stays until you remove it, and nothing mounts it."
+)]
+pub(crate) struct Args {
+    /// Name of the volume
+    #[arg(add = names::volumes())]
+    volume: String,
+    /// Name or ID of the node that gets it
+    #[arg(value_name = "NODE", value_parser = cli::name, add = names::nodes())]
+    to: String,
+}
+
+pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
+    let Args { volume, to } = args;
+    let begun = context.client.move_volume(volume, to).await?;
+    if begun.number == 0 {
+        let text = format!("volume {volume} is on node {} already", begun.to);
+        return context.show(&begun, volume, text);
+    }
+    let goes_on = "the move goes on; the same command shows its progress again";
+    let ended = interrupt::watched(watch(volume, begun, context), goes_on).await?;
+    let MoveView { from, to, .. } = &ended;
+    if ended.state == MoveState::Stalled {
+        let text = format!("node {from}, which has volume {volume}, is down");
+        let hint =
+            "the move ends when that node is back; `maelctl volume ls` then shows the result";
+        return Err(Failure::new(Exit::Failure, text).hint(hint));
+    }
+    if let Some(problem) = &ended.problem {
+        let text = format!("volume {volume} stays on node {from}: {problem}");
+        return Err(Failure::new(Exit::Failure, text));
+    }
+    let volumes = ended.volumes.join(" ");
+    context.say(&format!(
+        "node {from} keeps an old copy; `maelctl volume rm {volumes} --on {from}` removes it"
+    ));
+    let text = format!("volume {} moved to node {to}", ended.volumes.join(", "));
+    context.show(&ended, volume, text)
+}
+
+/// Shows the progress of a move until it has ended or stalled.
+async fn watch(volume: &str, mut view: MoveView, context: &Context) -> Result<MoveView, Failure> {
+    let (mut shown, mut requests) = (String::new(), 0);
+    loop {
+        let text = match view.state {
+            MoveState::Preparing => format!("preparing node {}", view.to),
+            MoveState::Stopping if view.components.is_empty() => String::new(),
+            MoveState::Stopping => format!("stopping {}", view.components.join(", ")),
+            MoveState::Copying => {
+                requests += 1;
+                let bytes = view.bytes.filter(|_| requests % PROGRESS_EVERY == 1);
+                let text = |bytes| format!("copying to node {}: {}", view.to, round_bytes(bytes));
+                bytes.map(text).unwrap_or_default()
+            }
+            MoveState::Stalled | MoveState::Failed | MoveState::Done => return Ok(view),
+        };
+        if !text.is_empty() && text != shown {
+            context.say(&text);
+            shown = text;
+        }
+        tokio::time::sleep(PAUSE).await;
+        // The node that answers may not have heard of this move yet.
+        match context.client.volume_move(volume).await {
+            Ok(next) if next.number == view.number => view = next,
+            Ok(next) if next.number < view.number => {}
+            Ok(_) => {
+                let text = format!("somebody else has begun another move of volume {volume}");
+                let hint = "`maelctl volume ls` shows where it is";
+                return Err(Failure::new(Exit::Conflict, text).hint(hint));
+            }
+            Err(ClientError::Refused(error)) if error.code == Code::NotFound => {}
+            Err(error) => return Err(error.into()),
+        }
+    }
+}

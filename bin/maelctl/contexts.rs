@@ -1,0 +1,105 @@
+//! The clusters that a user has given names, in a file of that user.
+
+use std::collections::BTreeMap;
+use std::io::{ErrorKind, Write as _};
+use std::path::PathBuf;
+
+use maelstrom::admin::client::Target;
+use serde::{Deserialize, Serialize};
+
+use crate::exit::{Exit, Failure};
+
+/// The context that is always there: the node of this machine.
+pub(crate) const DEFAULT: &str = "default";
+
+/// The socket of the installed package, or the port of a node that was started by hand.
+pub(crate) const LOCAL_NODE: &str = "unix:/run/maelstrom/maelstrom.sock,http://127.0.0.1:8374";
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Contexts {
+    /// `None` for [`DEFAULT`].
+    pub(crate) current: Option<String>,
+    /// The nodes of each, in the order in which they are tried.
+    pub(crate) contexts: BTreeMap<String, Vec<String>>,
+}
+
+/// The folder of Maelstrom below that of an XDG variable, or below `usual` in the home folder.
+pub(crate) fn folder(variable: &str, usual: &str) -> Option<PathBuf> {
+    let set = |name| {
+        std::env::var_os(name)
+            .filter(|value| !value.is_empty())
+            .map(PathBuf::from)
+    };
+    Some(
+        set(variable)
+            .or_else(|| Some(set("HOME")?.join(usual)))?
+            .join("maelstrom"),
+    )
+}
+
+fn file() -> Option<PathBuf> {
+    Some(folder("XDG_CONFIG_HOME", ".config")?.join("contexts.json"))
+}
+
+impl Contexts {
+    pub(crate) fn read() -> Result<Self, Failure> {
+        let Some(path) = file() else {
+            return Ok(Self::default());
+        };
+        let failed = |error: String| {
+            Failure::new(
+                Exit::Failure,
+                format!("cannot read {}: {error}", path.display()),
+            )
+        };
+        match std::fs::read(&path) {
+            Ok(bytes) => serde_json::from_slice(&bytes).map_err(|error| failed(error.to_string())),
+            // After `su` or `sudo -E`, HOME may be that of another user.
+            Err(error)
+                if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory)
+                    || !path.exists() =>
+            {
+                Ok(Self::default())
+            }
+            Err(error) => Err(failed(error.to_string())),
+        }
+    }
+
+    pub(crate) fn write(&self) -> Result<(), Failure> {
+        let path = file().ok_or_else(|| {
+            Failure::new(Exit::Failure, "cannot store a context: HOME is not set")
+        })?;
+        let written = path.parent().map_or(Ok(()), |dir| {
+            std::fs::create_dir_all(dir)?;
+            let mut new = tempfile::NamedTempFile::new_in(dir)?;
+            writeln!(new, "{:#}", serde_json::json!(self))?;
+            new.persist(&path).map(drop).map_err(std::io::Error::from)
+        });
+        written.map_err(|error| {
+            Failure::new(
+                Exit::Failure,
+                format!("cannot write {}: {error}", path.display()),
+            )
+        })
+    }
+
+    /// The nodes of a context, by default of the current one.
+    pub(crate) fn nodes(&self, name: Option<&str>) -> Result<Vec<Target>, Failure> {
+        let name = name.or(self.current.as_deref()).unwrap_or(DEFAULT);
+        let texts: Vec<&str> = match self.contexts.get(name) {
+            Some(nodes) => nodes.iter().map(String::as_str).collect(),
+            None if name == DEFAULT => LOCAL_NODE.split(',').collect(),
+            None => {
+                let missing =
+                    Failure::new(Exit::NotFound, format!("context {name} does not exist"));
+                return Err(missing.hint("`maelctl context ls` lists the contexts"));
+            }
+        };
+        let wrong = |error| Failure::new(Exit::Failure, format!("context {name}: {error}"));
+        texts
+            .into_iter()
+            .map(|text| text.parse().map_err(wrong))
+            .collect()
+    }
+}
