@@ -10,11 +10,41 @@
     reason = "a seed that fails is found in the output"
 )]
 
+mod alerts;
 mod assignments;
 #[path = "chaos/tests.rs"]
 mod chaos;
 mod membership;
 mod net;
+mod projects;
 mod registry;
 mod slow_images;
 mod worlds;
+
+#[test]
+fn a_release_changes_all_components_or_none_and_the_loss_of_a_node_loses_no_blob() {
+    let play = |seed| {
+        let is_done = projects::play(seed)?;
+        Ok((
+            is_done,
+            [Some(true), Some(false)].map(|end| u64::from(is_done == end)),
+        ))
+    };
+    let add = |all: &mut [u64; 2], one: &[u64; 2]| *all = [all[0] + one[0], all[1] + one[1]];
+    let [done, failed] = worlds::play(worlds::count("PROJECT_SEEDS", 100, 2000), play, add).hold();
+    assert!(
+        done > 0 && failed > 0,
+        "{done} were done, {failed} taken back"
+    );
+}
+
+#[test]
+fn an_alert_tells_of_every_problem_and_twice_only_after_a_fault() {
+    let play = |seed| {
+        let doubles = alerts::play(seed)?;
+        Ok((doubles, doubles))
+    };
+    let add = |all: &mut u64, one: &u64| *all += one;
+    let doubles = worlds::play(worlds::count("ALERT_SEEDS", 20, 500), play, add).hold();
+    assert!(doubles > 0, "no fault came between sending and marking");
+}

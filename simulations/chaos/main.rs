@@ -10,6 +10,9 @@
 )]
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "it is a command")]
 
+#[cfg(feature = "planted")]
+#[path = "../alerts.rs"]
+mod alerts;
 mod churn;
 mod hunt;
 mod minimize;
@@ -18,6 +21,10 @@ mod mutants;
 #[allow(dead_code, reason = "every simulation uses a part of it")]
 #[path = "../net.rs"]
 mod net;
+#[allow(dead_code, reason = "every simulation uses a part of it")]
+#[cfg(feature = "planted")]
+#[path = "../projects.rs"]
+mod projects;
 #[cfg(feature = "daemon")]
 mod real;
 #[allow(dead_code, reason = "every simulation uses a part of it")]

@@ -101,7 +101,25 @@ fn fails_for(bug: Bug, seed: u64) -> Option<&'static str> {
 
 /// The property that fails in the world of a seed, if any.
 fn fails(bug: Bug, seed: u64) -> Option<&'static str> {
-    let script = Script::draw(seed, (5, 8));
+    // These have worlds of their own.
+    if [
+        Bug::ReleaseInAnyOrder,
+        Bug::ReleaseStaysClosed,
+        Bug::DrainedCopyCounts,
+    ]
+    .contains(&bug)
+    {
+        return crate::projects::play(seed).err();
+    }
+    if bug == Bug::ToldBeforeSent {
+        return crate::alerts::play(seed).err();
+    }
+    let script = if bug == Bug::FreezeNeverEnds {
+        // In drawn worlds the lost nodes return too soon.
+        serde_json::from_str(include_str!("worlds/long-mass-failure.json")).expect("a world")
+    } else {
+        Script::draw(seed, (5, 8))
+    };
     let Ok(first) = once(&script) else {
         return Some(PANICS);
     };

@@ -21,7 +21,6 @@ mod check;
 mod clock;
 #[path = "../../tests/support/cluster.rs"]
 mod cluster;
-mod engine;
 mod ground;
 mod history;
 mod inspect;
@@ -43,6 +42,7 @@ mod requests;
 mod stage;
 mod support;
 mod timeline;
+mod volume;
 mod watch;
 mod work;
 mod writers;
@@ -190,6 +190,7 @@ fn record(options: &Options, seed: u64) -> anyhow::Result<History> {
             let (stage, is_calm) = (&stage, &is_calm);
             scope.spawn(move || writers::write(stage, writer, seed, || over(is_calm)));
         }
+        scope.spawn(|| volume::move_about(&stage, || over(&is_calm)));
         let entrances = load.entrances();
         let watcher = {
             let (stage, waiting, is_seen) = (&stage, &waiting, &is_seen);

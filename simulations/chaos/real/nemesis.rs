@@ -166,9 +166,13 @@ fn strike_nodes(stage: &Stage, strike: &Strike, nodes: &[&Node]) -> anyhow::Resu
                     .context("a node without an engine")?;
                 let mut engine = lock(engine);
                 if strike.kind == Kind::Docker {
-                    engine.restart(strike.lasts)?;
+                    engine.stop();
+                    wait(strike.lasts);
+                    engine.begin()?;
                 } else {
-                    engine.pause(strike.lasts);
+                    engine.signal("STOP");
+                    wait(strike.lasts);
+                    engine.signal("CONT");
                 }
             }
             Kind::Wipe => wipe(stage, node, strike.lasts)?,

@@ -8,13 +8,17 @@ use super::clock::Clock;
 use super::history::{Answer, Request};
 use super::load::{Entrances, Open, RequestResult};
 use super::stage::Stage;
-use super::work::{BOX, FUNCTION, WEB};
+use super::work::{BOX, CALLER, FUNCTION, WEB};
 
 /// The first id of the requests to [`BOX`]. The ids of an hour of other requests are below it.
 const BOXES: u64 = 10_000_000;
 
 /// The first id of the requests to [`FUNCTION`].
 const FUNCTIONS: u64 = 20_000_000;
+
+/// The first id of the requests to [`CALLER`], one each second. All are POSTs: a GET could be repeated on
+/// its way to the caller, and again on its way to the callee.
+const CALLS: u64 = 30_000_000;
 
 /// One in this many requests is a POST, which the cluster must not repeat.
 const POSTS: u64 = 4;
@@ -39,6 +43,7 @@ impl Load {
             (rate - boxes - functions, 1),
             (boxes, BOXES),
             (functions, FUNCTIONS),
+            (1, CALLS),
         ]
         .into_iter()
         .filter(|(rate, _)| *rate > 0);
@@ -78,7 +83,7 @@ fn request(id: u64) -> Vec<u8> {
 }
 
 fn method(id: u64) -> &'static str {
-    if id.is_multiple_of(POSTS) {
+    if id.is_multiple_of(POSTS) || id >= CALLS {
         "POST"
     } else {
         "GET"
@@ -87,6 +92,7 @@ fn method(id: u64) -> &'static str {
 
 fn component(id: u64) -> &'static str {
     match id {
+        CALLS.. => CALLER,
         FUNCTIONS.. => FUNCTION,
         BOXES.. => BOX,
         _ => WEB,

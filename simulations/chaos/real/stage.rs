@@ -15,12 +15,11 @@ use super::Options;
 use super::clock::{self, Clock};
 use super::cluster::daemon;
 use super::cluster::sample::testapp;
-use super::engine::Engine;
 use super::ground::Ground;
 use super::history::{Answer, Fault, History, Write};
 use super::nodes::{ANSWER, Node, send};
 use super::queue::{Kind, Server};
-use super::support::image;
+use super::support::engine::{self, Engine};
 use super::work::{self, Ledger};
 
 /// The prefix of the directory of every run. The process id follows.
@@ -129,20 +128,14 @@ impl Stage {
         let count = self.engines.len();
         let first = if count < 4 { count - 1 } else { count - 2 };
         let mut start = || {
-            let files = image::stage();
-            let tar = Command::new("tar")
-                .arg("-C")
-                .arg(&files)
-                .args(["-cf", "-", "."])
-                .output()?;
-            std::fs::remove_dir_all(files)?;
+            let tar = engine::sample()?;
             for index in first..count {
                 let netns = self.ground.sites[index]
                     .netns
                     .clone()
                     .context("it needs network namespaces")?;
                 let engine = Engine::start(self.root.join(format!("engine{index}")), netns)?;
-                engine.import(&tar.stdout)?;
+                engine.import(&tar)?;
                 self.engines[index] = Some(Mutex::new(engine));
             }
             anyhow::Ok(())
@@ -231,6 +224,9 @@ impl Stage {
     fn deploy(&self) -> anyhow::Result<()> {
         self.put("components/web", &self.ledger.web("w0"))?;
         self.put("sources/web", &work::http(work::WEB))?;
+        self.put("components/callee", &self.ledger.callee())?;
+        self.put("components/caller", &self.ledger.caller())?;
+        self.put("sources/caller", &work::http(work::CALLER))?;
         self.put("components/jobs", &self.ledger.jobs())?;
         for (name, kind) in [(work::TASK, "job"), (work::FUNCTION, "function")] {
             let document = self.ledger.event_program(name, kind);
@@ -241,6 +237,7 @@ impl Stage {
         if self.has_docker() {
             self.put("components/box", &self.ledger.container("b0"))?;
             self.put("sources/box", &work::http(work::BOX))?;
+            self.put("components/keeper", &work::keeper())?;
         }
         for (name, component, seconds, at_most_once) in work::SCHEDULES {
             self.put(
@@ -339,7 +336,13 @@ impl Stage {
             line.trim().parse::<u32>().ok()
         };
         let is_first = |pid: &u32| parent(*pid).is_none_or(|parent| !all.contains(&parent));
-        all.iter().copied().filter(is_first).collect()
+        // The keeper of a caller is no child of its program. One that is left shows in `processes`.
+        let is_keeper = |pid: &u32| {
+            let command = std::fs::read(format!("/proc/{pid}/cmdline"));
+            command.is_ok_and(|command| command.starts_with(b"maelstrom-keeper\0"))
+        };
+        let firsts = all.iter().copied().filter(is_first);
+        firsts.filter(|pid| !is_keeper(pid)).collect()
     }
 
     /// The processes of all components, recognized by the `LEDGER` variable of this run.

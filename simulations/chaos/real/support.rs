@@ -6,5 +6,7 @@ pub mod contract {
         0
     }
 }
+#[path = "../../../tests/support/engine.rs"]
+pub mod engine;
 #[path = "../../../tests/support/image.rs"]
 pub mod image;

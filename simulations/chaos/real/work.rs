@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 use serde_json::{Value, json};
 
 use super::cluster::sample::testapp;
-use super::engine::IMAGE;
 use super::queue::REGION;
+use super::support::engine::IMAGE;
 
 /// The components that answer HTTP requests, one as processes and one as containers.
 pub const WEB: &str = "web";
@@ -23,16 +23,29 @@ pub const JOBS: &str = "jobs";
 pub const TASK: &str = "task";
 pub const FUNCTION: &str = "function";
 
+/// A component that passes its connections on to another one, which it calls by name. That callee sleeps
+/// between two requests.
+pub const CALLER: &str = "caller";
+pub const CALLEE: &str = "callee";
+
 /// The strict singleton.
 pub const SINGLE: &str = "single";
 
+/// The container that appends to a file in a named volume, and that volume.
+pub const KEEPER: &str = "keeper";
+pub const VOLUME: &str = "kept";
+
 /// The smallest and largest number of instances of each component.
-pub const SCALE: [(&str, u32, u32); 5] = [
+pub const SCALE: [(&str, u32, u32); 8] = [
+    (CALLER, 2, 2),
+    (CALLEE, 0, 2),
     (WEB, 2, 6),
     (BOX, 1, 3),
     (JOBS, 0, 4),
     (TASK, 0, 4),
     (FUNCTION, 0, 4),
+    // It has a minimum of 1, but waits for an operator if its node was wiped during a move.
+    (KEEPER, 0, 1),
 ];
 
 /// Each schedule's name, its component, the seconds between planned times, and whether it is
@@ -81,6 +94,19 @@ impl Ledger {
         self.process(WEB, version)
     }
 
+    pub fn caller(&self) -> Value {
+        let mut document = self.process(CALLER, "c1");
+        document["uses"] = json!([CALLEE]);
+        document["env"]["FORWARD"] = json!(format!("{CALLEE}:8000"));
+        document
+    }
+
+    pub fn callee(&self) -> Value {
+        let mut document = self.process(CALLEE, "c1");
+        (document["protocol"], document["idle"]) = (json!("http"), json!({"stop": "300ms"}));
+        document
+    }
+
     pub fn jobs(&self) -> Value {
         self.process(JOBS, "j1")
     }
@@ -120,6 +146,14 @@ fn scale(document: &mut Value, name: &str) {
         document["min"] = json!(min);
         document["max"] = json!(max);
     }
+}
+
+pub fn keeper() -> Value {
+    json!({
+        "image": IMAGE, "pull": "never", "constraints": ["runtime=docker"], "memory": "16MiB", "min": 1,
+        "env": {"VERSION": "k1", "WITNESS": "/data/lines", "BIND": "0.0.0.0"},
+        "volumes": [format!("{VOLUME}:/data")], "stop": {"grace": "2s"},
+    })
 }
 
 /// An HTTP source whose host is the name of the component.

@@ -36,6 +36,9 @@ const REST: Duration = Duration::from_secs(150);
 /// after a failed attempt is over.
 const FULL: Duration = Duration::from_secs(45);
 
+/// After this time without another loss, a mass failure is accepted as real: a minute, and a margin.
+const FROZEN: Duration = Duration::from_secs(62);
+
 /// The longest wait for an answer in a healthy cluster: the pause after many failed starts, and
 /// then a successful start.
 const PROBE: Duration = Duration::from_secs(40);
@@ -54,12 +57,31 @@ pub struct Outcome {
     pub log: Vec<Vec<String>>,
 }
 
+/// What followed when all hosts were probed for a component without an instance.
+#[derive(Debug, Default)]
+pub struct Cold {
+    starts: usize,
+    /// For each host, the node that its plan had for the first instance when its probe arrived.
+    firsts: BTreeMap<Host, Option<NodeId>>,
+}
+
+impl Cold {
+    /// Hosts with the same plan start one instance. Their plans differ while the demand of other
+    /// components changes, and then each choice costs a start. A request in transit between two nodes
+    /// may briefly be counted at both, which allows one start more than needed.
+    fn has_too_many(&self) -> bool {
+        let chosen: BTreeSet<_> = self.firsts.values().collect();
+        self.starts > chosen.len().max(1) + 1
+    }
+}
+
 /// Plays a script to its end.
 pub fn play(script: &Script, is_logged: bool) -> Outcome {
     let mut world = World::new(script, is_logged);
     for step in &script.steps {
         world.run_until(Mono(step.at_ms * 1_000_000));
         world.check_full();
+        world.check_freeze();
         if world.failure.is_some() {
             break;
         }
@@ -114,8 +136,21 @@ impl World {
 
     /// Counts the starts of components that had no instance when all hosts were probed.
     pub fn count_cold(&mut self, name: &maelstrom::id::ComponentName) {
-        if let Some(count) = self.cold.get_mut(name) {
-            *count += 1;
+        if let Some(cold) = self.cold.get_mut(name) {
+            cold.starts += 1;
+        }
+    }
+
+    /// Notes where the plan of a host would start such a component, when the first request for it arrives.
+    pub fn note_first(&mut self, host: Host, name: &maelstrom::id::ComponentName) {
+        if let Some(cold) = self.cold.get_mut(name)
+            && let Some(process) = &self.machines[host].process
+            && let Some((component, _)) = process.components.component(name)
+        {
+            let needs = maelstrom::placement::scheduler::needs(&component);
+            let placement = process.node.view().placement();
+            let first = || placement.first(name, &needs, &[], |_| true);
+            cold.firsts.entry(host).or_insert_with(first);
         }
     }
 
@@ -179,6 +214,21 @@ impl World {
         }
     }
 
+    /// Fails the world if a node waits for lost nodes for too long.
+    fn check_freeze(&mut self) {
+        let now = self.net.now();
+        let waits = |machine: &super::world::Machine| {
+            let since = self.last_down.max(machine.resumed.unwrap_or_default());
+            let process = machine.process.as_ref();
+            now.since(since) > FROZEN
+                && process.is_some_and(|one| one.node.membership().is_frozen())
+        };
+        if let Some(host) = self.machines.iter().position(waits) {
+            let text = format!("host {host} still waits for lost nodes");
+            self.fail("a mass failure is accepted after a minute", text);
+        }
+    }
+
     /// Repairs everything, waits until the cluster has settled, and checks it.
     fn come_to_rest(&mut self) {
         self.calm();
@@ -192,6 +242,7 @@ impl World {
             self.start_first();
             self.activate();
             self.repair_revision();
+            self.visit_erring_revision();
             match self.is_at_rest() {
                 Ok(()) => break,
                 Err(text) => why = text,
@@ -351,6 +402,7 @@ impl World {
             return Err(format!("the registry is not the same everywhere: {text}"));
         }
         self.check_revision()?;
+        self.check_trial()?;
         self.check_visits()?;
         self.check_instances()?;
         self.check_assignments()?;
@@ -576,7 +628,6 @@ impl World {
             .flat_map(|machine| machine.instances.values());
         let running: BTreeSet<_> = running.map(|instance| instance.component.clone()).collect();
         // Components without an instance, of which a single one has enough permits for all probes.
-        // All nodes see the same, so only one may be started.
         let slots = |name: &maelstrom::id::ComponentName| {
             self.shape(name).map_or(0, |shape| shape.slots as usize)
         };
@@ -595,7 +646,7 @@ impl World {
             !running.contains(name) && slots(name) >= self.machines.len()
         };
         let cold = names.into_iter().filter(|name| is_roomy && is_cold(name));
-        self.cold = cold.map(|name| (name, 0)).collect();
+        self.cold = cold.map(|name| (name, Cold::default())).collect();
         for host in 0..self.machines.len() {
             let names: Vec<_> = self
                 .process(host)
@@ -618,12 +669,10 @@ impl World {
     }
 
     fn judge(&mut self) -> Result<(), (&'static str, String)> {
-        // A request in transit between two nodes may briefly be counted at both, which allows one
-        // start more than needed.
-        if let Some((name, count)) = self.cold.iter().find(|(_, count)| **count > 2) {
+        if let Some((name, cold)) = self.cold.iter().find(|(_, cold)| cold.has_too_many()) {
             return Err((
                 "cold requests everywhere start one instance",
-                format!("{count} of {name}"),
+                format!("{} of {name}", cold.starts),
             ));
         }
         let Some(first) = self.machines[0].process.as_ref() else {

@@ -1,7 +1,7 @@
 //! Carries out the steps of a script: faults of machines, of the network and of the queue service,
 //! and what operators and clients do.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use maelstrom::crdt::{Key, Kind, Row};
@@ -20,6 +20,7 @@ use super::machine::{Instance, NodeRow, SETTLED};
 use super::request::Kind as Asked;
 use super::rollout::DEADLINE;
 use super::script::{Act, Air, Defect, HOUR_MS};
+use super::trial::TRIAL;
 use super::wire::Message;
 use super::world::{MIB, Machine, Todo, World, address, host_name, weather};
 use crate::net::Host;
@@ -86,10 +87,12 @@ impl World {
             // change their order.
             Act::Pause { host, .. } if self.machines[host].paused.is_some() => {}
             Act::Pause { host, ms } => {
-                self.machines[host].paused = Some(after(ms));
-                self.machines[host].resumed = Some(after(ms));
-                self.machines[host].well = Some(after(ms));
-                self.net.wake(host, after(ms));
+                // No whole millisecond: what is due exactly at the end would overtake what was deferred.
+                let until = after(ms).after(Duration::from_nanos(1));
+                self.machines[host].paused = Some(until);
+                self.machines[host].resumed = Some(until);
+                self.machines[host].well = Some(until);
+                self.net.wake(host, until);
             }
             Act::Split { ref side, one_way } => {
                 self.mark_network_broken();
@@ -195,6 +198,10 @@ impl World {
                 component,
                 defect,
             } => self.put(host, component, Some(defect)),
+            Act::PutErring { host, component } => {
+                self.erring = Some(format!("v{}", self.versions + 1));
+                self.put(host, component, None);
+            }
             Act::Clash {
                 host,
                 other,
@@ -233,6 +240,11 @@ impl World {
                 let now = self.now(host).wall;
                 _ = self.order(host, component, |orders| orders.end(now));
             }
+            Act::MoveVolume {
+                component: index,
+                to,
+                takes_ms,
+            } => self.move_volume(&component(index), to, Duration::from_millis(takes_ms)),
             Act::Note { host, key, is_put } => {
                 // Several clients at once, whose edits share a commit.
                 let key = Key::new(NOTE, &key.to_string()).expect("a name");
@@ -275,9 +287,16 @@ impl World {
                 stays_ms,
                 pause_ms,
                 has_websocket,
+                caller,
             } => {
                 for _ in 0..count {
-                    self.begin_visit(component(index), after(stays_ms), pause_ms, has_websocket);
+                    self.begin_visit(
+                        component(index),
+                        after(stays_ms),
+                        pause_ms,
+                        has_websocket,
+                        caller,
+                    );
                 }
             }
             Act::Send { queue, count } => self.send_messages(queue, count),
@@ -580,7 +599,7 @@ impl World {
             doc["singleton"] = "strict".into();
         }
         if shape.rolls_back {
-            doc["rollout"] = json!({"deadline": format!("{}s", DEADLINE.as_secs())});
+            doc["rollout"] = json!({"deadline": format!("{}s", DEADLINE.as_secs()), "trial": format!("{}s", TRIAL.as_secs())});
         }
         let name = component(index);
         let key = Key::new(Kind::COMPONENT, name.as_str()).expect("a name");
@@ -624,16 +643,19 @@ impl World {
         name: &ComponentName,
         doc: &Value,
     ) -> Option<Option<(Key, Option<Row>)>> {
+        // A daemon also knows the names of nodes that are down.
+        let machines = self.machines.iter();
+        let names = machines.map(|one| (one.id, host_name(one.named))).collect();
         let process = self.process(host)?;
         if process.homes.contains_key(name) {
             return Some(None);
         }
         let component = Component::parse(name, doc).expect("a component");
-        let (view, none) = (process.node.view(), (BTreeMap::new(), BTreeSet::new()));
+        let view = process.node.view();
         let places = Places {
             status: &view.status(),
-            names: &none.0,
-            removed: &none.1,
+            names: &names,
+            removed: &BTreeSet::new(),
         };
         let home = serde_json::to_value(places.first_home(&component)?).expect("plain data");
         let key = Key::new(Kind::HOME, name.as_str()).expect("a name");

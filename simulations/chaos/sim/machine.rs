@@ -13,6 +13,7 @@ use maelstrom::id::{ComponentName, InstanceId, NodeId, SourceName};
 use maelstrom::model::component::{Home, Kind as ComponentKind};
 use maelstrom::model::node_mode::NodeMode;
 use maelstrom::model::orders::Orders;
+use maelstrom::model::volume_move::VolumeMove;
 use maelstrom::model::{Component, Source};
 use maelstrom::node::{ComponentDefinitions as _, KnownNodes};
 use maelstrom::time::{Mono, Wall};
@@ -96,11 +97,12 @@ fn completed(
     let orders = process.orders.get(name).copied().unwrap_or_default();
     let home = process.homes.get(name);
     let home = home.filter(|home| component.has_home(home)).cloned();
-    if component.orders == orders && component.home == home {
+    let moves = Vec::from_iter(process.moves.get(name).cloned());
+    if component.orders == orders && component.home == home && component.moves == moves {
         return (component, version);
     }
     let mut component = Component::clone(&component);
-    (component.orders, component.home) = (orders, home);
+    (component.orders, component.home, component.moves) = (orders, home, moves);
     (component.into(), version)
 }
 
@@ -159,15 +161,20 @@ impl World {
                     process.update_sources();
                 }
             }
-            Kind::ORDERS | Kind::HOME => {
+            Kind::ORDERS | Kind::HOME | Kind::MOVE => {
                 let Ok(name) = name.parse::<ComponentName>() else {
                     return;
                 };
+                let copies = register.iter().flat_map(Register::siblings);
+                let values = copies.filter_map(|copy| Some(&copy.row.as_ref()?.bytes[..]));
                 if key.kind() == Kind::HOME {
-                    let home = row.and_then(|row| serde_json::from_slice::<Home>(&row.bytes).ok());
+                    let home = row.and_then(|_| Home::read(values));
                     process
                         .homes
                         .extend(home.map(|home| (name.clone(), home.into())));
+                } else if key.kind() == Kind::MOVE {
+                    let last = VolumeMove::read(values).map(|last| (name.clone(), last.into()));
+                    process.moves.extend(last);
                 } else {
                     let copies = register.iter().flat_map(Register::siblings);
                     let copies = copies.map(|copy| copy.row.as_ref().map(|row| &row.bytes[..]));
@@ -226,14 +233,7 @@ impl World {
     pub fn started(&mut self, host: Host, instance: Instance) {
         self.count_cold(&instance.component);
         let name = &instance.component;
-        let home = self.shape(name).and_then(|shape| shape.home);
-        if let Some(home) = home.filter(|home| *home != host) {
-            let text = format!(
-                "{} starts on host {host}, and not on host {home}",
-                instance.id
-            );
-            return self.fail("data stays where it is", text);
-        }
+        self.write_volume(host, name);
         if instance.strict {
             let others = self
                 .machines
@@ -331,6 +331,7 @@ impl World {
     /// Removes an instance and aborts its requests.
     pub fn instance_gone(&mut self, host: Host, id: &InstanceId) {
         if self.machines[host].instances.remove(id).is_some() {
+            self.write_volume(host, &id.component());
             self.break_flights(host, id);
         }
     }
@@ -407,7 +408,15 @@ impl World {
     /// goodbye.
     pub fn judge_down(&mut self, by: Host, peer: Peer) {
         let now = self.net.now();
+        self.last_down = now;
         let about = self.at[&peer.node];
+        // A node that wakes up reads what others have declared during its pause, and that was judged then.
+        let has_woken = (self.machines[by].resumed).is_some_and(|at| now.since(at) < SETTLED);
+        if !self.declared_down.contains(&peer) {
+            self.declared_down.push(peer);
+        } else if has_woken {
+            return;
+        }
         let machine = &self.machines[about];
         let is_well = machine.well.is_some_and(|since| now.since(since) > SETTLED);
         let is_this = machine

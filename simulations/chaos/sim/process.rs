@@ -19,6 +19,7 @@ use maelstrom::model::component::Home;
 use maelstrom::model::instance::InstanceState;
 use maelstrom::model::node_mode::NodeMode;
 use maelstrom::model::orders::Orders;
+use maelstrom::model::volume_move::VolumeMove;
 use maelstrom::model::{Component, Source};
 use maelstrom::node::status::{ComponentLoad, NodeInfo};
 use maelstrom::node::{ComponentDefinitions, KnownNodes, Node, Start};
@@ -35,6 +36,7 @@ use super::deploy::Deploying;
 use super::queue::Poller;
 use super::request::{ForwardedRequest, Permit, Request};
 use super::schedule::ScheduleWorker;
+use super::volume::Sending;
 use crate::registry::model::Writer;
 
 /// The components in the registry, each with the version of its instances.
@@ -70,6 +72,7 @@ pub struct NodeStatus {
 pub struct Process {
     pub id: NodeId,
     pub start: u64,
+    pub began: Mono,
     pub node: Node,
     pub writer: Writer,
     /// How many edits the writer has acknowledged.
@@ -87,6 +90,8 @@ pub struct Process {
     pub components: Arc<Components>,
     pub orders: BTreeMap<ComponentName, Orders>,
     pub homes: BTreeMap<ComponentName, Arc<Home>>,
+    pub moves: BTreeMap<ComponentName, Arc<VolumeMove>>,
+    pub sending: BTreeMap<ComponentName, Sending>,
     /// The deploys that this node knows, and those that came to it.
     pub turns: Turns,
     pub deploys: BTreeMap<String, Deploying>,
@@ -135,6 +140,9 @@ impl Process {
         let start = Start {
             me,
             info: NodeInfo {
+                ran: BTreeMap::new(),
+                problems: Vec::new(),
+                exposed: Default::default(),
                 name,
                 runtime: Engine::Process.to_string(),
                 draining: false,
@@ -160,6 +168,7 @@ impl Process {
         Self {
             id: me.node,
             start: me.start,
+            began: now.mono,
             node: Node::new(start, now),
             writer: Writer::new(replica, true, now.mono),
             acknowledged: 0,
@@ -171,6 +180,8 @@ impl Process {
             components,
             orders: BTreeMap::new(),
             homes: BTreeMap::new(),
+            moves: BTreeMap::new(),
+            sending: BTreeMap::new(),
             turns: Turns::default(),
             deploys: BTreeMap::new(),
             trials: Trials::default(),

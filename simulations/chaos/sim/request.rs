@@ -60,10 +60,13 @@ pub struct Request {
     pub kind: Kind,
     /// The messages of the queue that it delivers.
     pub messages: Vec<u64>,
+    sent: Mono,
     pub deadline: Mono,
     /// Set if a browser sent it.
     pub visit: Option<Visit>,
     pub dispatch: Dispatch,
+    /// It is a call of another component, and no node has told it that its callee cannot start.
+    pub may_wait: bool,
     /// Nodes that refused it since the last pause.
     refused_by: Vec<NodeId>,
     /// Identifies the stream to the other node. Each attempt has a new one.
@@ -162,9 +165,11 @@ impl World {
             fails: !self.is_calm && self.chance.below(20) == 0,
             kind,
             messages: Vec::new(),
+            sent: self.net.now(),
             deadline: self.net.now().after(PATIENCE),
             visit: None,
             dispatch: Dispatch::default(),
+            may_wait: false,
             refused_by: Vec::new(),
             hop: 0,
             is_redirected: false,
@@ -187,6 +192,7 @@ impl World {
             // The connection waits until the daemon accepts it.
             return self.later(host, now.after(MS * 10), Todo::Arrives(request));
         }
+        self.note_first(host, &name);
         self.expect_return(host, &mut request);
         if let Some(permit) = self.claim(host, &request) {
             self.begin(host, permit, request);
@@ -222,7 +228,12 @@ impl World {
             Step::Pause => {
                 self.note(host, || format!("{}: tried again soon", request.id));
                 request.refused_by.clear();
-                self.later(host, now.after(PAUSE), Todo::Arrives(request));
+                let pause = request.dispatch.long_pause(|| self.chance.next_u64());
+                if let (Some(visit), Some(_)) = (&mut request.visit, pause) {
+                    visit.has_waited = true;
+                }
+                let at = now.after(pause.unwrap_or(PAUSE));
+                self.later(host, at, Todo::Arrives(request));
             }
             Step::Fail(failure) => {
                 self.judge_failure(&request, &failure);
@@ -354,6 +365,7 @@ impl World {
             let job = RunningJob {
                 host,
                 instance: instance.id.clone(),
+                sent: flight.request.sent,
                 result: None,
             };
             let (source, run) = (source.clone(), run.clone());
@@ -400,10 +412,11 @@ impl World {
             self.seen.note("instance crashed");
             return self.instance_exits(host, &instance, false);
         }
+        let is_error = self.count_answer(host, id);
         let Some(flight) = self.machines[host].flights.get(&id) else {
             return;
         };
-        let is_good = !flight.request.fails;
+        let is_good = !flight.request.fails && !is_error;
         let found = self.machines[host].instances.get(&instance);
         let version = found.map(|one| one.version.clone());
         match found.map(|one| one.kind) {
@@ -472,6 +485,7 @@ impl World {
                 if away.request.dispatch.instance().is_none() {
                     away.request.refused_by.push(from);
                 }
+                away.request.may_wait &= why != NotTaken::Failing;
                 away.request.dispatch.peer_failed(why);
                 self.arrive(host, away.request);
             }
@@ -568,6 +582,9 @@ impl World {
 
     pub fn grant(&mut self, host: Host, ticket: u64, endpoint: Arc<Endpoint>) {
         if let Some(request) = self.answered_once(host, ticket) {
+            if request.may_wait && endpoint.served() == 0 {
+                self.seen.note("call woke its callee");
+            }
             let permit = Permit {
                 endpoint,
                 is_connection: false,
@@ -648,17 +665,22 @@ impl World {
             };
         }
         let end = (!may_go_elsewhere(&failure)).then_some(End::Refused);
-        let end = end.ok_or(NotTaken::Refused);
+        let end = end.ok_or_else(|| NotTaken::of(&failure));
         let entrance = self.machines[entrance].id;
         self.stream(by, entrance, Message::Done(request.hop, end));
     }
 
-    /// Fails the world if a request is given up only because there is no memory for it now.
+    /// Fails the world if a request is given up only because there is no memory for it now, or a call
+    /// because the node of its callee is away.
     fn judge_failure(&mut self, request: &Request, failure: &Failure) {
         let has_time = self.net.now().after(LATE) < request.deadline;
         if has_time && matches!(failure, Failure::NoRoom { .. }) {
             let text = format!("request {} at host {}", request.id, request.entrance.0);
             self.fail("who finds no memory waits for its turn", text);
+        }
+        if has_time && request.may_wait && matches!(failure, Failure::Nowhere { .. }) {
+            let text = format!("call {} at host {}", request.id, request.entrance.0);
+            self.fail("a call waits while the node of its callee is away", text);
         }
     }
 

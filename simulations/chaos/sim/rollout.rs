@@ -31,7 +31,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(20);
 const FAILED_STARTS: u32 = 3;
 
 /// The revisions of a component on one node, and the current one.
-fn revisions(process: &Process, name: &ComponentName) -> Option<(Revisions, Revision)> {
+pub fn revisions(process: &Process, name: &ComponentName) -> Option<(Revisions, Revision)> {
     let (registry, (_, version)) = (
         process.writer.replica().registry(),
         process.components.component(name)?,
@@ -60,7 +60,7 @@ fn revisions_row(name: &ComponentName, all: &Revisions) -> (Key, Option<Row>) {
 
 impl World {
     /// The component that has revisions. A world has one at most.
-    fn watched(&self) -> Option<usize> {
+    pub fn watched(&self) -> Option<usize> {
         self.script
             .mix
             .components
@@ -129,12 +129,14 @@ impl World {
             format!("{name} {}: {decision:?}", current.fingerprint)
         });
         self.judge_decision(host, &name, &all, &current, &decision);
+        self.judge_trial(host, &current, &decision);
         let back_to = decision.back_to.and_then(|to| all.get(to));
         let (what, rows) = match (decision.outcome, back_to) {
-            (Outcome::Failed { problem }, Some(good)) => {
-                let what = match problem.starts_with("not ready") {
-                    true => "rolled back at the deadline",
-                    false => "rolled back",
+            (Outcome::Failed { problem } | Outcome::Errors { problem }, Some(good)) => {
+                let what = match () {
+                    () if problem.starts_with("not ready") => "rolled back at the deadline",
+                    () if problem.contains("5xx") => "rolled back for its answers",
+                    () => "rolled back",
                 };
                 let doc = good
                     .doc
@@ -154,8 +156,8 @@ impl World {
             }
             (outcome, _) => {
                 let what = match outcome {
-                    Outcome::Healthy => "revision found healthy",
-                    Outcome::Failed { .. } => "no revision to go back to",
+                    Outcome::Healthy | Outcome::Proven => "revision found healthy",
+                    Outcome::Failed { .. } | Outcome::Errors { .. } => "no revision to go back to",
                 };
                 all.mark(current.number, outcome);
                 (what, vec![revisions_row(&name, &all)])
@@ -186,10 +188,16 @@ impl World {
         let observed =
             process
                 .trials
-                .observe(name, &current.fingerprint, instances, failures, now.mono)?;
+                .observe(name, &current.fingerprint, instances, failures, now.mono);
         let rollout = process.components.component(name)?.0.rollout;
+        let (evidence, age) = (
+            status.evidence(name, &current.fingerprint),
+            now.wall.since(current.at()),
+        );
         // The worlds have no settings.
-        let decision = decide(&all, current.number, &observed, rollout, |_| true)?;
+        let decision = evidence
+            .decide(&all, (current.number, age), rollout, |_| true)
+            .or_else(|| decide(&all, current.number, &observed?, rollout, |_| true))?;
         Some((all, current, decision))
     }
 
@@ -207,8 +215,10 @@ impl World {
         let has_served = |revision: &Revision| {
             let process = self.machines[host].process.as_ref();
             revision.is_healthy()
-                || process
-                    .is_some_and(|one| one.node.view().status().serves(name, &revision.fingerprint))
+                || !revision.has_errors()
+                    && process.is_some_and(|one| {
+                        one.node.view().status().serves(name, &revision.fingerprint)
+                    })
         };
         let is_well = |machine: &Machine| {
             machine
@@ -220,6 +230,7 @@ impl World {
             &decision.outcome,
             decision.back_to.and_then(|to| all.get(to)),
         ) {
+            (Outcome::Proven | Outcome::Errors { .. }, _) => return,
             (Outcome::Healthy, _) if works(current) => return,
             (Outcome::Healthy, _) => "a revision that never starts is not healthy",
             (Outcome::Failed { .. }, Some(back)) if !works(back) => {

@@ -33,6 +33,8 @@ const RESULT_KEPT: Duration = Duration::from_secs(15);
 pub struct RunningJob {
     pub host: Host,
     pub instance: InstanceId,
+    /// When a node sent its event.
+    pub sent: Mono,
     /// Whether it was successful, and when it ended.
     pub result: Option<(bool, Mono)>,
 }
@@ -153,13 +155,16 @@ impl World {
 
     /// Fails the world if a node that stood still fires what others have fired meanwhile. Without room
     /// on any disk, nobody could write down what was fired; and runs that a clock has dated far ahead
-    /// take the place of the true ones in the ledger.
+    /// take the place of the true ones in the ledger. What both sides of a partition have decided may
+    /// be repeated, however late it is sent.
     fn judge_send(&mut self, host: Host, name: &SourceName, run: &Run) {
         let now = self.net.now();
         let is_well = |since: Mono| now.since(since) > TOGETHER;
         let others = self.machines.iter().enumerate();
         let mut others = others.filter(|(other, _)| *other != host);
+        let attempt = (host, name.clone(), run.key());
         let is_fair = !self.torn
+            && !self.decided_apart.contains(&attempt)
             && self.full_since.is_none()
             && !self.book.has_wrong_clock
             && self.air.loss <= 100
@@ -193,8 +198,9 @@ impl World {
             of == source && *id == run.id() && *attempt < run.attempt && counts && is_there
         });
         let Some((_, job)) = earlier else { return };
-        // Longer than a job is looked for.
-        let is_healthy = now.since(self.harmed_at) > SEARCH + TOGETHER;
+        // Longer than a job is looked for. During a fault several nodes may have sent the run, and an
+        // attempt that failed is retried.
+        let is_healthy = now.since(self.harmed_at) > SEARCH + TOGETHER && job.sent > self.harmed_at;
         if is_healthy && !self.torn && self.air.loss <= 100 && !self.book.has_wrong_clock {
             let text = format!(
                 "{} of {source} starts again, and {} on host {} was at it",
@@ -217,7 +223,13 @@ impl World {
             Call::FetchRuns(node) => {
                 self.ask(host, node, Ask::Runs(source.clone()), Waits::Runs(source));
             }
-            Call::Record { old, new } => self.record_runs(host, name, old, new),
+            Call::Record { old, new } => {
+                let is_new = |run: &&Run| run.held.is_some() && old.run(run.id()) != Some(run);
+                let begun = new.open().iter().filter(|run| self.torn && is_new(run));
+                let begun = begun.map(|run| (host, name.clone(), run.key()));
+                self.decided_apart.extend(begun);
+                self.record_runs(host, name, old, new);
+            }
             Call::Grant(id) => {
                 let is_granted = self.grants(host, name, id);
                 self.work_schedule(host, name, Input::Vote(id, is_granted));

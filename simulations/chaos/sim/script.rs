@@ -219,6 +219,11 @@ pub enum Act {
         component: usize,
         defect: Defect,
     },
+    /// Puts a revision that starts, and answers every request with an error.
+    PutErring {
+        host: usize,
+        component: usize,
+    },
     /// Two hosts put the same component at the same moment.
     Clash {
         host: usize,
@@ -249,6 +254,12 @@ pub enum Act {
     End {
         host: usize,
         component: usize,
+    },
+    /// An operator moves the volume of a component to a host. The copy takes this long.
+    MoveVolume {
+        component: usize,
+        to: usize,
+        takes_ms: u64,
     },
     /// A row that no code interprets is put or deleted, which tests the registry itself.
     Note {
@@ -284,6 +295,9 @@ pub enum Act {
         stays_ms: u64,
         pause_ms: u64,
         has_websocket: bool,
+        /// They are instances on this host that call the service, and no browsers.
+        #[serde(default)]
+        caller: Option<usize>,
     },
     /// Messages are sent to a queue.
     Send {
@@ -409,6 +423,17 @@ impl Script {
         let mut rng = root.child("rollouts");
         if rng.below(5) == 0 {
             steps.extend(draw_rollouts(&mut mix, hosts, end, &mut rng));
+            steps.extend(draw_trial(mix.components.len() - 1, hosts, end, &mut rng));
+        }
+        let mut rng = root.child("calls");
+        if rng.below(6) == 0 {
+            steps.extend(draw_calls(&mix, hosts, end, &mut rng));
+        }
+        let mut rng = root.child("moves");
+        // A node with an old disk would take an old copy for the latest one.
+        let is_rollback = |step: &Step| matches!(step.act, Act::Rollback { .. });
+        if rng.below(3) > 0 && !steps.iter().any(is_rollback) {
+            steps.extend(draw_moves(&mix, hosts, end, &mut rng));
         }
         steps.sort_by_key(|step| step.at_ms);
         Self {
@@ -702,6 +727,43 @@ fn draw_data(mix: &mut Mix, hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec<Ste
     std::iter::once(first).chain(others).collect()
 }
 
+/// Moves of the volume of the component that has a home, if there is one. Requests come meanwhile, and
+/// often a daemon is killed.
+fn draw_moves(mix: &Mix, hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec<Step> {
+    let Some(component) = mix.components.iter().position(|one| one.home.is_some()) else {
+        return Vec::new();
+    };
+    let mut steps = Vec::new();
+    for _ in 0..2 + rng.below(6) {
+        let at_ms = BEGIN_MS + rng.below(end_ms - BEGIN_MS);
+        let [to, host] = [(); 2].map(|()| rng.below(hosts as u64) as usize);
+        let takes_ms = rng.below(3_000);
+        let act = Act::MoveVolume {
+            component,
+            to,
+            takes_ms,
+        };
+        steps.push(Step { at_ms, act });
+        let act = match rng.below(4) {
+            0 => Act::Kill {
+                host,
+                back_ms: 50 + rng.below(3_000),
+            },
+            1 => Act::Put { host, component },
+            _ => Act::Ask {
+                host,
+                component,
+                count: 1 + rng.below(5) as usize,
+                takes_ms: 1 + rng.below(500),
+                once: false,
+            },
+        };
+        let at_ms = at_ms + rng.below(takes_ms + 500);
+        steps.push(Step { at_ms, act });
+    }
+    steps
+}
+
 /// Browsers that use a service, while the service is changed and other clients come.
 fn draw_visits(mix: &Mix, hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec<Step> {
     let services =
@@ -730,11 +792,41 @@ fn draw_visits(mix: &Mix, hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec<Step>
                 stays_ms: (2_000 + rng.below(40_000)).min(end_ms + 5_000 - at_ms),
                 pause_ms: [1_500, 5_000, 30_000][rng.below(3) as usize],
                 has_websocket: rng.below(3) > 0,
+                caller: None,
             },
         };
         Step { at_ms, act }
     };
     (0..4 + rng.below(8)).map(|_| draw(rng)).collect()
+}
+
+/// Components that call a service, if possible one that lives on one host, whose daemon is then killed.
+fn draw_calls(mix: &Mix, hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec<Step> {
+    let services = mix.components.iter().enumerate();
+    let services = services.filter(|(_, shape)| shape.kind == Kind::Service && !shape.rolls_back);
+    let Some((component, callee)) = services.min_by_key(|(_, one)| (one.home.is_none(), one.min))
+    else {
+        return Vec::new();
+    };
+    let draw = |rng: &mut Rng| {
+        let at_ms = BEGIN_MS + rng.below(end_ms - BEGIN_MS);
+        let act = match callee.home.filter(|_| rng.below(4) == 0) {
+            Some(host) => Act::Kill {
+                host,
+                back_ms: 500 + rng.below(8_000),
+            },
+            None => Act::Visit {
+                component,
+                count: 1,
+                stays_ms: (2_000 + rng.below(20_000)).min(end_ms + 5_000 - at_ms),
+                pause_ms: [1_500, 10_000][rng.below(2) as usize],
+                has_websocket: rng.below(2) == 0,
+                caller: Some(rng.below(hosts as u64) as usize),
+            },
+        };
+        Step { at_ms, act }
+    };
+    (0..2 + rng.below(5)).map(|_| draw(rng)).collect()
 }
 
 /// A component of which some revisions never start. Often the next one is put before the last one is
@@ -780,6 +872,28 @@ fn draw_rollouts(mix: &mut Mix, hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec
         }
     }
     steps
+}
+
+/// Visitors before and after a release, which often answers them with errors.
+fn draw_trial(component: usize, hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec<Step> {
+    let (mut at_ms, is_erring) = (BEGIN_MS + rng.below(end_ms - BEGIN_MS), rng.below(3) > 0);
+    let step = |index| {
+        let host = rng.below(hosts as u64) as usize;
+        at_ms = (at_ms + rng.below(1_500)).min(end_ms);
+        let act = match index {
+            2 if is_erring => Act::PutErring { host, component },
+            2 => Act::Put { host, component },
+            _ => Act::Ask {
+                host,
+                component,
+                count: 1 + rng.below(4) as usize,
+                takes_ms: 1 + rng.below(50),
+                once: rng.below(4) == 0,
+            },
+        };
+        Step { at_ms, act }
+    };
+    (0..8).map(step).collect()
 }
 
 /// What people do in a healthy cluster, after all other faults: they deploy at the same moment, start a

@@ -42,6 +42,8 @@ pub const SOMETIMES: &[&str] = &[
     "component removed",
     "component stopped",
     "renamed",
+    "volume moved",
+    "move of a volume failed",
     "copy refused",
     "deploy waited for another",
     "drained",
@@ -64,9 +66,13 @@ pub const SOMETIMES: &[&str] = &[
     "WebSocket closed because its instance left",
     "retiring instance took its client",
     "new client passed a retiring instance",
+    "call woke its callee",
+    "call waited for its callee to come back",
     "revision found healthy",
     "rolled back",
     "rolled back at the deadline",
+    "rolled back for its answers",
+    "the standby answered",
     "no revision to go back to",
 ];
 

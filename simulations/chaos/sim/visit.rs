@@ -1,6 +1,9 @@
 //! Browsers: clients that keep the cookie of their instance, come through any host, and hold
 //! WebSockets open. Checks what `docs/components.md` and `docs/applications.md` promise them.
 //!
+//! A component that calls another one is played as such a client too: it stays on its host, keeps no
+//! cookie, and its TCP connection holds the callee as a WebSocket does.
+//!
 //! Their requests take the path of all others, in `request`.
 
 use std::time::Duration;
@@ -9,6 +12,7 @@ use maelstrom::activation::Fact;
 use maelstrom::endpoints::Grace;
 use maelstrom::id::{ComponentName, InstanceId};
 use maelstrom::model::instance::InstanceState;
+use maelstrom::node::ComponentDefinitions as _;
 use maelstrom::placement::dispatch::{Dispatch, Scope};
 use maelstrom::time::Mono;
 
@@ -37,6 +41,8 @@ pub struct Browser {
     /// Until when the last handshake of its WebSocket may be under way.
     connects_until: Mono,
     cookie: Option<InstanceId>,
+    /// Its host, if it is an instance that calls the component.
+    caller: Option<Host>,
 }
 
 /// What a browser's request has beside those of other clients.
@@ -46,6 +52,8 @@ pub struct Visit {
     pub opens_websocket: bool,
     cookie: Option<InstanceId>,
     has_arrived: bool,
+    /// It is a call that has found its callee away.
+    pub has_waited: bool,
     /// The host and process whose instance must get the request. `None` if a fault may prevent that.
     pub expected: Option<(Host, u64)>,
 }
@@ -69,6 +77,7 @@ impl World {
         until: Mono,
         pause_ms: u64,
         has_websocket: bool,
+        caller: Option<Host>,
     ) {
         self.browsers.push(Browser {
             component,
@@ -77,6 +86,7 @@ impl World {
             has_websocket,
             connects_until: Mono(0),
             cookie: None,
+            caller,
         });
         self.browse(self.browsers.len() - 1);
     }
@@ -92,7 +102,8 @@ impl World {
         let opens_websocket = browser.has_websocket
             && now >= browser.connects_until
             && !websockets.any(|one| one.browser == index);
-        let host = self.chance.below(self.machines.len() as u64) as Host;
+        let caller = browser.caller;
+        let host = caller.unwrap_or_else(|| self.chance.below(self.machines.len() as u64) as Host);
         let next = now.after(Duration::from_millis(self.chance.below(browser.pause_ms)));
         self.net
             .later(host, next, Message::Todo(None, Todo::Browses(index).into()));
@@ -112,11 +123,18 @@ impl World {
             let mut request =
                 self.new_request(host, name.clone(), takes, Kind::Client { once: false });
             request.dispatch = Dispatch::new(Scope::Cluster, cookie.clone());
+            let callee = self
+                .process(host)
+                .and_then(|one| one.components.component(&name));
+            if let (Some((callee, _)), Some(_)) = (callee, caller) {
+                (request.dispatch, request.may_wait) = (Dispatch::call(&callee), true);
+            }
             request.visit = Some(Visit {
                 browser: index,
                 opens_websocket,
                 cookie: cookie.clone(),
                 has_arrived: false,
+                has_waited: false,
                 expected: None,
             });
             self.book.asked(&request);
@@ -132,7 +150,10 @@ impl World {
             browser.connects_until = Mono(0);
         }
         if let End::Answered { instance, .. } = end {
-            browser.cookie = instance.clone();
+            browser.cookie = instance.clone().filter(|_| browser.caller.is_none());
+            if visit.has_waited {
+                self.seen.note("call waited for its callee to come back");
+            }
         }
     }
 

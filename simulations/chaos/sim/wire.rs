@@ -13,7 +13,7 @@ use maelstrom::rollout::Deploy;
 use maelstrom::schedule::Ledger;
 use maelstrom::schedule::ledger::RunId;
 use maelstrom::schedule::worker::Input;
-use maelstrom::time::{Mono, Wall};
+use maelstrom::time::Mono;
 
 use super::process::Process;
 use super::request::{End, Request};
@@ -180,14 +180,11 @@ impl World {
         } else {
             return None;
         };
-        let (now, node) = (self.now(host).wall, self.machines[to].id);
+        let node = self.machines[to].id;
+        let now = self.net.now().since(self.process(host)?.began);
         for _ in 0..2 {
-            let process = self.process(host)?;
-            let (began, way) = (
-                Wall(process.start),
-                process.detours.entry(node).or_default(),
-            );
-            match way.way(traffic, began, now) {
+            let way = self.process(host)?.detours.entry(node).or_default();
+            match way.way(traffic, now) {
                 Way::None => return None,
                 Way::Through(relay) => {
                     let relay = self.at[&relay];

@@ -23,6 +23,7 @@ use maelstrom::schedule::worker::Input;
 use maelstrom::time::{Mono, Now, Wall};
 
 use super::book::Book;
+use super::checks::Cold;
 use super::faults::{HANGS, ROUTE_MS};
 use super::machine::{Disk, Instance};
 use super::process::{InitialState, Process};
@@ -32,6 +33,7 @@ use super::schedule::RunningJob;
 use super::script::{Act, Air, Defect, Script};
 use super::seen::Seen;
 use super::visit::{Browser, WebSocket};
+use super::volume::Volume;
 use super::wire::Message;
 use crate::net::{Host, Net, NetEvent, Weather};
 use crate::registry::model::Model;
@@ -50,6 +52,8 @@ const WAITING_MAX: usize = 300_000;
 pub enum Todo {
     /// Retries a stream message that did not get through.
     Resend(Host, Box<Message>),
+    /// Delivers what has arrived while the process was paused.
+    Held(Box<Message>),
     Deadline(u64),
     Chores,
     Retry,
@@ -62,6 +66,8 @@ pub enum Todo {
     Browses(usize),
     /// The daemon checks the open rollouts.
     Rollouts,
+    /// The source of a move takes its next step.
+    Moves(ComponentName),
     NoBody(u64),
     Overdue(u64),
     Looks(SourceName),
@@ -168,6 +174,8 @@ pub struct World {
     puts_back: bool,
     /// When processes said goodbye, by node and start.
     pub farewells: BTreeMap<(NodeId, u64), Mono>,
+    /// The peers that some node has declared down.
+    pub declared_down: Vec<Peer>,
     /// Since when all faults are over.
     pub calm_from: Mono,
     pub has_wiped: bool,
@@ -180,20 +188,27 @@ pub struct World {
     pub began: Wall,
     /// The jobs that got the events of schedules, by run.
     pub jobs: BTreeMap<(SourceName, RunKey), RunningJob>,
+    /// The attempts that a host decided to send during a partition.
+    pub decided_apart: BTreeSet<(Host, SourceName, RunKey)>,
     /// Runs whose end is in the ledger.
     pub noted: BTreeSet<(SourceName, RunId)>,
     /// Runs that were recorded as skipped because as many runs were open as a ledger allows.
     pub overflowed: BTreeSet<(SourceName, RunId)>,
     /// Between which planned times more runs were skipped at once than the ledger keeps.
     pub skipped: Vec<(SourceName, Wall, Wall)>,
+    /// When a node last learned that another one is down.
+    pub last_down: Mono,
     pub probed: BTreeMap<u64, ComponentName>,
-    /// Components that had no instance when all hosts were probed, and how many starts followed.
-    pub cold: BTreeMap<ComponentName, u32>,
+    /// Components that had no instance when all hosts were probed, and what followed.
+    pub cold: BTreeMap<ComponentName, Cold>,
     pub browsers: Vec<Browser>,
+    pub volumes: BTreeMap<ComponentName, Volume>,
     /// When each version was put.
     pub put_at: BTreeMap<String, Mono>,
     /// The versions that never start.
     pub defects: BTreeMap<String, Defect>,
+    /// The version that starts, and answers every request with an error.
+    pub erring: Option<String>,
     /// How many instances of each version have crashed or failed to start.
     pub crashes: BTreeMap<String, u32>,
 }
@@ -253,6 +268,7 @@ impl World {
                 .iter()
                 .any(|step| matches!(step.act, Act::Rollback { .. })),
             farewells: BTreeMap::new(),
+            declared_down: Vec::new(),
             calm_from: Mono(u64::MAX),
             has_wiped: false,
             removed: Vec::new(),
@@ -261,14 +277,18 @@ impl World {
             has_queues: false,
             began: Wall(0),
             jobs: BTreeMap::new(),
+            decided_apart: BTreeSet::new(),
             noted: BTreeSet::new(),
             overflowed: BTreeSet::new(),
             skipped: Vec::new(),
+            last_down: Mono(0),
             probed: BTreeMap::new(),
             cold: BTreeMap::new(),
             browsers: Vec::new(),
+            volumes: BTreeMap::new(),
             put_at: BTreeMap::new(),
             defects: BTreeMap::new(),
+            erring: None,
             crashes: BTreeMap::new(),
             script: script.clone(),
             chance: chance.child("chance"),
@@ -386,7 +406,11 @@ impl World {
             // While the process is paused, its instances and the operating system continue.
             let is_mine = !matches!(message, Message::Todo(None, _));
             if is_mine && until > self.net.now() {
-                return self.net.later(host, until, message);
+                return match matches!(message, Message::Todo(..)) {
+                    true => self.net.later(host, until, message),
+                    // It is in a socket of this process, and the next one never gets it.
+                    false => self.later(host, until, Todo::Held(message.into())),
+                };
             }
         }
         match message {
@@ -451,10 +475,12 @@ impl World {
             Todo::Browses(browser) => self.browse(browser),
             // The task belongs to a process that has ended.
             _ if !is_there => {}
+            Todo::Held(message) => self.deliver(host, *message),
             Todo::Resend(to, message) => self.send(host, to, *message),
             Todo::Deadline(call) => self.handle_answer(host, call, None),
             Todo::Chores => self.chores(host),
             Todo::Rollouts => self.watch_rollouts(host),
+            Todo::Moves(name) => self.continue_move(host, &name),
             Todo::Retry => self.turn(host),
             Todo::Fact(name, fact) | Todo::Runtime(name, fact) => {
                 if let Some(process) = self.process(host) {
@@ -609,6 +635,7 @@ impl World {
         self.close_dead_lines(host);
         self.keep_alive(host);
         self.sweep_websockets(host);
+        self.repair_moves(host);
         if let Some(process) = self.process(host) {
             // The first two hosts are the seeds of every node. A node without live peers also tries
             // all others that it knew.

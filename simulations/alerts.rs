@@ -1,0 +1,280 @@
+//! One alert on nodes that die, are cut off or have a full disk, with a receiver that fails and hangs. Each node has
+//! a real `crdt::Registry`, and `alerts::Notifier` decides as in the daemon.
+//!
+//! A tick is a second. In each, a node takes the ledger of one other node that it reaches.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use maelstrom::alerts::{Ledger, Mark, Notifier, Problem, SEND_TIMEOUT, Undelivered};
+use maelstrom::crdt::{Expect, Hlc, Key, Kind, Registry, Row, Write};
+use maelstrom::id::NodeId;
+use maelstrom::model::alert::{Alert, AlertFormat, ProblemKind};
+use maelstrom::rng::Rng;
+use maelstrom::time::{Mono, Now, Wall};
+
+/// Faults and problems come in the first ticks. The others are enough for the longest pauses.
+const FAULTY_TICKS: u64 = 600;
+const TICKS: u64 = 1500;
+
+const QUIET: Duration = Duration::from_secs(20);
+const SUBJECTS: u64 = 4;
+
+/// How long the others take a dead node for alive.
+const DETECTION: u64 = 3;
+
+/// The property that was violated.
+type Violation = &'static str;
+
+/// A message on its way.
+struct Delivery {
+    marks: Vec<Mark>,
+    /// When the receiver takes it, if it does.
+    arrives: Option<u64>,
+    /// When the sender learns the result.
+    ends: u64,
+    result: Result<(), Undelivered>,
+}
+
+struct Node {
+    registry: Registry,
+    /// What the registry has, as the catalog of a daemon keeps it.
+    stored: Ledger,
+    notifier: Notifier,
+    delivery: Option<Delivery>,
+    /// Nodes on one side reach each other.
+    side: u64,
+    down: std::ops::Range<u64>,
+    full_until: u64,
+}
+
+/// Which faults a world has. Nodes do not die in a world with full disks, because a node that can neither write nor
+/// remember has no way to know what it has told.
+#[derive(Clone, Copy, PartialEq)]
+enum Faults {
+    None,
+    Deaths,
+    FullDisks,
+}
+
+struct World {
+    rng: Rng,
+    tick: u64,
+    faults: Faults,
+    nodes: Vec<Node>,
+    failing_until: u64,
+    /// The open problems, each with the tick at which it began.
+    open: BTreeMap<String, u64>,
+    /// The problems that were open at any time.
+    begun: BTreeSet<String>,
+    /// What the receiver has heard of each problem: whether it is open.
+    heard: BTreeMap<String, Vec<bool>>,
+}
+
+fn notifier(rng: &mut Rng) -> Notifier {
+    let alert = Alert {
+        quiet: QUIET,
+        ..Alert::usual(AlertFormat::Webhook)
+    };
+    Notifier::new(alert, rng.child("notifier"))
+}
+
+fn key() -> Key {
+    Key::new(Kind::ALERT_LEDGER, "team").expect("a key")
+}
+
+fn ledger(registry: &Registry) -> Ledger {
+    let copies = registry
+        .register(&key())
+        .into_iter()
+        .flat_map(|one| one.siblings());
+    let copies = copies.filter_map(|one| serde_json::from_slice(&one.row.as_ref()?.bytes).ok());
+    copies.reduce(Ledger::merge).unwrap_or_default()
+}
+
+impl World {
+    fn change_problems(&mut self) {
+        let key = format!("crash/c{}", self.rng.below(SUBJECTS));
+        if self.rng.below(25) == 0 && self.open.remove(&key).is_none() {
+            self.begun.insert(key.clone());
+            self.open.insert(key, self.tick);
+        }
+    }
+
+    fn fault(&mut self) {
+        let (at, until) = (
+            self.rng.below(self.nodes.len() as u64) as usize,
+            self.tick + 1 + self.rng.below(60),
+        );
+        let is_sending = self.nodes[at].delivery.is_some();
+        match self.rng.below(if is_sending { 10 } else { 150 }) {
+            // The last node stays, so that some node sees each problem.
+            0 | 1 if self.faults == Faults::Deaths && at + 1 < self.nodes.len() => {
+                let node = &mut self.nodes[at];
+                (node.down, node.delivery) = (self.tick..until, None);
+                node.notifier = notifier(&mut self.rng);
+            }
+            0 | 1 if self.faults == Faults::FullDisks => self.nodes[at].full_until = until,
+            2 => self
+                .nodes
+                .iter_mut()
+                .for_each(|node| node.side = self.rng.below(2)),
+            3 => self.nodes.iter_mut().for_each(|node| node.side = 0),
+            4 => self.failing_until = until,
+            _ => {}
+        }
+    }
+
+    fn sync(&mut self, to: usize) {
+        let from = &self.nodes[self.rng.below(self.nodes.len() as u64) as usize];
+        let is_reached = from.side == self.nodes[to].side && !from.down.contains(&self.tick);
+        let node = &self.nodes[to];
+        let register = from.registry.register(&key());
+        let news = register.filter(|one| Some(*one) != node.registry.register(&key()));
+        if let Some(register) = news
+            .filter(|_| is_reached && node.full_until <= self.tick)
+            .cloned()
+        {
+            let node = &mut self.nodes[to];
+            node.registry.merge(key(), register);
+            node.stored = ledger(&node.registry);
+        }
+    }
+
+    fn deliver(&mut self, marks: Vec<Mark>) -> Delivery {
+        let (soon, late) = (self.tick + 1, self.tick + SEND_TIMEOUT.as_secs());
+        let failed = Err(String::new().into());
+        let (arrives, ends, result) = match self.rng.below(3) {
+            _ if self.tick >= self.failing_until => (Some(soon), soon + self.rng.below(3), Ok(())),
+            0 => (None, soon, failed),
+            1 => (None, late, failed),
+            _ => (Some(soon), late, failed),
+        };
+        Delivery {
+            marks,
+            arrives,
+            ends,
+            result,
+        }
+    }
+
+    fn turn(&mut self, at: usize) {
+        let tick = self.tick;
+        let now = Now {
+            mono: Mono(tick * 1_000_000_000),
+            wall: Wall(1_790_000_000_000 + tick * 1000),
+        };
+        let seems_alive = |other: &Node| {
+            other.side == self.nodes[at].side
+                && !(other.down.start + DETECTION..other.down.end).contains(&tick)
+        };
+        let is_owner = !self.nodes[..at].iter().any(seems_alive);
+        let node = &mut self.nodes[at];
+        for delivery in node.delivery.iter().filter(|one| one.arrives == Some(tick)) {
+            for mark in &delivery.marks {
+                self.heard
+                    .entry(mark.problem.key.clone())
+                    .or_default()
+                    .push(mark.is_open());
+            }
+        }
+        if let Some(delivery) = node.delivery.take_if(|one| one.ends == tick) {
+            node.notifier.handle_sent(delivery.result, now);
+        }
+        let open = self.open.iter().map(|(key, since)| Problem {
+            key: key.clone(),
+            kind: ProblemKind::Crash,
+            subject: String::new(),
+            component: None,
+            title: String::new(),
+            text: String::new(),
+            since: Wall(1_790_000_000_000 + since * 1000),
+        });
+        node.notifier
+            .handle_turn(open.collect(), node.stored.clone(), is_owner, now);
+        if let Some(save) = node.notifier.poll_save(now.mono) {
+            let has_room = node.full_until <= tick;
+            if has_room {
+                let bytes = serde_json::to_vec(&save.after).expect("JSON").into();
+                let write = Write {
+                    key: key(),
+                    row: Some(Row { format: 1, bytes }),
+                    expect: Expect::Any,
+                };
+                node.registry.write(vec![write], now.wall).expect("written");
+                node.stored = ledger(&node.registry);
+            }
+            node.notifier.handle_saved(has_room, now.mono);
+        }
+        if let Some(message) = node.notifier.poll_send(now.mono) {
+            self.nodes[at].delivery = Some(self.deliver(message.marks));
+        }
+    }
+
+    /// Returns how often the receiver has heard the same news twice.
+    fn judge(&self) -> Result<u64, Violation> {
+        let mut doubles = 0;
+        for key in &self.begun {
+            let heard = self.heard.get(key).filter(|heard| heard.contains(&true));
+            let heard = heard.ok_or("the receiver hears of every problem")?;
+            if heard.first() != Some(&true) {
+                return Err("the receiver hears of no end without a beginning");
+            } else if heard.last() != Some(&self.open.contains_key(key)) {
+                return Err("what the receiver has heard last is true");
+            }
+            doubles += heard.windows(2).filter(|two| two[0] == two[1]).count() as u64;
+        }
+        match doubles > 0 && self.faults == Faults::None {
+            true => Err("nothing is told twice without a fault"),
+            false => Ok(doubles),
+        }
+    }
+}
+
+/// Plays one world. Returns how often the receiver has heard the same news twice.
+pub fn play(seed: u64) -> Result<u64, Violation> {
+    let mut rng = Rng::from_seed(seed);
+    let faults = [
+        Faults::None,
+        Faults::Deaths,
+        Faults::Deaths,
+        Faults::FullDisks,
+    ][rng.below(4) as usize];
+    let nodes = (0..2 + rng.below(3)).map(|index| Node {
+        registry: Registry::restore(NodeId(index), Hlc::default(), []),
+        notifier: notifier(&mut rng),
+        stored: Ledger::default(),
+        delivery: None,
+        side: 0,
+        down: 0..0,
+        full_until: 0,
+    });
+    let mut world = World {
+        nodes: nodes.collect(),
+        rng,
+        tick: 0,
+        faults,
+        failing_until: 0,
+        open: BTreeMap::new(),
+        begun: BTreeSet::new(),
+        heard: BTreeMap::new(),
+    };
+    while world.tick < TICKS {
+        world.tick += 1;
+        if world.tick >= FAULTY_TICKS {
+            world.nodes.iter_mut().for_each(|node| node.side = 0);
+        } else {
+            world.change_problems();
+            if faults != Faults::None {
+                world.fault();
+            }
+        }
+        for at in 0..world.nodes.len() {
+            if !world.nodes[at].down.contains(&world.tick) {
+                world.sync(at);
+                world.turn(at);
+            }
+        }
+    }
+    world.judge()
+}

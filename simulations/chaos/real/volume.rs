@@ -1,0 +1,45 @@
+//! An operator who moves a volume back and forth between the nodes that have Docker, whatever is broken.
+//! Its component appends to one file, so each copy of that file must be a beginning of the longest one.
+//! An instance that gets an old, an empty or an incomplete copy breaks that.
+//!
+//! Must not know of faults.
+
+use std::time::Duration;
+
+use super::clock::wait;
+use super::nodes::ANSWER;
+use super::stage::{Stage, lock};
+use super::work::VOLUME;
+
+/// The pause between two moves. One takes some seconds.
+const PAUSE: Duration = Duration::from_secs(6);
+
+/// Moves the volume until `is_over`, if two nodes have Docker.
+pub fn move_about(stage: &Stage, is_over: impl Fn() -> bool) {
+    let engines = stage.nodes.iter().zip(&stage.engines);
+    let places = engines.filter_map(|(node, engine)| {
+        let volumes = lock(engine.as_ref()?).volumes();
+        Some((node, volumes.join(VOLUME).join("_data/lines")))
+    });
+    let places: Vec<_> = places.collect();
+    let (mut longest, mut moves) = (Vec::new(), 0);
+    for (node, _) in places.iter().cycle().take_while(|_| !is_over()) {
+        // A node refuses to remove the copy that has the data, and to move it to where it is.
+        let (name, path) = (&node.name, format!("/v1/volumes/{VOLUME}"));
+        let removed = node.call("DELETE", &format!("{path}?node={name}"), "", ANSWER);
+        moves += u32::from(matches!(removed, Ok((200, _))));
+        let _ = node.call("POST", &format!("{path}/move?node={name}"), "", ANSWER);
+        wait(PAUSE);
+        for (node, file) in &places {
+            let lines = std::fs::read(file).unwrap_or_default();
+            if lines.starts_with(&longest) {
+                longest = lines;
+            } else if !longest.starts_with(&lines) {
+                let name = &node.name;
+                return stage.find(format!("an instance on {name} wrote to a stale volume"));
+            }
+        }
+    }
+    let text = format!("{moves} old copies of the volume were removed after its moves");
+    stage.clock.say(&text);
+}

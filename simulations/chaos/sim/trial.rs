@@ -1,0 +1,104 @@
+//! A revision that starts and answers with errors: counts answers and asks the standby as
+//! `src/proxy/forward/carrier.rs` does, and `rollout::Evidence` decides. Checks what `docs/monitoring.md` promises.
+
+use std::time::Duration;
+
+use maelstrom::metrics::Sender;
+use maelstrom::rollout::{ChangeReason, Decision, Outcome, Revision};
+
+use super::faults::component;
+use super::request::Kind;
+use super::rollout::revisions;
+use super::script::Act;
+use super::world::World;
+use crate::net::Host;
+
+/// The `rollout.trial` of the worlds.
+pub const TRIAL: Duration = Duration::from_secs(4);
+
+impl World {
+    /// Counts the answer of a flight. Returns whether its client gets an error because the revision is bad.
+    pub fn count_answer(&mut self, host: Host, flight: u64) -> bool {
+        let machine = &self.machines[host];
+        let (Some(flight), Some(process)) = (machine.flights.get(&flight), &machine.process) else {
+            return false;
+        };
+        let (request, meter) = (&flight.request, &flight.permit.endpoint.meter);
+        if self.watched().map(component).as_ref() != Some(&request.component) {
+            return false;
+        }
+        meter.note_visitor();
+        if self.erring.as_ref() != Some(&meter.fingerprint) {
+            meter.tally_good();
+            return false;
+        }
+        meter.tally_failure(Sender::Client(request.id));
+        let is_get = matches!(request.kind, Kind::Client { once: false });
+        let endpoints = process.endpoint_sets.get(&request.component);
+        let Some(standby) = is_get.then(|| endpoints.try_standby()).flatten() else {
+            return true;
+        };
+        let is_answered = machine
+            .instances
+            .get(&standby.instance)
+            .is_some_and(|one| !one.is_frozen);
+        meter.ask_standby().end(is_answered);
+        standby.release(self.net.now());
+        self.seen
+            .count("the standby answered", u64::from(is_answered));
+        !is_answered
+    }
+
+    /// Fails the world if a decision by answers contradicts what the world knows of the revision.
+    pub fn judge_trial(&mut self, host: Host, current: &Revision, decision: &Decision) {
+        let is_erring = self.erring.as_ref() == Some(&current.fingerprint);
+        let property = match decision.outcome {
+            Outcome::Errors { .. } if !is_erring => "a revision that answers well passes its trial",
+            Outcome::Proven if is_erring => {
+                "a revision that fails every request does not pass its trial"
+            }
+            Outcome::Errors { .. }
+            | Outcome::Proven
+            | Outcome::Failed { .. }
+            | Outcome::Healthy => return,
+        };
+        self.fail(
+            property,
+            format!(
+                "host {host} decides {decision:?} of {}",
+                current.fingerprint
+            ),
+        );
+    }
+
+    /// If the current revision answers with errors: its component, and whether the cluster can take it back.
+    fn erring_revision(&self) -> Option<(usize, bool)> {
+        let index = self.watched()?;
+        let (all, current) = revisions(self.machines[0].process.as_ref()?, &component(index))?;
+        let is_judged =
+            all.is_on_trial(current.number, Duration::ZERO) && current.why == ChangeReason::Put;
+        (self.erring.as_ref() == Some(&current.fingerprint)).then_some((index, is_judged))
+    }
+
+    /// Visitors come to a revision that answers with errors. If the cluster cannot take it back, an operator does.
+    pub fn visit_erring_revision(&mut self) {
+        match self.erring_revision() {
+            Some((component, true)) if !self.is_memory_scarce() => self.act(&Act::Ask {
+                host: 0,
+                component,
+                count: 4,
+                takes_ms: 5,
+                once: false,
+            }),
+            Some((index, _)) => self.put(0, index, None),
+            None => {}
+        }
+    }
+
+    pub fn check_trial(&self) -> Result<(), String> {
+        match self.erring_revision() {
+            Some(_) => Err("a revision that fails every request is not given up".to_owned()),
+            None => Ok(()),
+        }
+    }
+}

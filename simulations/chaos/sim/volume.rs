@@ -1,0 +1,189 @@
+//! The data of components that have a home, and their moves. Each such component has one volume, with its
+//! own name. An instance writes to the copy of its host when it starts and when it ends, and the world
+//! fails if that copy is not the latest one.
+//!
+//! The stages are those of `src/daemon/node/moves/`. The stream between the two nodes is not simulated:
+//! data pass whenever both run and reach each other.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use maelstrom::crdt::{Key, Kind};
+use maelstrom::id::ComponentName;
+use maelstrom::model::component::Home;
+use maelstrom::model::volume_move::{Stage, VolumeMove};
+use maelstrom::time::Mono;
+use serde_json::json;
+
+use super::faults::row;
+use super::world::{Todo, World};
+use crate::net::Host;
+
+/// How often the source looks at its move.
+const LOOK: Duration = Duration::from_millis(100);
+
+/// After this time the source gives up, as after the timeouts of the daemon.
+const PATIENCE: Duration = Duration::from_secs(30);
+
+/// The copies of one volume.
+#[derive(Debug)]
+pub struct Volume {
+    /// How often instances have written.
+    writes: u64,
+    /// How many of these writes each complete copy has.
+    copies: BTreeMap<Host, u64>,
+}
+
+/// A move that this process carries out.
+#[derive(Debug, Clone, Copy)]
+pub struct Sending {
+    /// The start of the process that has the other end of the stream.
+    receiver: u64,
+    until: Mono,
+    /// How much longer the copy takes.
+    left: Duration,
+    /// The writes that the data had when the source began to read them.
+    read: Option<u64>,
+}
+
+impl World {
+    /// An instance writes to the volume of its component, if that has one.
+    pub fn write_volume(&mut self, host: Host, name: &ComponentName) {
+        let Some(volume) = self.volume(name) else {
+            return;
+        };
+        let (has, writes) = (volume.copies.get(&host).copied(), volume.writes);
+        volume.writes += 1;
+        volume.copies.insert(host, writes + 1);
+        // Before the first write there are no data, and the name may mean any host.
+        if writes > 0 && has != Some(writes) {
+            let text = format!("{name} runs on host {host}, which has {has:?} of {writes} writes");
+            self.fail("an instance has the latest data of its volume", text);
+        }
+    }
+
+    fn volume(&mut self, name: &ComponentName) -> Option<&mut Volume> {
+        let copies = [(self.shape(name)?.home?, 0)].into();
+        let volume = self.volumes.entry(name.clone());
+        Some(volume.or_insert(Volume { writes: 0, copies }))
+    }
+
+    /// The operator asks every node, so that each one that takes itself for the home may begin.
+    pub fn move_volume(&mut self, name: &ComponentName, to: Host, takes: Duration) {
+        let Some(receiver) = self.process(to).map(|process| process.start) else {
+            return;
+        };
+        let (target, now) = (self.machines[to].id, self.net.now());
+        for host in (0..self.machines.len()).filter(|host| *host != to) {
+            let is_paused = self.machines[host].paused.is_some();
+            let Some(process) = self.process(host).filter(|_| !is_paused) else {
+                continue;
+            };
+            let is_home = (process.homes.get(name)).is_some_and(|home| home.node == process.id);
+            let last = process.moves.get(name).map(|last| &**last);
+            let first = VolumeMove::begin(last, process.id, target).ok();
+            if let Some(first) = first.filter(|_| is_home)
+                && self.write_move(host, name, &first)
+                && let Some(process) = self.process(host)
+            {
+                let sending = Sending {
+                    receiver,
+                    until: now.after(PATIENCE),
+                    left: takes,
+                    read: None,
+                };
+                process.sending.insert(name.clone(), sending);
+                self.later(host, now.after(LOOK), Todo::Moves(name.clone()));
+            }
+            self.turn(host);
+        }
+    }
+
+    /// The source takes the next step of a move.
+    pub fn continue_move(&mut self, host: Host, name: &ComponentName) {
+        let sending = self.process(host).and_then(|one| one.sending.remove(name));
+        if let Some(sending) = sending.and_then(|sending| self.step(host, name, sending))
+            && let Some(process) = self.process(host)
+        {
+            process.sending.insert(name.clone(), sending);
+            self.later(host, self.net.now().after(LOOK), Todo::Moves(name.clone()));
+        }
+        self.repair_moves(host);
+        self.turn(host);
+    }
+
+    /// `None` if the move is over, for whatever reason.
+    fn step(&mut self, host: Host, name: &ComponentName, mut sending: Sending) -> Option<Sending> {
+        let last = self.process(host)?.moves.get(name)?.clone();
+        let to = self.at[&last.to];
+        let target = self.machines[to].process.as_ref();
+        let target = target.filter(|target| target.start == sending.receiver)?;
+        if self.net.now() > sending.until {
+            return None;
+        }
+        let is_connected = self.reaches(host, to) && self.reaches(to, host);
+        let known = target.moves.get(name).cloned();
+        let known = known.filter(|_| is_connected && self.machines[to].paused.is_none());
+        if last.stage == Stage::Preparing {
+            let is_prepared = known.is_some_and(|known| known.number == last.number);
+            let goes_on = !is_prepared || self.write_move(host, name, &last.advanced());
+            return goes_on.then_some(sending);
+        }
+        let instances = self.machines[host].instances.values();
+        let instances = instances.filter(|one| one.component == *name).count();
+        if sending.read.is_none() && last.may_read(instances) {
+            sending.read = self.volume(name)?.copies.get(&host).copied();
+        }
+        let may_write = known.is_some_and(|known| known.may_write(last.to, last.number));
+        let Some(read) = sending.read.filter(|_| may_write) else {
+            return Some(sending);
+        };
+        self.volume(name)?.copies.remove(&to);
+        sending.left = sending.left.saturating_sub(LOOK);
+        if !sending.left.is_zero() {
+            return Some(sending);
+        }
+        self.volume(name)?.copies.insert(to, read);
+        if self.write_move(host, name, &last.advanced()) {
+            self.seen.note("volume moved");
+        }
+        None
+    }
+
+    /// Ends the moves of this node that it does not carry out, and corrects homes.
+    pub fn repair_moves(&mut self, host: Host) {
+        let Some(process) = self.process(host) else {
+            return;
+        };
+        let mut edits = Vec::new();
+        for (name, last) in &process.moves {
+            let home = process.homes.get(name);
+            if last.is_moved_by(process.id) && !process.sending.contains_key(name) {
+                edits.push((name.clone(), last.failed("given up")));
+            } else if home.is_some_and(|home| last.corrects(process.id, home.node)) {
+                edits.push((name.clone(), VolumeMove::clone(last)));
+            }
+        }
+        for (name, last) in edits {
+            if self.write_move(host, &name, &last) && last.stage == Stage::Failed {
+                self.seen.note("move of a volume failed");
+            }
+        }
+    }
+
+    /// Writes a move, and the home if that is not the node with the data.
+    fn write_move(&mut self, host: Host, name: &ComponentName, last: &VolumeMove) -> bool {
+        self.note(host, || format!("writes {last:?}"));
+        let key = |kind| Key::new(kind, name.as_str()).expect("a name");
+        let home = self.process(host).and_then(|one| one.homes.get(name));
+        let home = home.filter(|home| home.node != last.holder());
+        let home = home.map(|home| Home {
+            node: last.holder(),
+            ..Home::clone(home)
+        });
+        let home = home.map(|home| (key(Kind::HOME), Some(row(&json!(home)))));
+        let rows = home.into_iter();
+        let rows = rows.chain([(key(Kind::MOVE), Some(row(&json!(last))))]);
+        self.write(host, rows.collect())
+    }
+}

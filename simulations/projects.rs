@@ -1,0 +1,336 @@
+//! Releases of a project and the copies of its blobs, on nodes that die and are cut off. Each node has a real
+//! `crdt::Registry`; `rollout::release` and `placement::copies` decide as in the daemon.
+//!
+//! Nodes that reach each other exchange all their rows at once, and an instance is ready after a moment.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use maelstrom::crdt::{Expect, Hlc, Key, Kind, Registry, Row, Write};
+use maelstrom::id::{ComponentName, NodeId};
+use maelstrom::model::blob::Digest;
+use maelstrom::placement::copies::shortage;
+use maelstrom::rng::Rng;
+use maelstrom::rollout::release::{Health, Members, Part, Project, Release, Stage, Step};
+use maelstrom::time::{Mono, Wall};
+
+const TICK: Duration = Duration::from_millis(200);
+
+/// The faults and the releases come in the first ticks, and the others are for coming to rest.
+const FAULTY_TICKS: u64 = 200;
+const TICKS: u64 = 500;
+
+/// The components, each with the one that it comes after.
+const PROJECT: [(&str, Option<&str>); 4] = [
+    ("db", None),
+    (JOB, Some("db")),
+    ("web", Some(JOB)),
+    ("proxy", Some("web")),
+];
+const JOB: &str = "migrate";
+const PROJECT_ROW: Kind = Kind(16);
+
+/// The version of each component.
+type Versions = BTreeMap<ComponentName, u64>;
+
+/// The property that was violated.
+type Violation = &'static str;
+
+struct Node {
+    registry: Registry,
+    /// Nodes on one side reach each other.
+    side: u64,
+    down_until: u64,
+    /// For the release with this ID: since when all is ready, and when its job ends.
+    driving: Option<(u64, Option<Mono>, Option<u64>)>,
+}
+
+struct World {
+    rng: Rng,
+    tick: u64,
+    nodes: Vec<Node>,
+    /// The target of each release, and the state before it. These rows never change.
+    contents: BTreeMap<u64, (Versions, Versions)>,
+    /// The releases whose job has succeeded somewhere.
+    migrated: BTreeSet<u64>,
+}
+
+fn name(text: &str) -> ComponentName {
+    text.parse().expect("a name")
+}
+
+/// Every eleventh version of a component does not work.
+fn is_broken(component: &ComponentName, version: u64) -> bool {
+    (version + component.as_str().len() as u64).is_multiple_of(11) && version > 0
+}
+
+impl Node {
+    fn project(&self) -> Option<Project> {
+        let copies = self.registry.get(PROJECT_ROW, "shop")?.siblings().iter();
+        Project::merge(
+            copies.filter_map(|one| serde_json::from_slice(&one.row.as_ref()?.bytes).ok()),
+        )
+    }
+
+    fn versions(&self) -> Versions {
+        let version = |component: &str| {
+            let row = self.registry.get(Kind::COMPONENT, component)?.winner()?;
+            serde_json::from_slice(&row.bytes).ok()
+        };
+        PROJECT
+            .iter()
+            .map(|(one, _)| (name(one), version(one).unwrap_or(0)))
+            .collect()
+    }
+
+    fn write(&mut self, project: &Project, versions: Versions, tick: u64) {
+        let write = |kind, name: &str, value: serde_json::Value| Write {
+            key: Key::new(kind, name).expect("a key"),
+            row: Some(Row {
+                format: 1,
+                bytes: value.to_string().into(),
+            }),
+            expect: Expect::Any,
+        };
+        let components = versions
+            .iter()
+            .map(|(name, version)| write(Kind::COMPONENT, name.as_str(), (*version).into()));
+        let all = components.chain([write(PROJECT_ROW, "shop", serde_json::json!(project))]);
+        self.registry
+            .write(all.collect(), Wall(1_790_000_000_000 + tick * 200))
+            .expect("written");
+    }
+}
+
+impl World {
+    /// The live nodes that a node reaches, itself included.
+    fn reached(&self, index: usize) -> BTreeSet<NodeId> {
+        let is_near =
+            |one: &&Node| one.down_until <= self.tick && one.side == self.nodes[index].side;
+        self.nodes
+            .iter()
+            .filter(is_near)
+            .map(|one| one.registry.node())
+            .collect()
+    }
+
+    fn fault(&mut self) {
+        let at = self.rng.below(self.nodes.len() as u64) as usize;
+        match self.rng.below(40) {
+            0 => {
+                (self.nodes[at].down_until, self.nodes[at].driving) =
+                    (self.tick + self.rng.below(40), None)
+            }
+            1 => self
+                .nodes
+                .iter_mut()
+                .for_each(|node| node.side = self.rng.below(2)),
+            2 => self.nodes.iter_mut().for_each(|node| node.side = 0),
+            3..=5 if self.nodes[at].down_until <= self.tick => self.begin(at),
+            _ => {}
+        }
+    }
+
+    fn begin(&mut self, at: usize) {
+        let node = &mut self.nodes[at];
+        let (project, before) = (node.project(), node.versions());
+        if project
+            .as_ref()
+            .is_some_and(|project| project.release.is_open())
+        {
+            return;
+        }
+        let (id, mut target) = (self.rng.next_u64(), before.clone());
+        target
+            .values_mut()
+            .filter(|_| self.rng.below(3) > 0)
+            .for_each(|version| *version = self.tick + 1);
+        self.contents.insert(id, (target, before));
+        let release = Release {
+            number: project.as_ref().map_or(1, |one| one.release.number + 1),
+            id,
+            began: Wall(0),
+            driver: node.registry.node(),
+            is_undo: false,
+            stage: Stage::Rolling,
+            put: BTreeSet::new(),
+            ran: BTreeSet::new(),
+        };
+        let (earlier, members) = (project.and_then(|one| one.current()), Members::default());
+        node.write(
+            &Project {
+                release,
+                earlier,
+                members,
+            },
+            Versions::new(),
+            self.tick,
+        );
+    }
+
+    fn sync(&mut self, to: usize) {
+        let from = self.rng.below(self.nodes.len() as u64) as usize;
+        if self.reached(to).contains(&NodeId(from as u64)) {
+            let rows = self.nodes[from].registry.registers();
+            for (key, register) in Vec::from_iter(rows.map(|(key, one)| (key.clone(), one.clone())))
+            {
+                self.nodes[to].registry.merge(key, register);
+            }
+        }
+    }
+
+    fn drive(&mut self, at: usize) -> Result<(), Violation> {
+        let (live, tick) = (self.reached(at), self.tick);
+        let node = &mut self.nodes[at];
+        let acts = |project: &Project| project.release.acting(&live) == Some(NodeId(at as u64));
+        let Some(mut project) = node.project().filter(acts) else {
+            return Ok(());
+        };
+        let (id, versions) = (project.release.id, node.versions());
+        let (target, before) = &self.contents[&id];
+        let runs = [JOB, "web"]
+            .map(name)
+            .iter()
+            .any(|one| target[one] != before[one]);
+        let (_, mut ready_since, mut job_ends) =
+            node.driving.filter(|one| one.0 == id).unwrap_or_default();
+        let part = |(component, after): &(&str, Option<&str>)| {
+            let (is_job, component) = (*component == JOB, name(component));
+            let differs = versions[&component] != target[&component];
+            let health = match is_job {
+                true if runs && job_ends.is_none_or(|end| tick < end) => Health::Pending,
+                false if tick < FAULTY_TICKS && self.rng.below(20) == 0 => Health::Pending,
+                _ if !differs && is_broken(&component, target[&component]) => {
+                    Health::Failed("it exits".to_owned())
+                }
+                _ => Health::Ready,
+            };
+            let after = after.iter().map(|one| name(one)).collect();
+            (
+                component,
+                Part {
+                    after,
+                    differs,
+                    runs: is_job && runs,
+                    health,
+                },
+            )
+        };
+        let parts = PROJECT.iter().map(part).collect();
+        for step in
+            project
+                .release
+                .next(&parts, &mut ready_since, Mono(0).after(TICK * tick as u32))
+        {
+            let (release, mut written) = (&mut project.release, Versions::new());
+            match step {
+                Step::Put(one) if one.as_str() == "web" && runs && !self.migrated.contains(&id) => {
+                    return Err("a component is changed after the job before it has run");
+                }
+                Step::Put(one) => {
+                    written.insert(one.clone(), target[&one]);
+                    release.put.insert(one);
+                }
+                Step::Run(_) => {
+                    job_ends.get_or_insert_with(|| tick + 1 + self.rng.below(10));
+                    continue;
+                }
+                Step::Ran(job) => _ = (self.migrated.insert(id), release.ran.insert(job)),
+                Step::Finish => release.stage = Stage::Done,
+                Step::GiveUp(problem) => release.stage = Stage::GoingBack(problem),
+                Step::Restore(all, problem) => {
+                    written.extend(all.into_iter().map(|one| (one.clone(), before[&one])));
+                    release.stage = Stage::Failed(problem);
+                }
+            }
+            node.write(&project, written, tick);
+        }
+        node.driving = Some((id, ready_since, job_ends));
+        Ok(())
+    }
+
+    /// Whether the last release has succeeded. `None` if none has begun.
+    fn judge(&self) -> Result<Option<bool>, Violation> {
+        let mut result = None;
+        for node in &self.nodes {
+            let Some(Project { release, .. }) = node.project() else {
+                continue;
+            };
+            let (target, before) = &self.contents[&release.id];
+            let is_done = release.stage == Stage::Done;
+            if release.is_open() {
+                return Err("a release ends when the faults are over");
+            } else if node.versions() != *if is_done { target } else { before } {
+                return Err("all components have the definitions of one release");
+            }
+            result = Some(is_done);
+        }
+        Ok(result)
+    }
+}
+
+/// Nodes are drained and removed, lost, and added, one at a time. Some have no room for a copy at first.
+fn play_copies(rng: &mut Rng) -> Result<(), Violation> {
+    let digest = Digest(std::array::from_fn(|_| rng.below(256) as u8));
+    let mut nodes = BTreeSet::from_iter((0..4).map(NodeId));
+    let mut holders = BTreeSet::from([NodeId(0)]);
+    for added in 4..20 {
+        let pick = |rng: &mut Rng, all: &BTreeSet<NodeId>| {
+            *all.iter()
+                .nth(rng.below(all.len() as u64) as usize)
+                .expect("one")
+        };
+        let (drained, full) = (pick(rng, &nodes), pick(rng, &nodes));
+        nodes.remove(&drained);
+        let missing = shortage(digest, &holders, &nodes);
+        holders.extend(
+            missing
+                .candidates
+                .into_iter()
+                .filter(|node| *node != full)
+                .take(missing.count),
+        );
+        let lost = pick(rng, &nodes);
+        nodes.remove(&lost);
+        holders.retain(|node| nodes.contains(node));
+        if holders.is_empty() {
+            return Err("the loss of one node loses no blob");
+        }
+        nodes.extend([NodeId(added), NodeId(added + 100)]);
+    }
+    Ok(())
+}
+
+/// Plays one world. Returns whether its last release has succeeded, if it had one.
+pub fn play(seed: u64) -> Result<Option<bool>, Violation> {
+    let mut rng = Rng::from_seed(seed);
+    play_copies(&mut rng)?;
+    let node = |index| Node {
+        registry: Registry::restore(NodeId(index), Hlc::default(), []),
+        side: 0,
+        down_until: 0,
+        driving: None,
+    };
+    let nodes = (0..2 + rng.below(4)).map(node).collect();
+    let mut world = World {
+        rng,
+        tick: 0,
+        nodes,
+        contents: BTreeMap::new(),
+        migrated: BTreeSet::new(),
+    };
+    while world.tick < TICKS {
+        world.tick += 1;
+        match world.tick < FAULTY_TICKS {
+            true => world.fault(),
+            false => world.nodes.iter_mut().for_each(|node| node.side = 0),
+        }
+        for at in 0..world.nodes.len() {
+            if world.nodes[at].down_until <= world.tick {
+                world.sync(at);
+                world.drive(at)?;
+            }
+        }
+    }
+    world.judge()
+}
