@@ -11,7 +11,7 @@ use std::cell::Cell;
 use std::sync::Arc;
 
 use loom::thread;
-use maelstrom::{id, planted, time};
+use maelstrom::{id, metrics, planted, time};
 
 use id::{ComponentName, InstanceId};
 use permits::{Endpoint, EndpointSet};

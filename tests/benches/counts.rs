@@ -15,10 +15,6 @@
     clippy::print_stderr,
     reason = "a benchmark reports to the terminal"
 )]
-#![expect(
-    clippy::disallowed_methods,
-    reason = "a benchmark waits on the real clock"
-)]
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -26,7 +22,7 @@ use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 
@@ -135,7 +131,7 @@ fn measure(daemon: &Path) -> anyhow::Result<Vec<(String, f64)>> {
     until_ok(home.api, "/v1/version")?;
     let component = serde_json::json!({
         "command": [std::env::current_exe()?, "--backend"],
-        "instances": {"min": 1, "max": 1}, "constraints": ["node=home"],
+        "instances": {"min": 1, "max": 1}, "constraints": ["node=home"], "protocol": "http",
     });
     put(home.api, "/v1/components/bench", &component)?;
     let source = serde_json::json!({"component": "bench", "http": {"host": "localhost"}});
@@ -147,6 +143,9 @@ fn measure(daemon: &Path) -> anyhow::Result<Vec<(String, f64)>> {
     counts.extend(count("http2", &mut [&mut home], http2(http)?, 40)?);
     counts.extend(count("websocket", &mut [&mut home], websocket(http)?, 100)?);
     counts.extend(count("mebibyte", &mut [&mut home], mebibyte(http)?, 2)?);
+
+    let callee = bench::start_caller(home.api, folder.path(), "bench", PATIENCE)?;
+    counts.extend(count("call", &mut [&mut home], http1(callee)?, 40)?);
 
     let token = output(
         Command::new(daemon)
@@ -312,18 +311,14 @@ impl Drop for Node {
 
 fn until_ok(address: SocketAddr, path: &str) -> anyhow::Result<()> {
     let request = format!("GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n");
-    let end = Instant::now() + PATIENCE;
-    loop {
-        let answer = exchange(address, &request);
-        if matches!(&answer, Ok(text) if text.starts_with("HTTP/1.1 200")) {
-            return Ok(());
-        }
+    bench::until(PATIENCE, || {
+        let answer = exchange(address, &request).context(address)?;
         ensure!(
-            Instant::now() < end,
-            "no 200 from {address}{path}: {answer:?}"
+            answer.starts_with("HTTP/1.1 200"),
+            "{address}{path}: {answer}"
         );
-        std::thread::sleep(Duration::from_millis(500));
-    }
+        Ok(())
+    })
 }
 
 fn output(command: &mut Command) -> anyhow::Result<String> {

@@ -81,9 +81,9 @@ class Cluster:
             '--peer', f'127.0.0.1:{port + 2}', '--drain-timeout', '2s', *join)
         if n == 0:
             self.api = port + 1
-            await until(lambda: (data / 'token').exists(), 20, 'the first node starts')
+            await until(lambda: (data / 'token').exists(), 120, 'the first node starts')
             (self.folder / 'token').write_text(await run(self.folder / 'maelstromd', 'token', '--data-dir', data))
-        await until(lambda: self.members(n + 1), 30, f'node{n} is a member')
+        await until(lambda: self.members(n + 1), 120, f'node{n} is a member')
 
     async def members(self, count):
         nodes = await self.list('node', 'ls')

@@ -476,7 +476,8 @@ fn a_changed_definition_is_rolled_out_without_a_failed_request() {
     daemon.put(
         "components",
         "api",
-        &json!({"command": hello(), "env": {"CHANGED": "1"}}).to_string(),
+        &json!({"command": hello(), "env": {"CHANGED": "1"}, "rollout": {"trial": "1s"}})
+            .to_string(),
     );
     daemon.until("the new instance took over", || {
         assert_eq!(daemon.ask("api.localhost", "/").0, 200);

@@ -246,6 +246,27 @@ fn one_off_events_whose_node_is_drained_meanwhile_are_handled_once() {
     let script = format!("echo $MAELSTROM_RUN_ID >> {}; sleep 2", file.display());
     let job = json!({"kind": "job", "command": ["sh", "-c", script], "max": 100});
     cluster.nodes[0].put("components", "slow", &job.to_string());
+    // While a node begins to take event sources, two nodes may send the same event. That is not tested here.
+    cluster.nodes[0].put(
+        "components",
+        "quick",
+        r#"{"kind": "job", "command": ["true"]}"#,
+    );
+    let first = json!({"component": "quick", "once": {"at": "2020-01-01T00:00:00Z", "give_up_after": "14d"}});
+    let mut names = (0..).map(|number| format!("first-{number}"));
+    cluster.until("every node has sent an event", || {
+        if cluster.nodes[0].get_json("/v1/sources")["items"] == json!([]) {
+            cluster.nodes[0].put(
+                "sources",
+                &names.next().expect("a name"),
+                &first.to_string(),
+            );
+        }
+        cluster
+            .nodes
+            .iter()
+            .all(|node| node.log().contains("handling a partition"))
+    });
     for number in 0..40 {
         let once = json!({"at": "2020-01-01T00:00:00Z", "give_up_after": "14d"});
         let source = json!({"component": "slow", "once": once});
@@ -265,7 +286,8 @@ fn one_off_events_whose_node_is_drained_meanwhile_are_handled_once() {
     assert_eq!(
         (seen.len(), count),
         (40, 40),
-        "{seen:?}\n{}",
+        "{}\n{}",
+        events(),
         cluster.logs()
     );
 }

@@ -13,7 +13,9 @@ use std::time::{Duration, Instant};
 use maelstrom::failure::Phase;
 use maelstrom::id::{InstanceId, NodeId};
 use maelstrom::model::cfg::{Delivery, SettingValue};
-use maelstrom::model::component::{Component, Image, PullPolicy, Volume, VolumeKind, Workload};
+use maelstrom::model::component::{
+    Component, Container, Image, PullPolicy, Volume, VolumeKind, Workload,
+};
 use maelstrom::runtime::docker::DockerRuntime;
 use maelstrom::runtime::{
     BoxFuture, Exit, InstanceSpec, LogBook, Owner, Runtime, RuntimeError, RuntimeEvent, Started,
@@ -102,6 +104,7 @@ impl Bench for DockerBench {
 
 fn workload(reference: &str) -> Workload {
     Workload::Image(Image {
+        container: Container::default(),
         pinned: None,
         reference: reference.into(),
         command: Vec::new(),
@@ -321,6 +324,7 @@ async fn docker_gets_the_limits_labels_and_volumes_of_the_definition() {
         source: source.into(),
         target: target.into(),
         read_only: true,
+        options: String::new(),
     };
     let dir = tempfile::tempdir().expect("a directory");
     let spec = node.spec(|component| {

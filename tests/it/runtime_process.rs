@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use maelstrom::failure::Phase;
 use maelstrom::id::InstanceId;
-use maelstrom::model::component::{Command, Image, PullPolicy, Workload};
+use maelstrom::model::component::{Command, Container, Image, PullPolicy, Workload};
 use maelstrom::runtime::process::ProcessRuntime;
 use maelstrom::runtime::{BoxFuture, InstanceSpec, LogBook, Owner, Runtime, RuntimeEvent, Started};
 use tokio::sync::mpsc;
@@ -138,6 +138,7 @@ async fn a_file_that_is_no_program_is_refused() {
 #[tokio::test]
 async fn an_image_is_refused_with_what_to_do() {
     let image = Image {
+        container: Container::default(),
         pinned: None,
         reference: "nginx:1".into(),
         command: Vec::new(),

@@ -175,9 +175,7 @@ async fn another_implementation_of_sqs_works_as_well() {
     stage.until_empty(&line).await;
     let notes = stage.notes();
     assert_eq!(count(&notes, " 200"), 6, "{notes:?}");
-    // It may give a message to two calls that wait at once, and counts both: it has no lock there.
-    let tries = count(&notes, "poison 500");
-    assert!((1..=2).contains(&tries), "{notes:?}");
+    assert_eq!(count(&notes, "poison 500"), 2, "{notes:?}");
     in_order(&notes);
     assert_eq!(queue::depth(&stage.client, &dead).await, (1, 0));
 }

@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
+use crate::applications::has_applications;
 use crate::support::cluster::{Cluster, components, dir};
 use crate::support::daemon::{Daemon, Ports, binary, free_port, try_exchange};
 use crate::support::maelctl::code_and_text;
@@ -308,10 +309,7 @@ fn drain_machine(cluster: &Cluster) {
 
 #[test]
 fn whatever_a_team_does_with_its_machines_no_order_is_lost_and_no_work_is_done_twice() {
-    if std::env::var_os("MAELSTROM_TEST_APPLICATIONS").is_none() {
-        let is_ci = std::env::var_os("CI").is_some_and(|ci| ci == "true");
-        assert!(!is_ci, "Postgres is not installed");
-        eprintln!("!!!! NOT RUN: this test needs Postgres, which scripts/test installs");
+    if !has_applications() {
         return;
     }
     let database = Database::create();

@@ -263,3 +263,36 @@ pub fn wait_for_answer(address: SocketAddr, host: &str) -> anyhow::Result<()> {
 pub fn free_address() -> anyhow::Result<SocketAddr> {
     Ok(TcpListener::bind("127.0.0.1:0")?.local_addr()?)
 }
+
+/// Repeats an attempt until it succeeds, for `patience` at most.
+pub fn until<T>(patience: Duration, attempt: impl Fn() -> anyhow::Result<T>) -> anyhow::Result<T> {
+    let end = Instant::now() + patience;
+    loop {
+        match attempt() {
+            Err(_) if Instant::now() < end => std::thread::sleep(patience / 400),
+            result => return result,
+        }
+    }
+}
+
+/// Starts a program that may call a component. Returns the address at which it does so, which all
+/// programs of this machine can reach.
+pub fn start_caller(
+    api: SocketAddr,
+    folder: &Path,
+    callee: &str,
+    patience: Duration,
+) -> anyhow::Result<SocketAddr> {
+    let file = folder.join("callee");
+    let script = format!(
+        "echo $CALLEE_HOST:$CALLEE_PORT >{}; exec sleep 1d",
+        file.display()
+    );
+    let caller = serde_json::json!({
+        "kind": "worker", "command": ["sh", "-c", script], "uses": [format!("callee={callee}")],
+    });
+    put(api, "/v1/components/caller", &caller)?;
+    until(patience, || {
+        Ok(fs::read_to_string(&file)?.trim().parse()?)
+    })
+}

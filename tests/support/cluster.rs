@@ -106,9 +106,16 @@ impl Cluster {
 
     /// Starts nodes on loopback with this runtime.
     pub fn start_of(test: &str, count: usize, runtime: &'static str) -> Self {
+        let sites = (0..count).map(|_| Ports::free().into()).collect();
+        Self::start_on(test, sites, runtime, &[])
+    }
+
+    /// Starts nodes with this runtime and additional flags, in which `{index}` is replaced.
+    pub fn start_on(test: &str, sites: Vec<Site>, runtime: &'static str, flags: &[&str]) -> Self {
         let mut cluster = Self::empty();
         cluster.runtime = runtime;
-        cluster.join(test, (0..count).map(|_| Ports::free().into()).collect())
+        cluster.flags = flags.iter().map(|flag| (*flag).to_owned()).collect();
+        cluster.join(test, sites)
     }
 
     fn empty() -> Self {

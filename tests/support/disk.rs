@@ -35,6 +35,13 @@ impl SmallDisk {
         None
     }
 
+    /// Unmounts it, and keeps what the directory had before.
+    pub fn unmount(mut self) {
+        let at = std::mem::take(&mut self.0);
+        let status = Command::new("umount").arg("-l").arg(at).status();
+        assert!(status.expect("umount runs").success());
+    }
+
     pub fn path(&self) -> &Path {
         &self.0
     }
@@ -50,6 +57,9 @@ impl SmallDisk {
 
 impl Drop for SmallDisk {
     fn drop(&mut self) {
+        if self.0.as_os_str().is_empty() {
+            return;
+        }
         let _ = Command::new("umount").arg("-l").arg(&self.0).status();
         let _ = std::fs::remove_dir_all(&self.0);
     }

@@ -238,7 +238,9 @@ fn sweep() {
 /// shell if the machine has one.
 pub fn stage() -> PathBuf {
     let base = option_env!("CARGO_TARGET_TMPDIR").map_or_else(std::env::temp_dir, PathBuf::from);
-    let root = base.join(format!("image-{}", std::process::id()));
+    // Tests of one process run in parallel.
+    let thread = std::thread::current().id();
+    let root = base.join(format!("image-{}-{thread:?}", std::process::id()));
     let _ = std::fs::remove_dir_all(&root);
     std::fs::create_dir_all(root.join("bin")).expect("a directory");
     std::fs::create_dir_all(root.join("tmp")).expect("a directory");

@@ -17,7 +17,10 @@ pub fn command(node: &str, words: &[&str]) -> Command {
 }
 
 pub fn address(node: &Daemon) -> String {
-    format!("http://{}", node.api)
+    match node.site.netns {
+        Some(_) => format!("unix:{}", node.dir.join("maelstrom.sock").display()),
+        None => format!("http://{}", node.api),
+    }
 }
 
 pub fn maelctl(node: &Daemon, words: &[&str]) -> Outcome {

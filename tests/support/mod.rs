@@ -4,8 +4,11 @@
 pub mod cluster;
 pub mod contract;
 pub mod disk;
+pub mod engine;
 pub mod fault;
 pub mod image;
+pub mod laptop;
+pub mod machines;
 pub mod maelctl;
 pub mod netns;
 pub mod queue;

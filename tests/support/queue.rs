@@ -38,13 +38,33 @@ await app.listen({ port: 0, host: process.argv.at(-1) });
 console.log(app.server.address().port);
 process.stdin.resume().on('end', () => process.exit());
 ";
+
+/// moto has no lock: it would give one message to two calls, and a call that waits would overtake a message
+/// group. So it serves one call at a time, and a call that waits looks again and again. Its first call loads half of
+/// moto, which takes a busy machine longer than the deadline of a client, so the server makes that call itself.
 const MOTO: &str = "\
-import os, sys, threading
+import json, os, sys, threading, time
+from werkzeug.test import Client
+from moto.sqs.models import SQSBackend
 from werkzeug.serving import make_server
 from moto.server import DomainDispatcherApplication, create_backend_app
 import logging
 logging.getLogger('werkzeug').setLevel(logging.ERROR)
-server = make_server(sys.argv[-1], 0, DomainDispatcherApplication(create_backend_app), threaded=True)
+turn, app, receive = threading.Condition(), DomainDispatcherApplication(create_backend_app), SQSBackend.receive_message
+def wait_and_receive(self, queue, count, wait, *more):
+    end = time.monotonic() + wait
+    while not (messages := receive(self, queue, count, 0, *more)) and time.monotonic() < end:
+        turn.wait(0.05)
+    return messages
+def in_turn(*call):
+    with turn:
+        return app(*call)
+SQSBackend.receive_message = wait_and_receive
+first = Client(app).post('/', data=json.dumps({'QueueName': 'first'}), headers={
+    'X-Amz-Target': 'AmazonSQS.CreateQueue', 'Content-Type': 'application/x-amz-json-1.0',
+    'Authorization': 'AWS4-HMAC-SHA256 Credential=test/20260101/eu-west-1/sqs/aws4_request, Signature=0'})
+assert first.status_code == 200, first.text
+server = make_server(sys.argv[-1], 0, in_turn, threaded=True)
 print(server.server_port, flush=True)
 threading.Thread(target=lambda: (sys.stdin.read(), os._exit(0)), daemon=True).start()
 server.serve_forever()
@@ -192,14 +212,7 @@ pub async fn create(
     for (attribute, value) in attributes {
         call = call.attributes(attribute.clone(), *value);
     }
-    // The first call makes moto load half of itself, which takes a busy machine more than a deadline.
-    let mut created = call.clone().send().await;
-    for _ in 0..5 {
-        if created.is_ok() {
-            break;
-        }
-        created = call.clone().send().await;
-    }
+    let created = call.send().await;
     created.expect("a queue").queue_url.expect("its URL")
 }
 
@@ -290,7 +303,11 @@ pub async fn send(
 pub async fn until_empty(client: &Client, url: &str, patience: Duration) {
     let end = Instant::now() + patience;
     loop {
-        let depth = depth(client, url).await;
+        let mut depth = depth(client, url).await;
+        // A server counts twice, and misses a message that becomes visible in between.
+        if depth == (0, 0) {
+            depth = self::depth(client, url).await;
+        }
         if depth == (0, 0) {
             return;
         }

@@ -8,6 +8,7 @@
 //! - `/sleep?ms=`, `/exit?code=`, `/alloc?mb=`, `/status/<code>`; `/count`: the number of requests
 //!   so far
 //! - `/file/<version>`: a file that never changes, if `VERSION` is that version
+//! - `/release`: answers with the status in `STATUS`
 //! - `/echo`: sends the body back as it arrives
 //! - `/spawn-child`: starts a sleeping child in its own process group and answers with its pid
 //! - `/events?ms=`: two server-sent events with that pause between them
@@ -22,7 +23,8 @@
 //!   with `VERSION`. A message with the word `fails` gets 500 the first time.
 //!
 //! With the argument `job` it writes that line for the event of a job and ends, and with `function`
-//! it does so for each event that it gets as a function of AWS Lambda.
+//! it does so for each event that it gets as a function of AWS Lambda. With `connect ADDRESS` it says
+//! whether it can connect there.
 //!
 //! Environment:
 //! - `FORWARD=<address>`: forwards connections to that address and does nothing else
@@ -64,6 +66,14 @@ fn main() {
     match std::env::args().nth(1).as_deref() {
         Some("job") => note_job(),
         Some("function") => note_events(),
+        Some("connect") => {
+            let address = std::env::args().nth(2).unwrap().parse().unwrap();
+            match TcpStream::connect_timeout(&address, Duration::from_secs(2)) {
+                Ok(_) => println!("connected"),
+                Err(error) => println!("not connected: {error}"),
+            }
+            exit(0);
+        }
         _ => {}
     }
     if env("IGNORE_TERM").is_some() && env("IGNORES_TERM").is_none() {
@@ -268,6 +278,10 @@ fn answer(request: &Request, reader: &mut impl BufRead, writer: &mut impl Write)
         "/env" => std::env::vars()
             .map(|(name, value)| format!("{name}={value}\n"))
             .collect(),
+        "/release" => {
+            status = env("STATUS").parse().unwrap_or(200);
+            String::new()
+        }
         "/cwd" => std::env::current_dir()?.display().to_string(),
         "/read" => {
             let path = request.query.get("path").map_or("", String::as_str);

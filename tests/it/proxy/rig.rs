@@ -290,6 +290,7 @@ impl Rig {
             component: component.name.clone(),
             enabled: true,
             trigger: Trigger::Http(Http {
+                port: None,
                 host: None,
                 path: "/".into(),
                 strip_prefix: false,
@@ -298,6 +299,7 @@ impl Rig {
         let cut = Source {
             name: "cut".parse().expect("a name"),
             trigger: Trigger::Http(Http {
+                port: None,
                 host: Some("cut.example".into()),
                 path: "/cut".into(),
                 strip_prefix: true,

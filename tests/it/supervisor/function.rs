@@ -190,8 +190,9 @@ fn the_deadline_of_the_node_is_held_if_it_is_earlier() {
     let function = function(json!({}));
     let head = "POST / HTTP/1.1\r\nmaelstrom-event: call\r\nmaelstrom-deadline-ms: 200";
     let reply = function.ask(head, br#"{"do": "slow"}"#);
+    // The message has what was left of these 200 ms when the function got the event.
     assert!(
-        reply.text().contains("timed out after 0.20 seconds"),
+        reply.text().contains("timed out after 0."),
         "{}",
         reply.text()
     );

@@ -1,0 +1,149 @@
+//! TCP connections between components on one node: throughput beside HAProxy in front of the same server,
+//! and the memory of silent connections. Run by `./scripts/bench calls [--rounds N] [--seconds N]`.
+//!
+//! Rounds are interleaved, and a ratio is the median of those of the rounds. `bench counts` has the
+//! calls that are requests.
+
+#![expect(
+    clippy::print_stderr,
+    clippy::disallowed_methods,
+    reason = "a benchmark reports to the terminal, and reads the real clock"
+)]
+
+use std::io::{Read as _, Write as _};
+use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::path::Path;
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use anyhow::ensure;
+use serde_json::json;
+
+#[path = "../support/backend.rs"]
+mod backend;
+#[path = "../support/bench.rs"]
+mod bench;
+
+use bench::{Lines, Process, START, free_address, median, number, own_mib, put, start_caller};
+
+/// What a client sends first: the server then sends without an end, or only this byte.
+const STREAM: u8 = b's';
+const PING: u8 = b'p';
+
+const SILENT: usize = 1000;
+
+fn main() -> anyhow::Result<()> {
+    let arguments: Vec<String> = std::env::args().skip(1).collect();
+    backend::allow_many_files()?;
+    if arguments.iter().any(|argument| argument == "--server") {
+        return serve();
+    }
+    let time = Duration::from_secs(number(&arguments, "--seconds", 2)?);
+    let folder = tempfile::tempdir()?;
+    let server = free_address()?;
+    let (daemon, call) = start_ours(folder.path(), server)?;
+    ping(call)?;
+
+    let mut lines = Lines::default();
+    let before = own_mib(daemon.0.id());
+    let silent: Result<Vec<_>, _> = (0..SILENT).map(|_| ping(call)).collect();
+    let grown = (own_mib(daemon.0.id()) - before) * 1.048_576;
+    lines.put("calls.silent_1000_mb", grown, 1);
+    drop(silent?);
+
+    let (_haproxy, haproxy) = start_haproxy(folder.path(), server)?;
+    let ways = [("direct", server), ("haproxy", haproxy), ("call", call)];
+    let mut rounds = Vec::new();
+    for round in 1..=number(&arguments, "--rounds", 5)? {
+        eprintln!("round {round}");
+        let measured = ways.map(|(_, address)| measure(address, time));
+        rounds.push(measured.into_iter().collect::<Result<Vec<_>, _>>()?);
+    }
+    for (column, name) in ["mb_per_s", "round_trip_us"].into_iter().enumerate() {
+        for (at, (way, _)) in ways.iter().enumerate() {
+            let value = median(rounds.iter().map(|round| round[at][column]));
+            lines.put(&format!("calls.{way}_{name}"), value, 0);
+        }
+        let ratios = rounds.iter().map(|one| one[2][column] / one[1][column]);
+        lines.put(&format!("calls.{name}_vs_haproxy"), median(ratios), 2);
+    }
+    lines.print();
+    Ok(())
+}
+
+fn serve() -> anyhow::Result<()> {
+    let listener = TcpListener::bind(format!("127.0.0.1:{}", std::env::var("PORT")?))?;
+    for mut stream in listener.incoming().flatten() {
+        std::thread::spawn(move || -> std::io::Result<()> {
+            let (mut asked, chunk) = ([0], vec![0; 128 * 1024]);
+            while asked != [STREAM] {
+                stream.read_exact(&mut asked)?;
+                stream.write_all(&asked)?;
+            }
+            loop {
+                stream.write_all(&chunk)?;
+            }
+        });
+    }
+    Ok(())
+}
+
+/// A connection that has reached the server.
+fn ping(address: SocketAddr) -> anyhow::Result<TcpStream> {
+    let mut stream = TcpStream::connect(address)?;
+    stream.set_read_timeout(Some(START))?;
+    stream.write_all(&[PING])?;
+    stream.read_exact(&mut [0])?;
+    Ok(stream)
+}
+
+/// Megabytes per second of one stream, and microseconds for one byte there and back.
+fn measure(address: SocketAddr, time: Duration) -> anyhow::Result<[f64; 2]> {
+    let mut stream = ping(address)?;
+    let (begun, mut trips) = (Instant::now(), 0.0);
+    while begun.elapsed() < time / 2 {
+        stream.write_all(&[PING])?;
+        stream.read_exact(&mut [0])?;
+        trips += 1.0;
+    }
+    let round_trip = begun.elapsed().as_secs_f64() * 1e6 / trips;
+    stream.write_all(&[STREAM])?;
+    let (begun, mut bytes, mut buffer) = (Instant::now(), 0, vec![0; 128 * 1024]);
+    while begun.elapsed() < time {
+        let read = stream.read(&mut buffer)?;
+        ensure!(read > 0, "the stream has ended");
+        bytes += read;
+    }
+    Ok([
+        bytes as f64 / 1e6 / begun.elapsed().as_secs_f64(),
+        round_trip,
+    ])
+}
+
+/// Returns the address at which a caller reaches the server.
+fn start_ours(folder: &Path, server: SocketAddr) -> anyhow::Result<(Process, SocketAddr)> {
+    let (http, api) = (free_address()?.to_string(), free_address()?);
+    let mut command = Command::new(env!("CARGO_BIN_EXE_maelstromd"));
+    command.args(["serve", "--runtime", "process", "--log", "error"]);
+    command.args(["--http", &http, "--peer", &http, "--api", &api.to_string()]);
+    command.arg("--data-dir").arg(folder.join("data"));
+    let daemon = Process::start(command)?;
+    let program = std::env::current_exe()?;
+    let component = json!({"command": [program, "--server"], "port": server.port(), "min": 1});
+    bench::until(START, || put(api, "/v1/components/bench", &component))?;
+    Ok((daemon, start_caller(api, folder, "bench", START)?))
+}
+
+fn start_haproxy(folder: &Path, server: SocketAddr) -> anyhow::Result<(Process, SocketAddr)> {
+    let (address, file) = (free_address()?, folder.join("haproxy.cfg"));
+    let config = format!(
+        "listen bench\n mode tcp\n timeout connect 5s\n timeout client 1m\n timeout server 1m\n \
+         bind {address}\n server one {server}\n"
+    );
+    std::fs::write(&file, config)?;
+    let mut command = Command::new("haproxy");
+    command.args(["-db", "-f"]).arg(file);
+    let process = Process::start(command)?;
+    bench::until(START, || ping(address))?;
+    Ok((process, address))
+}

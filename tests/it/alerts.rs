@@ -1,0 +1,167 @@
+//! Alerts on real nodes, with receivers in the test.
+
+use std::io::{BufRead as _, BufReader, Read as _, Write as _};
+use std::net::{TcpListener, TcpStream};
+use std::os::unix::fs::PermissionsExt as _;
+use std::sync::{Arc, Mutex};
+
+use serde_json::Value;
+
+use crate::support::cluster::{Cluster, dir};
+use crate::support::daemon::Daemon;
+use crate::support::maelctl::code_and_text;
+
+/// The first line and the body of each request.
+type Requests = Arc<Mutex<Vec<(String, Value)>>>;
+
+/// Starts a receiver that answers with this status, and returns its URL.
+fn receiver(status: u16) -> (String, Requests) {
+    let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let url = format!("http://{}/hush", listener.local_addr().expect("an address"));
+    let requests = Requests::default();
+    let kept = Arc::clone(&requests);
+    std::thread::spawn(move || {
+        for mut stream in listener.incoming().flatten() {
+            kept.lock().expect("a lock").extend(read(&stream));
+            let _ = write!(
+                stream,
+                "HTTP/1.1 {status} X\r\ncontent-length: 5\r\n\r\n/hush"
+            );
+        }
+    });
+    (url, requests)
+}
+
+fn read(stream: &TcpStream) -> Option<(String, Value)> {
+    let mut reader = BufReader::new(stream);
+    let lines = reader.by_ref().lines().map_while(Result::ok);
+    let head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
+    let length = head
+        .iter()
+        .find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
+    let mut body = vec![0; length.unwrap_or(0)];
+    reader.read_exact(&mut body).ok()?;
+    Some((
+        head.first()?.clone(),
+        serde_json::from_slice(&body).unwrap_or_default(),
+    ))
+}
+
+/// Runs `maelctl alert`, expects this exit code, and returns what it has printed.
+fn alert(node: &Daemon, line: &str, code: i32) -> String {
+    let words: Vec<&str> = ["alert"].into_iter().chain(line.split(' ')).collect();
+    let (found, text) = code_and_text(node, &words);
+    assert_eq!(found, code, "{line}: {text}");
+    assert!(!text.contains("hush"), "{line} shows the URL: {text}");
+    text
+}
+
+fn view(node: &Daemon, name: &str) -> Value {
+    let list = node.get_json("/v1/alerts");
+    let mut items = list["items"].as_array().into_iter().flatten();
+    items
+        .find(|one| one["name"] == name)
+        .cloned()
+        .unwrap_or_default()
+}
+
+#[test]
+fn the_death_of_the_sending_node_is_told_once_and_so_is_its_return() {
+    let mut cluster = Cluster::start("alerts", 3);
+    let (url, requests) = receiver(200);
+    let hanging = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let hanging_url = format!("http://{}", hanging.local_addr().expect("an address"));
+    for (name, url) in [("hangs", hanging_url), ("team", url)] {
+        alert(
+            &cluster.nodes[0],
+            &format!("put {name} {url} --on node --wait 1s --quiet 1s"),
+            0,
+        );
+    }
+    cluster.until("all have the alerts", || {
+        let has = |node: &Daemon| !view(node, "team").is_null() && !view(node, "hangs").is_null();
+        cluster.nodes.iter().all(has)
+    });
+    let owner = view(&cluster.nodes[0], "team")["node"].clone();
+    let index = owner
+        .as_str()
+        .and_then(|name| name[1..].parse().ok())
+        .expect("a node");
+    let heard = || {
+        let requests = requests.lock().expect("a lock");
+        let alerts = requests
+            .iter()
+            .filter_map(|(_, body)| body["alerts"].as_array())
+            .flatten();
+        let alerts = alerts.filter(|alert| alert["labels"]["subject"] == owner);
+        Vec::from_iter(alerts.map(|alert| alert["status"].clone()))
+    };
+
+    let killed = cluster.kill_9(index);
+    cluster.until("both others know that it was told", || {
+        let is_told = |view: Value| view["pending"] == 0 && view["open"][0].is_string();
+        !heard().is_empty() && cluster.nodes.iter().all(|node| is_told(view(node, "team")))
+    });
+    cluster.start_again(index, killed);
+    cluster.until("it is over", || {
+        heard().last().is_some_and(|last| *last == "resolved")
+    });
+
+    let mut heard = heard();
+    // On an overloaded machine a live node may be taken for dead, and then two nodes send.
+    let deaths = cluster
+        .nodes
+        .iter()
+        .map(|node| node.log().matches("node is down").count());
+    if deaths.sum::<usize>() > 2 {
+        heard.dedup();
+    }
+    assert_eq!(heard[..2], ["firing", "resolved"], "{}", cluster.logs());
+    cluster.until("the list shows the receiver that hangs", || {
+        view(&cluster.nodes[0], "hangs")["error"] == "no answer within 10s"
+    });
+}
+
+#[test]
+fn mail_and_heartbeats_go_out_and_no_url_is_shown_or_stored_in_plain() {
+    let programs = tempfile::tempdir().expect("a folder");
+    let sendmail = programs.path().join("sendmail");
+    std::fs::write(&sendmail, "#!/bin/sh\n{ echo \"$@\"; cat; } > \"$0.out\"\n").expect("written");
+    std::fs::set_permissions(&sendmail, std::fs::Permissions::from_mode(0o755)).expect("a program");
+    let path = format!("{}:/usr/bin:/bin", programs.path().display());
+    let node = Daemon::start_changed(dir("alert-mail"), "process", |command| {
+        _ = command.env("PATH", path)
+    });
+    let ((beat, beats), (gone, _)) = (receiver(200), receiver(404));
+
+    alert(
+        &node,
+        &format!("put {beat} --format heartbeat --on crash --wait 1s"),
+        0,
+    );
+    assert!(alert(&node, "put mailto:hush@example.com", 0).contains("alert mail created"));
+    assert!(alert(&node, "put mailto:hush@example.com", 0).contains("alert mail unchanged"));
+    alert(&node, "put mailto:other@example.com", 6);
+    alert(&node, &format!("put {gone} team"), 2);
+    assert!(alert(&node, &format!("put {gone} --quiet 2h"), 1).contains("from 1s to 1h"));
+    alert(&node, &format!("put {gone}"), 0);
+
+    assert!(alert(&node, "test webhook", 1).contains("404 Not Found"));
+    alert(&node, "test mail", 0);
+    let mail = std::fs::read_to_string(sendmail.with_extension("out")).expect("a mail");
+    let head = "-t -i\nTo: hush@example.com\nSubject: [Maelstrom] ";
+    assert!(mail.starts_with(head), "{mail}");
+    node.until("the heartbeat is listed", || {
+        view(&node, "heartbeat")["delivered_at"].is_string()
+    });
+    assert_eq!(beats.lock().expect("a lock")[0].0, "GET /hush HTTP/1.1");
+
+    alert(&node, "ls -o json", 0);
+    for file in std::fs::read_dir(&node.dir).expect("a folder").flatten() {
+        let bytes = std::fs::read(file.path()).unwrap_or_default();
+        let has = |url: &str| memchr::memmem::find(&bytes, url.as_bytes()).is_some();
+        assert!(!has("/hush") && !has("hush@example"), "{file:?} has a URL");
+    }
+    alert(&node, "rm mail webhook", 0);
+    assert_eq!(alert(&node, "ls -o name", 0), "heartbeat\n");
+}

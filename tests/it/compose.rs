@@ -1,0 +1,380 @@
+//! The compose files of `tests/projects` run as they are, on nodes that each have a Docker engine without their
+//! images. The engine of this machine is that of the laptop.
+
+use std::path::Path;
+use std::process::Command;
+use std::sync::Once;
+
+use crate::support::cluster::Cluster;
+use crate::support::daemon::Daemon;
+use crate::support::laptop::{Laptop, assert_has, outcome};
+use crate::support::machines::Machines;
+
+/// A laptop with the sample projects and their images.
+fn laptop() -> Laptop {
+    static BUILT: Once = Once::new();
+    let laptop = Laptop::new();
+    let samples = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/projects/.");
+    let run = |script: &str| {
+        let (code, text) = outcome(
+            Command::new("sh")
+                .args(["-ec", script])
+                .arg(&samples)
+                .current_dir(laptop.path("")),
+        );
+        assert_eq!(code, 0, "{script}: {text}");
+    };
+    run("cp -r \"$0\" .");
+    BUILT.call_once(|| {
+        run("cd image; cp \"$(command -v busybox)\" busybox; cc -O2 -static -w -o tcp tcp.c; cp tcp proxy
+             for target in db cache web; do docker build -q --target $target -t sample-$target:1 .; done");
+    });
+    laptop
+}
+
+/// One project on its way through a test.
+struct Sample<'a> {
+    laptop: &'a Laptop,
+    cluster: &'a Cluster,
+    name: &'static str,
+    file: &'static str,
+}
+
+impl Sample<'_> {
+    fn node(&self) -> &Daemon {
+        &self.cluster.nodes[0]
+    }
+
+    fn run(&self, code: i32, command: &str) -> String {
+        self.laptop.expect(code, self.node(), command)
+    }
+
+    fn apply(&self, code: i32, more: &str) -> String {
+        self.run(
+            code,
+            format!("apply -f {} -p {} {more}", self.file, self.name).trim(),
+        )
+    }
+
+    /// The page at the last node, which may learn of the route a moment later.
+    fn page(&self, path: &str) -> String {
+        let (node, mut answer) = (
+            self.cluster.nodes.last().expect("a node"),
+            (0, String::new()),
+        );
+        node.until("the route is there", || {
+            answer = node.ask(&format!("{}.localhost", self.name), path);
+            answer.0 != 404
+        });
+        assert_eq!(answer.0, 200, "{}: {}", self.name, answer.1);
+        answer.1
+    }
+
+    fn exec(&self, service: &str, command: &str) -> String {
+        self.run(0, &format!("exec {}-{service} -- {command}", self.name))
+    }
+}
+
+fn one_service(sample: &Sample<'_>) {
+    // A first release that fails has filled the volume, which must be seen and removable.
+    sample.laptop.write("data/notes/old", "a first try");
+    let broken = "services: {notes: {entrypoint: [sh, -c, exit 1]}}";
+    sample.laptop.write("broken.yaml", broken);
+    sample.apply(1, "-f broken.yaml");
+    sample.node().until("the volume is removed", || {
+        sample
+            .laptop
+            .run(sample.node(), "volume rm notes_data_notes")
+            .0
+            == 0
+    });
+    sample.laptop.write("data/notes/old", "from the laptop");
+    assert_has(
+        &sample.apply(0, ""),
+        &[
+            "becomes the volume notes_data_notes",
+            "http://notes.localhost",
+        ],
+    );
+    assert_has(&sample.page("/"), &["hello from notes"]);
+    assert_has(&sample.exec("notes", "cat /data/old"), &["from the laptop"]);
+    sample.laptop.write("data/notes/old", "changed later");
+    assert_has(&sample.apply(0, ""), &["no changes"]);
+    sample
+        .laptop
+        .edit(sample.file, "APP_NAME=notes", "APP_NAME=notes2");
+    assert_has(
+        &sample.apply(0, ""),
+        &["env.APP_NAME", "notes is away", "moves no data"],
+    );
+    assert_has(&sample.exec("notes", "cat /data/old"), &["from the laptop"]);
+}
+
+fn web_and_db(sample: &Sample<'_>) {
+    sample.apply(0, "");
+    assert_has(&sample.page("/"), &["hello from shop", "visits 1"]);
+    sample.laptop.edit(
+        sample.file,
+        "    expose:",
+        "    labels: [new=1]\n    expose:",
+    );
+    let plan = sample.run(3, "diff -f 02-web-and-db.yaml -p shop");
+    assert!(
+        plan.contains("shop-db") && !plan.contains("shop-web"),
+        "{plan}"
+    );
+    sample.apply(0, "");
+    assert_has(&sample.page("/"), &["visits 2"]);
+    sample
+        .laptop
+        .write("shop.yaml", &sample.run(0, "export shop"));
+    sample.run(0, "diff -f shop.yaml");
+}
+
+fn healthy_first(sample: &Sample<'_>) {
+    assert_has(
+        &sample.apply(1, ""),
+        &["03-healthy-first.yaml:13: variable DB_PASSWORD has no value"],
+    );
+    let output = sample.apply(0, "--env-file 03.env")
+        + &sample.run(0, "export crm")
+        + &sample.run(0, "comp show crm-server");
+    assert!(!output.contains("s3cret"), "{output}");
+    assert_has(&sample.page("/"), &["hi from crm", "visits 1"]);
+    assert_has(&sample.exec("server", "env"), &["COST=5$\n"]);
+}
+
+fn workers(sample: &Sample<'_>) {
+    assert_has(
+        &sample.apply(0, ""),
+        &["starts 1 worker", "maelctl port-forward chat-db 5432"],
+    );
+    let done = || {
+        sample
+            .page("/")
+            .rsplit("done ")
+            .next()
+            .and_then(|count| count.trim().parse::<u32>().ok())
+    };
+    let before = done().expect("a count");
+    sample
+        .node()
+        .until("the workers go on", || done() >= Some(before + 2));
+    sample.exec("worker", "touch /uploads/shared");
+    sample.exec("web", "ls /uploads/shared");
+}
+
+fn migration(sample: &Sample<'_>) {
+    sample.apply(0, "");
+    assert_has(&sample.page("/"), &["schema 7"]);
+    sample.exec("web", "touch /files/owned");
+    sample
+        .laptop
+        .edit(sample.file, "DB_HOST: db", "DB_HOST: 127.0.0.9");
+    assert_has(
+        &sample.apply(1, ""),
+        &[
+            "was taken back",
+            "library-migrate: the job exited with code 1",
+        ],
+    );
+    assert_has(&sample.page("/"), &["schema 7"]);
+    sample
+        .laptop
+        .edit(sample.file, "DB_HOST: 127.0.0.9", "DB_HOST: db");
+    assert_has(&sample.apply(0, ""), &["no changes"]);
+}
+
+fn proxy_with_config(sample: &Sample<'_>) {
+    sample.apply(0, "");
+    assert_has(&sample.page("/api"), &["hello from api"]);
+    assert_has(&sample.page("/live"), &["hello from live"]);
+    sample
+        .laptop
+        .write("06/routes.conf", "/api=stream:8080 /live=api:8080\n");
+    assert_has(
+        &sample.apply(0, ""),
+        &["files at /etc/proxy/routes.conf", "1 of 1 layers and files"],
+    );
+    assert_has(&sample.page("/api"), &["hello from live"]);
+    sample.run(0, "project undo front");
+    assert_has(&sample.page("/api"), &["hello from api"]);
+}
+
+fn built_here(sample: &Sample<'_>) {
+    assert_has(&sample.apply(0, ""), &["./07 is source code"]);
+    assert_has(&sample.page("/"), &["hello from built"]);
+    assert_has(&sample.apply(0, ""), &["no changes"]);
+    sample.laptop.write("07/hello", "a second build");
+    // The manifest, the configuration and one layer.
+    assert_has(&sample.apply(0, ""), &["another build", ": 3 of "]);
+    assert_has(&sample.exec("web", "cat /src/hello"), &["a second build"]);
+}
+
+fn secrets_and_users(sample: &Sample<'_>) {
+    let password = std::fs::read_to_string(sample.laptop.path("08.txt")).expect("a file");
+    let output = sample.apply(0, "") + &sample.run(0, "export safe") + &sample.exec("web", "env");
+    assert!(!output.contains(password.trim()), "{output}");
+    assert_has(&sample.page("/"), &["visits 1"]);
+    assert_has(
+        &sample.exec("web", "cat /proc/self/status"),
+        &["Uid:\t1000", "NoNewPrivs:\t1"],
+    );
+    assert_has(
+        &sample.run(1, "exec safe-web -- touch /new"),
+        &["Read-only"],
+    );
+}
+
+fn limits_and_profiles(sample: &Sample<'_>) {
+    sample.apply(0, "");
+    let instances = sample.run(0, "ps -o name");
+    assert_eq!(instances.matches("limits-web-").count(), 2, "{instances}");
+    assert!(!instances.contains("tools"), "{instances}");
+    assert_has(
+        &sample.exec("web", "grep files /proc/self/limits"),
+        &["4096", "8192"],
+    );
+}
+
+fn not_as_it_is(sample: &Sample<'_>) {
+    let output = sample.apply(1, "");
+    let lines = output.lines().filter_map(|line| {
+        line.strip_prefix("error: 10-not-as-it-is.yaml:")?
+            .split(':')
+            .next()
+    });
+    assert_eq!(
+        Vec::from_iter(lines),
+        ["7", "10", "13", "14", "17", "20"],
+        "{output}"
+    );
+    sample.run(5, "project show refused");
+}
+
+type Check = fn(&Sample<'_>);
+
+const SAMPLES: [(&str, &str, Check); 10] = [
+    ("notes", "01-one-service.yaml", one_service),
+    ("shop", "02-web-and-db.yaml", web_and_db),
+    ("crm", "03-healthy-first.yaml", healthy_first),
+    ("chat", "04-workers.yaml", workers),
+    ("library", "05-migration.yaml", migration),
+    ("front", "06-proxy-with-config.yaml", proxy_with_config),
+    ("built", "07-built-here.yaml", built_here),
+    ("safe", "08-secrets-and-users.yaml", secrets_and_users),
+    ("limits", "09-limits-and-profiles.yaml", limits_and_profiles),
+    ("refused", "10-not-as-it-is.yaml", not_as_it_is),
+];
+
+fn run_samples(test: &str, nodes: u8) {
+    let Some(machines) = Machines::start(test, nodes) else {
+        return;
+    };
+    let (cluster, laptop) = (&machines.cluster(), &laptop());
+    // Both tests build this image, from files that change.
+    laptop.edit(
+        "07-built-here.yaml",
+        "    build:",
+        &format!("    image: sample-{test}\n    build:"),
+    );
+    // Four at a time, no more: a program of the samples gives up on a call after three seconds.
+    std::thread::scope(|scope| {
+        for part in SAMPLES.chunks(3) {
+            scope.spawn(move || {
+                part.iter().for_each(|(name, file, check)| {
+                    check(&Sample {
+                        laptop,
+                        cluster,
+                        name,
+                        file,
+                    })
+                })
+            });
+        }
+    });
+    outcome(Command::new("docker").args(["rmi", &format!("sample-{test}")]));
+}
+
+#[test]
+fn the_sample_projects_give_their_answers_on_one_node() {
+    run_samples("samples1", 1);
+}
+
+#[test]
+fn the_sample_projects_give_their_answers_on_three_nodes() {
+    run_samples("samples3", 3);
+}
+
+#[test]
+fn a_node_that_never_saw_an_image_starts_it_after_the_node_that_got_it_is_gone() {
+    let Some(machines) = Machines::start("blobs", 3) else {
+        return;
+    };
+    let (mut cluster, laptop) = (machines.cluster(), laptop());
+    laptop.write("site/index.html", "sent along");
+    laptop.write(
+        "compose.yaml",
+        "name: site
+services:
+  web:
+    image: sample-web:1
+    entrypoint: []
+    command: httpd -f -p 81
+    working_dir: /site
+    cap_drop: [NET_RAW]
+    extra_hosts: ['mail:192.0.2.25']
+    devices: ['/dev/zero:/dev/other']
+    shm_size: 3m
+    ports: ['8000:81']
+    volumes: ['./site:/site:ro']
+    deploy: {placement: {constraints: [node.hostname == n0]}}
+",
+    );
+    laptop.expect(0, &cluster.nodes[0], "apply");
+    let facts = laptop.expect(
+        0,
+        &cluster.nodes[0],
+        "exec site-web -- grep -h . /etc/hosts /proc/mounts /proc/self/status",
+    );
+    assert_has(
+        &facts,
+        &[
+            "192.0.2.25\tmail",
+            "size=3072k",
+            "CapEff:\t00000000a80405fb",
+        ],
+    );
+    laptop.expect(0, &cluster.nodes[0], "exec site-web -- ls /dev/other");
+
+    let count =
+        |node: &Daemon| std::fs::read_dir(node.dir.join("blobs")).map_or(0, Iterator::count);
+    let poorest = if count(&cluster.nodes[1]) < count(&cluster.nodes[2]) {
+        1
+    } else {
+        2
+    };
+    let _data = cluster.nodes.remove(0).kill_9();
+    let node = &cluster.nodes[poorest - 1];
+    laptop.expect(
+        0,
+        node,
+        &format!("comp set site-web --constraint node=n{poorest} --wait"),
+    );
+    assert_eq!(
+        node.ask("site.localhost", "/"),
+        (200, "sent along".to_owned())
+    );
+    let blobs = |node: &Daemon| {
+        let files = std::fs::read_dir(node.dir.join("blobs"))
+            .into_iter()
+            .flatten()
+            .flatten();
+        files
+            .filter(|file| file.path().extension().is_none())
+            .count()
+    };
+    node.until("both nodes that are left have all blobs", || {
+        blobs(&cluster.nodes[0]) == blobs(&cluster.nodes[1])
+    });
+}

@@ -1,0 +1,277 @@
+//! `maelctl exec` and `maelctl port-forward` on real daemons, with programs and with containers.
+
+use std::fs::File;
+use std::io::{BufRead as _, BufReader, Read as _, Write as _};
+use std::net::{Shutdown, SocketAddr, TcpStream};
+use std::process::{Child, Stdio};
+
+use rustix::process::{Pid, Signal, kill_process};
+use rustix::pty::OpenptFlags;
+use rustix::termios::{LocalModes, Winsize, tcgetattr, tcsetwinsize};
+use serde_json::{Value, json};
+
+use crate::support::cluster::Cluster;
+use crate::support::daemon::{Daemon, PATIENCE, free_port};
+use crate::support::image::{self, TestImage};
+use crate::support::maelctl::{address, code_and_text, command, maelctl, maelctl_with_input};
+use crate::support::successor::Successor;
+
+/// Two nodes, and a service `web` that sleeps and can only run on the second one.
+fn two_nodes(test: &str, idle: &Value) -> Cluster {
+    let cluster = Cluster::start(test, 2);
+    let web = json!({
+        "command": [env!("CARGO_BIN_EXE_maelstromd"), "hello"], "env": {"MARK": "kept"},
+        "constraints": ["node=n1"], "idle": idle,
+    });
+    cluster.nodes[1].put("components", "web", &web.to_string());
+    cluster.everywhere("/v1/components/web", 200);
+    cluster
+}
+
+/// How many processes of this machine, also in containers, have this text in their command line.
+fn processes(mark: &str) -> usize {
+    let all = std::fs::read_dir("/proc").expect("processes").flatten();
+    let lines = all.filter_map(|process| std::fs::read(process.path().join("cmdline")).ok());
+    let is_marked = |line: &Vec<u8>| String::from_utf8_lossy(line).contains(mark);
+    lines.filter(is_marked).count()
+}
+
+/// A session whose command is as hard to end as can be: it ignores SIGHUP, has a child in another session,
+/// and reads none of its endless input. Also returns what [`processes`] finds it by.
+fn stubborn(node: &Daemon, words: &[&str]) -> (Child, String) {
+    let mark = format!("{}.{}", 100_000 + std::process::id(), free_port());
+    let script = format!("trap '' HUP; setsid sleep {mark} & echo running; sleep {mark}");
+    let mut client = command(&address(node), words);
+    client.args(["-i", "--", "/bin/sh", "-c", &script]);
+    client.stdin(File::open("/dev/zero").expect("a device"));
+    let client = client.stdout(Stdio::piped()).stderr(Stdio::piped());
+    let mut client = client.spawn().expect("it runs");
+    assert_eq!(first_line(&mut client), "running\n", "{}", node.log());
+    (client, mark)
+}
+
+fn first_line(client: &mut Child) -> String {
+    let mut line = String::new();
+    let mut output = BufReader::new(client.stdout.as_mut().expect("a pipe"));
+    output.read_line(&mut line).expect("text");
+    line
+}
+
+fn kill(mut client: Child) {
+    client.kill().expect("it runs");
+    client.wait().expect("it ends");
+}
+
+fn assert_cut_off(client: Child) {
+    let ended = client.wait_with_output().expect("it ends");
+    let said = String::from_utf8_lossy(&ended.stderr);
+    assert!(said.contains("was cut off"), "{said}");
+    assert_eq!(ended.status.code(), Some(125));
+}
+
+#[test]
+fn a_command_wakes_its_component_on_another_node_and_has_its_own_input_outputs_and_exit_code() {
+    let cluster = two_nodes("exec-pipes", &json!("5m"));
+    let node = &cluster.nodes[0];
+    let script = "echo $MARK $MAELSTROM_INSTANCE_ID; wc -c >&2; exit 7";
+    let words = ["exec", "-i", "web", "--", "sh", "-c", script];
+    let (code, output, errors) = maelctl_with_input(node, &words, &"x".repeat(3_000_000));
+    assert_eq!((code, errors.trim()), (7, "3000000"));
+    let instances = cluster.nodes[1].instances();
+    let id = instances[0]["id"].as_str().expect("an id");
+    assert_eq!(output, format!("kept {id}\n"));
+
+    cluster.until("the other node knows it", || !node.instances().is_empty());
+    let (code, output, _) = maelctl(node, &["exec", id, "head", "-c", "3000000", "/dev/zero"]);
+    assert_eq!((code, output.len()), (0, 3_000_000));
+    let (code, text) = code_and_text(node, &["exec", "web", "nowhere"]);
+    assert!(code == 127 && text.contains("cannot run nowhere"), "{text}");
+    let (code, text) = code_and_text(node, &["exec", "web-00000000", "true"]);
+    assert!(code == 125 && text.contains("web-00000000"), "{text}");
+    let (status, text) = node.api("POST", "/v1/exec/web", "{}");
+    assert!(status == 400 && text.contains("Upgrade"), "{text}");
+    let (_, events) = code_and_text(&cluster.nodes[1], &["events"]);
+    assert!(events.contains("a user runs head in this"), "{events}");
+}
+
+#[test]
+fn a_session_thaws_its_instance_and_keeps_it_awake_until_its_client_or_node_is_killed() {
+    let mut cluster = two_nodes("exec-kill", &json!({"freeze": "100ms", "stop": "5m"}));
+    let (near, far) = (&cluster.nodes[0], &cluster.nodes[1]);
+    assert_eq!(maelctl(near, &["exec", "web", "true"]).0, 0);
+    cluster.until("it is frozen", || near.states() == ["frozen"]);
+
+    let (client, mark) = stubborn(near, &["exec", "web"]);
+    // Ten times its idle time passes in another session.
+    assert_eq!(maelctl(far, &["exec", "web", "sleep", "1"]).0, 0);
+    assert_eq!(far.instances()[0]["connections"], 1);
+    assert_eq!(far.states(), ["ready"]);
+    kill(client);
+    cluster.until("nothing is left", || processes(&mark) == 0);
+    cluster.until("it is frozen again", || far.states() == ["frozen"]);
+
+    let (client, mark) = stubborn(near, &["exec", "web"]);
+    cluster.kill_9(0);
+    assert_cut_off(client);
+    cluster.until("nothing is left", || processes(&mark) == 0);
+}
+
+#[test]
+fn a_terminal_follows_the_size_of_the_local_one_which_is_restored_after_a_hangup() {
+    let daemon = Daemon::start("process");
+    daemon.put(
+        "components",
+        "job",
+        r#"{"kind": "job", "command": ["false"]}"#,
+    );
+    let (code, text) = code_and_text(&daemon, &["exec", "job", "true"]);
+    assert!(code == 125 && text.contains("exec --new job"), "{text}");
+
+    let flags = OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC;
+    let mut screen = File::from(rustix::pty::openpt(flags).expect("a terminal"));
+    rustix::pty::unlockpt(&screen).expect("unlocked");
+    let terminal = rustix::pty::ioctl_tiocgptpeer(&screen, flags).expect("its other side");
+    let resize = |ws_row, ws_col| {
+        let (ws_xpixel, ws_ypixel) = (0, 0);
+        let size = Winsize {
+            ws_row,
+            ws_col,
+            ws_xpixel,
+            ws_ypixel,
+        };
+        tcsetwinsize(&terminal, size).expect("resized");
+    };
+    let modes = || tcgetattr(&terminal).expect("modes").local_modes;
+    resize(30, 100);
+    let script =
+        "trap 'stty size' WINCH; trap 'echo caught' INT; stty size; while :; do sleep 0.05; done";
+    let socket = format!("unix:{}/maelstrom.sock", daemon.dir.display());
+    let mut client = command(
+        &socket,
+        &["exec", "--new", "-it", "job", "sh", "-c", script],
+    );
+    let end = || terminal.try_clone().expect("a copy");
+    let mut client = client.stdin(end()).stdout(end()).spawn().expect("it runs");
+    rustix::io::ioctl_fionbio(&screen, true).expect("it does not block");
+    let (mut keys, mut shown) = (screen.try_clone().expect("a copy"), Vec::new());
+    let mut until_shown = |text: &str| {
+        daemon.until(text, || {
+            // It fails when there is no more.
+            let _ = screen.read_to_end(&mut shown);
+            String::from_utf8_lossy(&shown).contains(text)
+        });
+    };
+    until_shown("30 100");
+    assert!(!modes().contains(LocalModes::ICANON));
+    resize(40, 120);
+    kill_process(Pid::from_child(&client), Signal::WINCH).expect("it runs");
+    until_shown("40 120");
+    keys.write_all(b"\x03").expect("Ctrl-C");
+    until_shown("caught");
+
+    kill_process(Pid::from_child(&client), Signal::HUP).expect("it runs");
+    assert_eq!(client.wait().expect("it ends").code(), Some(129));
+    assert!(modes().contains(LocalModes::ICANON | LocalModes::ECHO));
+    let instances = || std::fs::read_dir(daemon.dir.join("instances")).expect("a folder");
+    daemon.until("the instance is gone", || instances().count() == 0);
+}
+
+#[test]
+fn an_upgrade_ends_open_sessions_and_their_temporary_instances() {
+    let daemon = Daemon::start("process");
+    daemon.put(
+        "components",
+        "job",
+        r#"{"kind": "job", "command": ["false"]}"#,
+    );
+    let (client, mark) = stubborn(&daemon, &["exec", "--new", "job"]);
+    daemon.signal("USR2");
+    let _successor = Successor::of(&daemon);
+    assert_cut_off(client);
+    let instances = || std::fs::read_dir(daemon.dir.join("instances")).expect("a folder");
+    daemon.until("nothing is left", || {
+        processes(&mark) + instances().count() == 0
+    });
+}
+
+#[test]
+fn sessions_in_containers_leave_nothing_behind_also_if_the_daemon_is_killed() {
+    let Some(image) = TestImage::get() else {
+        return;
+    };
+    let daemon = Daemon::start("docker");
+    let name = format!("exec{}", std::process::id());
+    let service = json!({
+        "image": image.name, "pull": "never", "env": {"BIND": "0.0.0.0"}, "stop": {"grace": "1s"},
+        "volumes": [format!("{}:/data", daemon.dir.display())],
+    });
+    daemon.put("components", &name, &service.to_string());
+    let containers = || image::containers(&format!("maelstrom.component={name}")).len();
+    let script = "echo $BIND; cat >/data/note; echo wrong >&2; exit 3";
+    let words = ["exec", "-i", &name, "--", "/bin/sh", "-c", script];
+    let outcome = maelctl_with_input(&daemon, &words, "shared");
+    assert_eq!(outcome, (3, "0.0.0.0\n".into(), "wrong\n".into()));
+    let words = [
+        "exec",
+        "--new",
+        "-t",
+        &name,
+        "/bin/sh",
+        "-c",
+        "test -t 1 && cat /data/note",
+    ];
+    assert_eq!(code_and_text(&daemon, &words), (0, "shared".into()));
+    daemon.until("the new container is gone", || containers() == 1);
+
+    let (client, mark) = stubborn(&daemon, &["exec", &name]);
+    kill(client);
+    daemon.until("nothing is left", || processes(&mark) == 0);
+
+    let (client, mark) = stubborn(&daemon, &["exec", "--new", &name]);
+    assert_eq!((containers(), daemon.instances().len()), (2, 1));
+    let dir = daemon.kill_9();
+    assert_cut_off(client);
+    let daemon = Daemon::start_in(dir, "docker", &[]);
+    daemon.until("nothing is left", || {
+        (processes(&mark), containers()) == (0, 1)
+    });
+    assert_eq!(daemon.instances().len(), 1);
+}
+
+#[test]
+fn a_forwarded_port_wakes_its_component_on_another_node_and_says_why_a_connection_fails() {
+    let cluster = two_nodes("port-forward", &json!("5m"));
+    let (near, port) = (&cluster.nodes[0], free_port());
+    let set = ["comp", "set", "web", "--port", &port.to_string()];
+    assert_eq!(maelctl(near, &set).0, 0);
+    let mut client = command(
+        &address(near),
+        &["port-forward", "web", &format!(":{port}")],
+    );
+    let client = client.stdout(Stdio::piped()).stderr(Stdio::piped());
+    let mut client = client.spawn().expect("it runs");
+    let line = first_line(&mut client);
+    let local = line.split(' ').nth(1).expect("an address");
+    let local: SocketAddr = local.parse().expect("an address");
+    cluster.until("the other node has the port", || {
+        cluster.nodes[1].get_json("/v1/components/web")["definition"]["port"] == port
+    });
+    // The server only closes its side after the end of ours has reached it.
+    let mut connection = TcpStream::connect(local).expect("it listens");
+    connection
+        .set_read_timeout(Some(PATIENCE))
+        .expect("a limit");
+    connection
+        .write_all(b"GET / HTTP/1.1\r\n\r\n")
+        .expect("sent");
+    connection.shutdown(Shutdown::Write).expect("closed");
+    let answer = std::io::read_to_string(connection).expect("its end");
+    assert!(answer.contains("Hello from web-"), "{answer}");
+
+    assert_eq!(maelctl(near, &["stop", "web"]).0, 0);
+    let _refused = TcpStream::connect(local).expect("it listens");
+    let mut errors = BufReader::new(client.stderr.take().expect("a pipe")).lines();
+    let said = errors.next().expect("a line").expect("text");
+    kill(client);
+    assert!(said.contains("is stopped"), "{said}");
+}

@@ -1,0 +1,172 @@
+//! Logs and events of the past: searched over components and nodes, after restarts, and on a full disk. Uses
+//! real daemons.
+
+use serde_json::{Value, json};
+
+use crate::support::cluster::{self, Cluster};
+use crate::support::daemon::Daemon;
+use crate::support::disk::SmallDisk;
+use crate::support::maelctl::maelctl;
+
+fn lines(node: &Daemon, path: &str) -> Vec<Value> {
+    let (status, body) = node.api("GET", path, "");
+    assert_eq!(status, 200, "{body}");
+    let line = |line| serde_json::from_str(line).expect("JSON");
+    body.lines().map(line).collect()
+}
+
+fn output(node: &Daemon, words: &[&str]) -> String {
+    maelctl(node, words).1
+}
+
+#[test]
+fn any_node_searches_logs_access_logs_and_events_even_after_all_nodes_were_down() {
+    let mut cluster = Cluster::start("past", 2);
+    let hello = [env!("CARGO_BIN_EXE_maelstromd"), "hello"];
+    for (name, format) in [("shop-web", "combined"), ("api", "json")] {
+        let document = json!({"command": hello, "access_log": format});
+        cluster.nodes[0].put("components", name, &document.to_string());
+        let source = json!({"component": name, "http": {"host": format!("{name}.localhost")}});
+        cluster.nodes[0].put("sources", name, &source.to_string());
+        cluster.routed_everywhere(name);
+    }
+    let (first, second) = (&cluster.nodes[0], &cluster.nodes[1]);
+    let mut page = (0, String::new());
+    first.until("the shop answers", || {
+        page = first.ask("shop-web.localhost", "/cart");
+        page.0 == 200
+    });
+    second.until("the API answers", || {
+        second.ask("api.localhost", "/orders").0 == 200
+    });
+
+    let mut found = Vec::new();
+    cluster.until("both lines are found", || {
+        found = lines(
+            second,
+            "/v1/logs?components=&since=&grep=GET+/(cart|orders)",
+        );
+        let has = |name: &str| found.iter().any(|line| line["component"] == name);
+        has("shop-web") && has("api")
+    });
+    assert!(
+        found.iter().all(|line| line["stream"] != "access"),
+        "{found:?}"
+    );
+    let at = found[0]["at"].as_str().expect("a time");
+    cluster.until("a range of one moment has its line", || {
+        let words = ["logs", "api", "shop-web", "--since", at, "--until", at];
+        output(first, &words).contains("hello: GET /")
+    });
+    assert_eq!(output(first, &["logs", "--until", "2020-01-01"]), "");
+    let (code, _, error) = maelctl(first, &["logs", "web"]);
+    assert!(
+        code != 0 && error.contains("did you mean shop-web?"),
+        "{error}"
+    );
+    let (status, error) = first.api("GET", "/v1/logs?grep=(", "");
+    assert!(
+        status == 400 && error.contains("regular expression"),
+        "{error}"
+    );
+
+    cluster.until("each request is in its access log", || {
+        let combined = output(second, &["logs", "shop-web", "--access"]);
+        let json = output(first, &["logs", "api", "--access", "-n", "1"]);
+        let json: Value = serde_json::from_str(&json).unwrap_or_default();
+        combined.starts_with("127.0.0.1 - - [")
+            && combined.contains(&format!("\"GET /cart HTTP/1.1\" 200 {} ", page.1.len()))
+            && json["request"]["uri"] == "/orders"
+            && json["status"] == 200
+    });
+
+    // Each node has its events on disk once it has searched them.
+    let path = "/v1/events?since=2020-01-01T00:00:00Z&component=api";
+    let count = |node: &Daemon, path: &str, kind: &str| {
+        let is_it = |event: &&Value| event["kind"] == kind && event["what"] != "source";
+        lines(node, path).iter().filter(is_it).count()
+    };
+    for node in &cluster.nodes {
+        node.until("the start is stored", || count(node, path, "ready") > 0);
+    }
+    let (second, first) = (cluster.kill_9(1), cluster.kill_9(0));
+    cluster.start_again(0, first);
+    cluster.start_again(1, second);
+    cluster.all_alive();
+    for node in &cluster.nodes {
+        node.until("each event is there, and once", || {
+            count(node, path, "put") == 1 && count(node, path, "ready") > 0
+        });
+        assert_eq!(
+            count(node, "/v1/events?until=2020-01-01T00:00:00Z", "put"),
+            0
+        );
+    }
+    cluster.until("the latest events have it too", || {
+        count(&cluster.nodes[0], "/v1/events?component=api", "put") == 1
+    });
+}
+
+#[test]
+fn the_lines_of_one_run_are_found_among_those_of_others() {
+    let node = Daemon::start("process");
+    let job = json!({"kind": "job", "command": ["sh", "-c", "echo I am $MAELSTROM_RUN_ID"]});
+    node.put("components", "backup", &job.to_string());
+    let schedule = json!({"component": "backup", "cron": {"schedule": "0 0 29 2 *"}});
+    node.put("sources", "nightly", &schedule.to_string());
+    let mut runs = Vec::new();
+    for _ in 0..2 {
+        let run = output(&node, &["cron", "run", "nightly", "-o", "name"])
+            .trim()
+            .to_owned();
+        node.until("the run has ended", || {
+            let log = output(&node, &["logs", "backup"]);
+            let history = output(&node, &["cron", "history", "nightly"]);
+            log.contains(&format!("I am {run}\n"))
+                && log.contains(&format!("run {run} ended"))
+                && !history.contains("running")
+        });
+        runs.push(run);
+    }
+    let check = |run: &String| {
+        let words = ["logs", "--run", run, "--stream", "stdout", "--raw"];
+        assert_eq!(output(&node, &words), format!("I am {run}\n"));
+    };
+    runs.iter().for_each(check);
+    // Only the log knows the runs now.
+    assert_eq!(maelctl(&node, &["es", "rm", "nightly"]).0, 0);
+    runs.iter().for_each(check);
+    let (code, _, error) = maelctl(&node, &["logs", "--run", "nightly/never"]);
+    assert!(code != 0 && error.contains("does not exist"), "{error}");
+}
+
+#[test]
+fn a_disk_that_fills_takes_old_logs_and_an_event_says_what_is_left() {
+    let Some(disk) = SmallDisk::mount(&cluster::dir("full-logs"), "96m") else {
+        return;
+    };
+    let node = Daemon::start_in(disk.path().join("data"), "process", &[]);
+    let script =
+        "echo first; head -c 3000000 /dev/urandom | base64 -w 4000; echo last; exec sleep 600";
+    let worker =
+        json!({"kind": "worker", "command": ["sh", "-c", script], "stop": {"grace": "1s"}});
+    node.put("components", "loud", &worker.to_string());
+    let search = || {
+        maelctl(
+            &node,
+            &["logs", "--since", "1d", "--grep", "^(first|last)$", "--raw"],
+        )
+    };
+    node.until("all is logged", || search().1 == "first\nlast\n");
+    assert_eq!(search().2, "");
+
+    disk.fill();
+    node.until("the node tells", || {
+        let events = output(&node, &["events"]);
+        events.contains("the disk is nearly full") && events.contains("complete since")
+    });
+    node.until("only the newest lines are left", || {
+        let (_, left, said) = search();
+        left == "last\n" && said.contains("the log of loud begins at")
+    });
+}

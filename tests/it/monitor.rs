@@ -1,0 +1,444 @@
+//! Monitoring on real nodes: numbers and problems from any node, releases that fail their visitors, and a real
+//! Prometheus.
+
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::net::TcpStream;
+use std::process::{Child, Command, Stdio};
+
+use serde_json::{Value, json};
+
+use crate::support::cluster::{self, Cluster};
+use crate::support::daemon::{Daemon, PATIENCE, exchange, free_port, request};
+use crate::support::maelctl::code_and_text as maelctl;
+use crate::support::queue::{self, Kind, REGION, Server};
+use crate::support::sample::testapp;
+use crate::support::visitors::under_load;
+
+/// Puts the component `api`, which answers `/release` with this status.
+fn put(node: &Daemon, status: u16, more: Value) {
+    let mut doc = json!({"command": [testapp()], "min": 1, "max": 3, "concurrency": 100});
+    doc["env"] = json!({"STATUS": status.to_string()});
+    doc.as_object_mut()
+        .expect("an object")
+        .extend(more.as_object().cloned().unwrap_or_default());
+    node.put("components", "api", &doc.to_string());
+}
+
+fn start(test: &str, nodes: usize, more: Value) -> Cluster {
+    let cluster = Cluster::start(test, nodes);
+    put(&cluster.nodes[0], 200, more);
+    let source = json!({"component": "api", "http": {"host": "api.localhost"}});
+    cluster.nodes[0].put("sources", "api", &source.to_string());
+    cluster.routed_everywhere("api");
+    cluster
+}
+
+/// The status of a request of one of many clients, as a proxy in front passes it on.
+fn ask(node: &Daemon, method: &str, path: &str, client: u32) -> u16 {
+    let head = format!(
+        "{method} {path} HTTP/1.1\r\nHost: api.localhost\r\nX-Forwarded-For: 192.0.2.{client}\r\nConnection: close\r\n\r\n"
+    );
+    exchange(TcpStream::connect(node.http).expect("connected"), &head).0
+}
+
+fn rollout(node: &Daemon) -> Value {
+    node.get_json("/v1/components/api/rollout")
+}
+
+fn until_replaced(node: &Daemon, revision: u32) {
+    node.until("the new revision serves", || {
+        let rollout = rollout(node);
+        rollout["state"] == "done" && rollout["revision"] == revision && rollout["ready"] != 0
+    });
+}
+
+fn problems(node: &Daemon) -> Value {
+    node.get_json("/v1/overview")["problems"].clone()
+}
+
+#[test]
+fn a_release_that_answers_500_goes_back_and_the_old_instance_answers_its_visitors_meanwhile() {
+    let cluster = start("trial-bad", 3, json!({}));
+    let node = &cluster.nodes[0];
+    until_replaced(node, 1);
+    let entrances: Vec<_> = cluster.nodes.iter().map(|node| node.http).collect();
+    let answers = under_load(&entrances, "/release", || {
+        put(node, 500, json!({}));
+        cluster.until("it is rolled back", || {
+            rollout(node)["state"] == "rolled-back"
+        });
+    });
+    let failed = answers.iter().filter(|(status, _)| *status != 200).count();
+    // A request that is under way just when the standby comes or goes does not get there.
+    assert!(
+        failed <= 2 * entrances.len(),
+        "{failed} of {}\n{}",
+        answers.len(),
+        cluster.logs()
+    );
+    let problem = rollout(node)["problem"].to_string();
+    assert!(
+        problem.contains("got a 5xx") && problem.contains("the old revision answered"),
+        "{problem}"
+    );
+    cluster.until("another node knows the problem", || {
+        problems(&cluster.nodes[2])["rollback/api"]["before"]["kind"] == "put"
+    });
+    let history = node.get_json("/v1/components/api/revisions");
+    assert_eq!(history["items"][1]["outcome"], "failed", "{history}");
+}
+
+#[test]
+fn a_release_without_a_standby_goes_back_when_several_clients_get_errors() {
+    let cluster = start("trial-alone", 1, json!({"max": 1}));
+    let node = &cluster.nodes[0];
+    until_replaced(node, 1);
+    put(node, 500, json!({"max": 1}));
+    until_replaced(node, 2);
+    assert_eq!(ask(node, "POST", "/release", 1), 500);
+    node.until("it is in doubt", || {
+        rollout(node)["trial"]["in_doubt"] == true
+    });
+    std::thread::scope(|scope| {
+        let waiting =
+            scope.spawn(|| maelctl(node, &["comp", "rollout", "status", "api", "--wait"]));
+        (2..12).for_each(|client| _ = ask(node, "POST", "/release", client));
+        let (code, text) = waiting.join().expect("it ends");
+        assert!(
+            code == 1 && text.contains("rolled back to revision 1"),
+            "{text}"
+        );
+    });
+    node.until("the old revision serves", || {
+        ask(node, "POST", "/release", 1) == 200
+    });
+}
+
+#[test]
+fn a_second_bad_release_goes_back_to_the_good_one_and_so_does_a_third_after_that() {
+    let cluster = start("trial-twice", 1, json!({}));
+    let node = &cluster.nodes[0];
+    let until_back = || {
+        node.until("it is rolled back", || {
+            ask(node, "GET", "/release", 1);
+            rollout(node)["state"] == "rolled-back"
+        })
+    };
+    assert_eq!(ask(node, "GET", "/release", 1), 200);
+    put(node, 500, json!({}));
+    until_replaced(node, 2);
+    assert_eq!(ask(node, "POST", "/release", 1), 500);
+    put(node, 503, json!({}));
+    until_replaced(node, 3);
+    until_back();
+    node.until("the first one serves", || {
+        ask(node, "POST", "/release", 1) == 200
+    });
+    node.until("the others are gone", || node.states() == ["ready"]);
+    put(node, 503, json!({}));
+    until_replaced(node, 5);
+    assert_eq!(ask(node, "GET", "/release", 1), 200, "the standby answers");
+    until_back();
+}
+
+#[test]
+fn a_job_whose_runs_fail_after_a_release_goes_back() {
+    let node = Daemon::start("process");
+    let put = |command| {
+        node.put(
+            "components",
+            "api",
+            &json!({"kind": "job", "command": [command]}).to_string(),
+        )
+    };
+    put("true");
+    let source = json!({"component": "api", "cron": {"schedule": "@every 1s", "retries": 0}});
+    node.put("sources", "often", &source.to_string());
+    node.until("a run has succeeded", || {
+        node.get_json("/v1/overview")["schedules"]["often"]["last_ok"].is_u64()
+    });
+    put("false");
+    node.until("it is rolled back", || {
+        rollout(&node)["state"] == "rolled-back"
+    });
+}
+
+#[test]
+fn errors_that_the_old_revision_has_too_take_nothing_back() {
+    let cluster = start("trial-outage", 1, json!({}));
+    let node = &cluster.nodes[0];
+    assert_eq!(ask(node, "GET", "/release", 1), 200);
+    put(node, 201, json!({}));
+    until_replaced(node, 2);
+    for client in 0..40 {
+        assert_eq!(ask(node, "GET", "/status/503", client), 503);
+    }
+    node.until("the wave is a problem", || {
+        problems(node)["errors/api"].is_object()
+    });
+    node.until("the revision is healthy", || {
+        rollout(node)["healthy"] == true
+    });
+    let rollout = rollout(node);
+    assert_eq!(
+        (&rollout["revision"], &rollout["trial"]["in_doubt"]),
+        (&json!(2), &json!(false)),
+        "{rollout}"
+    );
+    put(node, 201, json!({"rollout": {"trial": "0s"}}));
+    node.until("the standby is gone", || node.states() == ["ready"]);
+}
+
+/// The requests of `api` by their classes, in the history that a node shows, and the nodes that are missing.
+fn history(node: &Daemon) -> (Vec<u64>, Value) {
+    let history = node.get_json("/v1/history?component=api");
+    let points = history["points"].as_array().expect("points");
+    let sum = |class: usize| {
+        points
+            .iter()
+            .filter_map(|point| point["statuses"][class].as_u64())
+            .sum()
+    };
+    ((0..5).map(sum).collect(), history["missing"].clone())
+}
+
+#[test]
+fn any_node_shows_each_request_once_and_names_a_dead_node_and_a_restart_forgets_nothing() {
+    let on_n1 = json!({"constraints": ["node=n1"]});
+    let mut cluster = start("numbers", 3, on_n1);
+    until_replaced(&cluster.nodes[0], 1);
+    for (node, path, count) in [
+        (0, "/", 7),
+        (1, "/status/302", 2),
+        (2, "/status/404", 3),
+        (2, "/status/500", 6),
+    ] {
+        (0..count).for_each(|_| _ = cluster.nodes[node].ask("api.localhost", path));
+    }
+    assert_eq!(ask(&cluster.nodes[0], "POST", "/exit", 1), 502);
+    let all = (vec![7, 2, 3, 6, 1], json!([]));
+    cluster.until("all are in the history", || {
+        history(&cluster.nodes[2]) == all
+    });
+    cluster.until("`comp ls` counts them", || {
+        let (_, table) = maelctl(&cluster.nodes[2], &["comp", "ls"]);
+        table
+            .split_whitespace()
+            .collect::<Vec<_>>()
+            .join(" ")
+            .contains(" 0 19 7 ")
+    });
+    cluster.until("the wave is a problem", || {
+        problems(&cluster.nodes[0])["errors/api"].is_object()
+    });
+
+    let mut live = TcpStream::connect(cluster.nodes[0].api).expect("connected");
+    live.set_read_timeout(Some(PATIENCE)).expect("a timeout");
+    live.write_all(request("GET", "/v1/live", "").as_bytes())
+        .expect("sent");
+    let lines = BufReader::new(live)
+        .lines()
+        .map_while(Result::ok)
+        .take(10_000);
+    let mut messages =
+        lines.filter_map(|line| serde_json::from_str::<Value>(line.strip_prefix("data: ")?).ok());
+    assert_eq!(
+        messages.next().expect("the whole")["components"]["api"]["revision"],
+        1
+    );
+    let stopped = cluster.nodes.remove(1);
+    let site = stopped.site.clone();
+    cluster.start_again(1, (stopped.stop(), site));
+    cluster.all_alive();
+    cluster.until("the numbers are on its disk", || {
+        history(&cluster.nodes[0]) == all
+    });
+    let _dead = cluster.kill_9(1);
+    let down = messages
+        .find(|patch| patch["problems"]["node/n1"].is_object())
+        .expect("the news");
+    assert_eq!(down["problems"]["node/n1"]["title"], "Node n1 is down");
+    assert_eq!(
+        history(&cluster.nodes[0]),
+        (vec![0, 0, 0, 0, 1], json!(["n1"]))
+    );
+}
+
+#[test]
+fn a_trace_is_passed_on_and_made_if_there_is_no_valid_one() {
+    let cluster = start("trace", 1, json!({}));
+    let seen = |sent: &str| {
+        let head =
+            format!("GET / HTTP/1.1\r\nHost: api.localhost\r\n{sent}Connection: close\r\n\r\n");
+        let (_, echo) = exchange(
+            TcpStream::connect(cluster.nodes[0].http).expect("connected"),
+            &head,
+        );
+        let value = |name| {
+            echo.lines()
+                .find_map(|line| line.strip_prefix(name))
+                .map(str::to_owned)
+        };
+        (
+            value("traceparent: ").expect("a trace"),
+            value("maelstrom-request-id: ").expect("an id"),
+        )
+    };
+    let valid = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-00";
+    assert_eq!(seen(&format!("traceparent: {valid}\r\n")).0, valid);
+    for sent in [
+        "",
+        "traceparent: 00-00000000000000000000000000000000-00f067aa0ba902b7-01\r\n",
+    ] {
+        let (trace, id) = seen(sent);
+        assert_eq!(trace, format!("00-{id}{id}-{id}-01"));
+    }
+}
+
+/// A Prometheus that scrapes each second, until it is dropped.
+struct Prometheus(Child, u16, tempfile::TempDir);
+
+impl Drop for Prometheus {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+impl Prometheus {
+    fn start(targets: &[String]) -> Self {
+        let (dir, port) = (tempfile::tempdir().expect("a directory"), free_port());
+        let job = json!({"job_name": "maelstrom", "static_configs": [{"targets": targets}]});
+        let config = json!({"global": {"scrape_interval": "1s"}, "scrape_configs": [job]});
+        std::fs::write(dir.path().join("config.yml"), config.to_string()).expect("written");
+        let child = Command::new("prometheus")
+            .args([
+                "--config.file=config.yml",
+                "--storage.tsdb.path=data",
+                "--log.level=error",
+            ])
+            .arg(format!("--web.listen-address=127.0.0.1:{port}"))
+            .current_dir(dir.path())
+            .spawn();
+        Self(child.expect("Prometheus starts"), port, dir)
+    }
+
+    /// The values of a query that are numbers.
+    fn values(&self, query: &str) -> Vec<f64> {
+        let query = query
+            .replace("$__rate_interval", "5m")
+            .replace("$component", ".*");
+        let path = format!(
+            "/api/v1/query?{}",
+            serde_urlencoded::to_string([("query", query)]).expect("a query")
+        );
+        let asked = |stream| exchange(stream, &format!("GET {path} HTTP/1.0\r\n\r\n")).1;
+        let answer = TcpStream::connect(("127.0.0.1", self.1))
+            .map(asked)
+            .unwrap_or_default();
+        let answer: Value = serde_json::from_str(&answer).unwrap_or_default();
+        let series = answer["data"]["result"].as_array().into_iter().flatten();
+        let values = series.filter_map(|series| series["value"][1].as_str()?.parse::<f64>().ok());
+        values.filter(|value| value.is_finite()).collect()
+    }
+}
+
+const RULES: &str = "packaging/monitoring/rules.yml";
+
+/// The queries of the dashboard, and those of the rules without their comparisons.
+fn queries() -> Vec<String> {
+    let dashboard: Value =
+        serde_json::from_str(include_str!("../../packaging/monitoring/dashboard.json"))
+            .expect("JSON");
+    let panels = dashboard["panels"].as_array().expect("panels").iter();
+    let targets = panels.flat_map(|panel| panel["targets"].as_array().expect("targets"));
+    let shown = targets.map(|target| target["expr"].as_str().expect("a query"));
+    let rules = std::fs::read_to_string(RULES).expect("the rules");
+    let judged = rules
+        .lines()
+        .filter_map(|line| line.trim().strip_prefix("expr: ")?.rsplit_once(['<', '>']));
+    shown
+        .chain(judged.map(|(query, _)| query))
+        .map(str::to_owned)
+        .collect()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn prometheus_scrapes_three_nodes_and_has_data_for_the_dashboard_and_the_rules() {
+    let server =
+        std::env::var_os("MAELSTROM_TEST_APPLICATIONS").and_then(|_| Server::start(Kind::Fauxqs));
+    let Some(server) = server else {
+        return eprintln!(
+            "!!!! NOT RUN: it needs Prometheus and an SQS server; ./scripts/test installs them"
+        );
+    };
+    queue::create(&queue::clients(server.address).await.calls, "jobs", &[]).await;
+    let port = free_port();
+    let cluster = Cluster::start_with(
+        "prometheus",
+        3,
+        &["--metrics", &format!("127.0.0.1{{index}}:{port}")],
+    );
+    let targets: Vec<String> = (0..3)
+        .map(|index| format!("127.0.0.1{index}:{port}"))
+        .collect();
+    let (node, prometheus) = (&cluster.nodes[0], Prometheus::start(&targets));
+    put(node, 200, json!({"min": 0}));
+    for (name, section) in [
+        ("http", json!({"host": "api.localhost"})),
+        ("cron", json!({"schedule": "@every 2s"})),
+        (
+            "sqs",
+            json!({"queue": "jobs", "region": REGION, "endpoint": server.endpoint(), "wait": "2s"}),
+        ),
+    ] {
+        node.put(
+            "sources",
+            name,
+            &json!({"component": "api", name: section}).to_string(),
+        );
+    }
+    cluster.routed_everywhere("http");
+    let queries = queries();
+    assert!(queries.len() > 20, "{queries:?}");
+    for query in &queries {
+        cluster.until(query, || {
+            cluster
+                .nodes
+                .iter()
+                .for_each(|node| _ = node.ask("api.localhost", "/status/404"));
+            !prometheus.values(query).is_empty()
+        });
+    }
+    cluster.until("it reaches all nodes", || {
+        prometheus.values("sum(up)") == [3.0]
+    });
+    (0..5).for_each(|_| _ = node.ask("api.localhost", "/status/302"));
+    let redirects = "sum(maelstrom_http_requests_total{code=\"3xx\"})";
+    cluster.until("it has each request once", || {
+        prometheus.values(redirects) == [5.0]
+    });
+
+    let scraped = prometheus.2.path().join("scraped");
+    for target in &targets {
+        let (_, text) = exchange(
+            TcpStream::connect(target).expect("connected"),
+            &request("GET", "/metrics", ""),
+        );
+        std::fs::write(&scraped, text).expect("written");
+        let input = std::fs::File::open(&scraped).expect("a file");
+        let found = Command::new("promtool")
+            .args(["check", "metrics"])
+            .stdin(input)
+            .output()
+            .expect("promtool");
+        assert!(found.status.success(), "{found:?}");
+    }
+    let found = Command::new("promtool")
+        .args(["check", "rules", RULES])
+        .stdin(Stdio::null())
+        .output()
+        .expect("promtool");
+    assert!(found.status.success(), "{found:?}");
+    assert_eq!(cluster::count(node, "alive"), 3);
+}

@@ -1,0 +1,391 @@
+//! Releases of projects: their plan, their undo, and what goes wrong meanwhile. The services are programs.
+
+use std::os::unix::fs::PermissionsExt as _;
+use std::process::Command;
+
+use crate::support::cluster::Cluster;
+use crate::support::daemon::Daemon;
+use crate::support::laptop::{Laptop, assert_has, outcome};
+use crate::support::{maelctl, sample};
+
+/// A laptop with a project whose job waits for the file `go`, and counts its runs in the file `runs`.
+fn shop() -> Laptop {
+    let laptop = Laptop::new();
+    let (app, dir) = (sample::testapp(), laptop.path(""));
+    let (app, dir) = (app.display(), dir.display());
+    laptop.write(
+        "compose.yaml",
+        &format!(
+            "name: shop
+services:
+  api:
+    command: [{app}]
+    expose: [8080]
+    environment: {{VERSION: '1', API_TOKEN: '${{TOKEN}}'}}
+  migrate:
+    command: [sh, -c, 'echo run >> {dir}/runs; until test -e {dir}/go; do sleep 0.05; done']
+    depends_on: [api]
+  web:
+    command: [{app}]
+    environment: {{VERSION: '1'}}
+    depends_on: {{migrate: {{condition: service_completed_successfully}}}}
+    x-maelstrom: {{http: {{host: shop.example}}}}
+"
+        ),
+    );
+    laptop.write(".env", "TOKEN=first-secret\n");
+    laptop.write("go", "");
+    laptop
+}
+
+fn version(node: &Daemon, component: &str) -> serde_json::Value {
+    node.get_json(&format!("/v1/components/{component}"))["definition"]["env"]["VERSION"].clone()
+}
+
+fn runs(laptop: &Laptop) -> usize {
+    std::fs::read_to_string(laptop.path("runs"))
+        .unwrap_or_default()
+        .lines()
+        .count()
+}
+
+#[test]
+fn a_release_is_planned_carried_out_once_and_undone_with_its_secrets() {
+    let (node, laptop) = (&Daemon::start("process"), shop());
+    let arguments = laptop.path("arguments");
+    let check = format!(
+        "healthcheck: {{test: 'echo ${{TOKEN}} >> {}'}}",
+        arguments.display()
+    );
+    laptop.edit(
+        "compose.yaml",
+        "expose: [8080]",
+        &format!("expose: [8080]\n    {check}"),
+    );
+    assert_has(
+        &laptop.expect(3, node, "diff"),
+        &["+ create component shop-web", "http://shop.example/"],
+    );
+    laptop.expect(5, node, "project show shop");
+    laptop.expect(0, node, "apply");
+    assert_eq!(node.get("shop.example"), 200);
+    assert_has(&laptop.expect(0, node, "apply"), &["no changes"]);
+    assert_has(
+        &laptop.expect(5, node, "project undo shop"),
+        &["no earlier release"],
+    );
+    assert_eq!(runs(&laptop), 1);
+
+    laptop.edit("compose.yaml", "VERSION: '1'", "VERSION: '2'");
+    laptop.write(".env", "TOKEN=second-secret\n");
+    let mut output = laptop.expect(0, node, "apply");
+    assert_has(
+        &output,
+        &[
+            "secret API_TOKEN",
+            "> run    component shop-migrate",
+            "the new one starts first",
+        ],
+    );
+    let token = || laptop.expect(0, node, "exec shop-api -- printenv API_TOKEN");
+    assert_eq!((token(), runs(&laptop)), ("second-secret\n".to_owned(), 2));
+    let has_argument = |text: String| text.contains("second-secret");
+    node.until("its check gets the secret", || {
+        std::fs::read_to_string(&arguments).is_ok_and(has_argument)
+    });
+    output += &laptop.expect(0, node, "project undo shop");
+    assert_eq!((token(), runs(&laptop)), ("first-secret\n".to_owned(), 2));
+    assert_eq!(
+        [version(node, "shop-api"), version(node, "shop-web")],
+        ["1", "1"]
+    );
+
+    let exported = laptop.expect(0, node, "export shop");
+    laptop.write("exported.yaml", &exported);
+    laptop.expect(0, node, "diff -f exported.yaml");
+    for command in [
+        "events",
+        "project show shop -o json",
+        "comp show shop-api",
+        "cfg ls",
+    ] {
+        output += &laptop.expect(0, node, command);
+    }
+    assert!(
+        !(output.clone() + &exported).contains("-secret"),
+        "{output}{exported}"
+    );
+    laptop.expect(0, node, "delete");
+    assert_has(&laptop.expect(0, node, "comp ls"), &["no components"]);
+}
+
+#[test]
+fn if_one_component_fails_all_go_back_and_its_last_lines_are_printed() {
+    let (node, laptop) = (&Daemon::start("process"), shop());
+    laptop.expect(0, node, "apply");
+    laptop.edit("compose.yaml", "VERSION: '1'", "VERSION: '2'");
+    let broken =
+        "  late:\n    command: [sh, -c, 'echo no database; exit 3']\n    depends_on: [web]\n  web:";
+    laptop.edit("compose.yaml", "  web:", broken);
+    assert_has(
+        &laptop.expect(1, node, "apply"),
+        &[
+            "| no database",
+            "shop-late",
+            "exited with code 3",
+            "taken back",
+        ],
+    );
+    assert_eq!(
+        [version(node, "shop-api"), version(node, "shop-web")],
+        ["1", "1"]
+    );
+    laptop.expect(5, node, "comp show shop-late");
+    assert_eq!(node.get("shop.example"), 200);
+}
+
+#[test]
+fn a_project_touches_only_what_it_has_put_and_prunes_only_if_asked() {
+    let (node, laptop) = (&Daemon::start("process"), shop());
+    laptop.expect(0, node, "comp put shop-api --command by-hand");
+    assert_has(
+        &laptop.expect(6, node, "apply"),
+        &["shop-api exists already"],
+    );
+    laptop.expect(0, node, "comp rm shop-api");
+    laptop.expect(0, node, "comp put shop-other --command by-hand");
+    laptop.edit(
+        "compose.yaml",
+        "  web:",
+        "  old-x:\n    command: sleep 600\n  web:",
+    );
+    laptop.expect(0, node, "apply");
+    laptop.write(
+        "other.yaml",
+        "name: shop-old\nservices: {x: {command: sleep 600}}",
+    );
+    assert_has(
+        &laptop.expect(6, node, "apply -f other.yaml"),
+        &["shop-old-x belongs to project shop"],
+    );
+    assert_has(
+        &laptop.expect(6, node, "apply -p second"),
+        &["http://shop.example/ is taken"],
+    );
+
+    laptop.edit("compose.yaml", "  old-x:\n    command: sleep 600\n", "");
+    assert_has(
+        &laptop.expect(0, node, "apply"),
+        &["--prune removes it", "no changes"],
+    );
+    assert_has(
+        &laptop.expect(0, node, "apply --prune"),
+        &["- remove component shop-old-x"],
+    );
+    let names = laptop.expect(0, node, "comp ls -o name");
+    assert_eq!(names, "shop-api\nshop-migrate\nshop-other\nshop-web\n");
+}
+
+#[test]
+fn a_plan_is_refused_if_somebody_has_changed_the_project_since() {
+    let (node, laptop) = (&Daemon::start("process"), Laptop::new());
+    let spec = |version: &str| {
+        let doc = serde_json::json!({"command": "sleep 600", "kind": "worker", "min": 0, "env": {"V": version}});
+        serde_json::json!({"components": {"p-a": {"service": "a", "definition": doc}}}).to_string()
+    };
+    assert_eq!(node.api("PUT", "/v1/projects/p", &spec("1")).0, 200);
+    laptop.expect(0, node, "project show p --wait");
+    let plan = node.api("PUT", "/v1/projects/p?dry_run=true", &spec("2")).1;
+    let plan: serde_json::Value = serde_json::from_str(&plan).expect("JSON");
+    laptop.expect(0, node, "comp set p-a --env V=3");
+    let path = format!(
+        "/v1/projects/p?base={}",
+        plan["base"].as_str().expect("a base")
+    );
+    assert_eq!(node.api("PUT", &path, &spec("2")).0, 409);
+}
+
+#[test]
+fn a_release_outlives_its_laptop_and_its_node_and_a_second_laptop_is_refused_meanwhile() {
+    let (mut cluster, laptop) = (Cluster::start("release", 3), shop());
+    std::fs::remove_file(laptop.path("go")).expect("removed");
+    // The job runs on a node that stays.
+    laptop.edit(
+        "compose.yaml",
+        "    depends_on: [api]",
+        "    depends_on: [api]\n    x-maelstrom: {constraints: [node=n2]}",
+    );
+    laptop.expect(0, &cluster.nodes[0], "apply --detach");
+    cluster.nodes[0].until("the job runs", || runs(&laptop) == 1);
+    assert_has(
+        &laptop.expect(6, &cluster.nodes[1], "apply"),
+        &["release 1 of project shop is under way"],
+    );
+    let _data = cluster.nodes.remove(0).kill_9();
+    cluster.until("another node waits for the job", || {
+        let mut logs = cluster.nodes.iter().map(Daemon::log);
+        logs.any(|log| log.contains("its result is awaited here"))
+    });
+    laptop.write("go", "");
+    laptop.expect(0, &cluster.nodes[0], "project show shop --wait");
+    assert_eq!(
+        (cluster.nodes[0].get("shop.example"), runs(&laptop)),
+        (200, 1)
+    );
+
+    std::fs::remove_file(laptop.path("go")).expect("removed");
+    laptop.edit("compose.yaml", "VERSION: '1'", "VERSION: '2'");
+    laptop.expect(0, &cluster.nodes[0], "apply --detach");
+    cluster.nodes[0].until("the job runs again", || runs(&laptop) == 2);
+    assert_has(
+        &laptop.expect(0, &cluster.nodes[1], "project undo shop"),
+        &["release 2 was taken back"],
+    );
+    assert_eq!(version(&cluster.nodes[1], "shop-api"), "1");
+}
+
+#[test]
+fn a_global_service_runs_on_each_node_and_a_global_job_once_also_on_one_that_joins() {
+    let (cluster, laptop) = (Cluster::start("global", 2), Laptop::new());
+    let file = format!(
+        "name: each
+services:
+  agent: {{command: sleep 600, deploy: {{mode: global}}}}
+  setup: {{command: [sh, -c, 'echo $$MAELSTROM_NODE_ID >> {}'], deploy: {{mode: global-job}}}}
+",
+        laptop.path("runs").display()
+    );
+    laptop.write("compose.yaml", &file);
+    let first = &cluster.nodes[0];
+    laptop.expect(0, first, "apply");
+    let agents = || {
+        let all = first.instances().into_iter();
+        let all = all.filter(|one| one["component"] == "each-agent" && one["state"] == "ready");
+        let mut nodes = Vec::from_iter(all.map(|one| one["node"].to_string()));
+        nodes.sort();
+        nodes.join(" ").replace('"', "")
+    };
+    assert_eq!((agents(), runs(&laptop)), ("n0 n1".to_owned(), 2));
+    let (token, dir) = (first.token(), laptop.path("third"));
+    let seed = first.peer.to_string();
+    let join = ["--name", "n2", "--join", &seed, "--token", &token];
+    let third = Daemon::start_in(dir, "process", &join);
+    first.until("the new node has both", || {
+        agents() == "n0 n1 n2" && runs(&laptop) == 3
+    });
+    let _third = Daemon::start_in(third.stop(), "process", &join);
+    first.until("it has its agent again", || agents() == "n0 n1 n2");
+    let ran = std::fs::read_to_string(laptop.path("runs")).expect("a file");
+    let nodes = std::collections::BTreeSet::from_iter(ran.lines());
+    assert_eq!((runs(&laptop), nodes.len()), (3, 3), "{ran}");
+}
+
+#[test]
+fn an_env_file_becomes_settings_or_none_of_it_does() {
+    let (node, laptop) = (&Daemon::start("process"), Laptop::new());
+    laptop.write("bad.env", "A=1\nnot a line\n");
+    assert_has(
+        &laptop.expect(1, node, "cfg put --env-file bad.env"),
+        &["bad.env:2"],
+    );
+    laptop.write(
+        ".env",
+        "# settings\nKEY=base64:abc=\n\nexport NAME='two words'\n",
+    );
+    laptop.expect(0, node, "cfg put --env-file .env");
+    assert_eq!(laptop.expect(0, node, "cfg ls -o name"), "KEY\nNAME\n");
+    assert_eq!(node.get_json("/v1/cfg/NAME")["value"], "two words");
+}
+
+/// Puts an `ssh` in front of the real one, which counts its calls and has it log in at an `sshd` of its own. The
+/// commands there have the `PATH` that is in the file `path`. `None` without the programs, or without root.
+#[expect(clippy::print_stderr, reason = "what does not run is said loudly")]
+fn with_sshd(laptop: &Laptop) -> Option<String> {
+    if std::env::var("MAELSTROM_TEST_ROOT").is_err() {
+        eprintln!("!!!! NOT RUN: this test needs root, and sshd");
+        return None;
+    }
+    let dir = laptop.path("ssh");
+    let dir = dir.display();
+    laptop.write(
+        "ssh/sshd_config",
+        &format!(
+            "HostKey {dir}/key\nAuthorizedKeysFile {dir}/key.pub\nStrictModes no\nUsePAM yes\nPidFile none\n\
+             ForceCommand echo Welcome; PATH=$(cat {dir}/path) /bin/sh -c \"$SSH_ORIGINAL_COMMAND\"\n"
+        ),
+    );
+    laptop.write(
+        "ssh/ssh",
+        &format!(
+            "#!/bin/sh\necho \"$*\" >> {dir}/calls\ncase \"$*\" in *down.example*) echo 'ssh: No route to host' >&2; exit 255; esac\n\
+             exec /usr/bin/ssh -F none -i {dir}/key -o UserKnownHostsFile={dir}/known -o StrictHostKeyChecking=no \
+             -o 'ProxyCommand=/usr/sbin/sshd -i -f {dir}/sshd_config' \"$@\"\n"
+        ),
+    );
+    std::fs::set_permissions(
+        laptop.path("ssh/ssh"),
+        std::fs::Permissions::from_mode(0o755),
+    )
+    .expect("executable");
+    std::fs::create_dir_all("/run/sshd").expect("the folder of sshd");
+    let made = outcome(Command::new("ssh-keygen").args([
+        "-q",
+        "-t",
+        "ed25519",
+        "-N",
+        "",
+        "-f",
+        &format!("{dir}/key"),
+    ]));
+    assert_eq!(made.0, 0, "{}", made.1);
+    Some(format!("{dir}:/usr/bin:/bin"))
+}
+
+#[test]
+fn a_context_reaches_its_first_node_that_answers_with_one_ssh_for_a_whole_release() {
+    let (node, laptop) = (Daemon::start("process"), shop());
+    let Some(path) = with_sshd(&laptop) else {
+        return;
+    };
+    let run = |line: &str| outcome(laptop.command(line).env("PATH", &path));
+    let url = format!(
+        "ssh://root@n1.example{}",
+        node.dir.join("maelstrom.sock").display()
+    );
+    laptop.write("ssh/path", "/nowhere");
+    let (code, text) = run(&format!("context add prod {url}"));
+    assert!(
+        code == 8 && text.contains("maelctl is not installed there"),
+        "{code} {text}"
+    );
+    let programs = std::path::Path::new(env!("CARGO_BIN_EXE_maelctl")).with_file_name("");
+    laptop.write("ssh/path", &programs.to_string_lossy());
+    assert_has(
+        &run("context add prod ssh://root@n1.example/no.sock").1,
+        &["maelstromd does not run there"],
+    );
+
+    assert_has(
+        &run(&format!("context add prod ssh://down.example {url}")).1,
+        &["No route to host", "added"],
+    );
+    assert_eq!(run("context use prod").0, 0);
+    laptop.write("ssh/calls", "");
+    assert_has(&run("apply").1, &["release 1 is done"]);
+    let calls = std::fs::read_to_string(laptop.path("ssh/calls")).expect("a file");
+    assert_eq!(calls.matches("n1.example").count(), 1, "{calls}");
+    assert_eq!(
+        run("exec shop-api -- printenv VERSION"),
+        (0, "1\n".to_owned())
+    );
+    assert_eq!(
+        run(&format!(
+            "--node {} project ls -o name",
+            maelctl::address(&node)
+        ))
+        .1,
+        "shop\n"
+    );
+    assert_eq!(run("context rm prod").0, 0);
+    assert_eq!(run("context ls -o name").1, "default\n");
+}

@@ -1,0 +1,324 @@
+//! Two shops with the same names for their parts, on three nodes: Django, Postgres, Redis and two workers.
+//! Each daemon and each node is killed once, and upgraded once, while customers order.
+//!
+//! Runs Debian's programs: as programs of the nodes, and in containers that have the `/usr` of this machine.
+
+use std::collections::BTreeSet;
+use std::net::{SocketAddr, TcpStream};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::thread;
+use std::time::Duration;
+
+use serde_json::{Value, json};
+
+use crate::applications::has_applications;
+use crate::support::cluster::{Cluster, count, dir};
+use crate::support::daemon::{free_port, try_exchange};
+use crate::support::engine::IMAGE;
+use crate::support::machines::Machines;
+use crate::support::successor::Successor;
+
+const SHOPS: [&str; 2] = ["books", "music"];
+
+/// The whole application. The web server stores an order and queues it; a worker marks it as handled.
+const APPLICATION: &str = r#"
+import os, sys, time, redis, django
+from django.conf import settings
+settings.configure(ALLOWED_HOSTS=["*"], ROOT_URLCONF="shop", SECRET_KEY="x", DATABASES={"default": {
+    "ENGINE": "django.db.backends.postgresql", "NAME": "postgres", "USER": "postgres",
+    "HOST": "db", "PORT": os.environ["POSTGRES"]}})
+from django.core.wsgi import get_wsgi_application
+from django.db import connection
+from django.http import HttpResponse
+from django.urls import path
+
+def sql(text, *values):
+    with connection.cursor() as cursor:
+        cursor.execute(text, values)
+        return cursor.fetchall() if cursor.description else []
+def cache():
+    return redis.Redis.from_url(os.environ["REDIS_URL"])
+def order(request):
+    sql("insert into orders values (%s, false)", request.body.decode())
+    with cache() as queue:
+        queue.lpush("orders", request.body)
+        queue.connection_pool.disconnect()
+    return HttpResponse()
+def orders(request):
+    sql("create table if not exists orders (id text, handled bool)")
+    return HttpResponse("".join(f"<{id} {handled}>" for id, handled in sql("select * from orders")))
+urlpatterns = [path("order", order), path("orders", orders)]
+application = get_wsgi_application()
+
+if __name__ == "__main__":
+    queue = cache()
+    while True:
+        try:
+            if item := queue.brpop("orders", 1):
+                sql("update orders set handled = true where id = %s", item[1].decode())
+        except Exception as error:
+            print(error, flush=True)
+            connection.close()
+            time.sleep(0.1)
+"#;
+
+/// Makes the files of Postgres at its first start, as its image does.
+const POSTGRES: &str = r#"
+bin=$(ls -d /usr/lib/postgresql/*/bin | tail -n 1)
+as="setpriv --reuid=postgres --regid=postgres --clear-groups"
+if [ ! -e "$DATA/ready" ]; then
+    install -d -o postgres -m 700 "$DATA" && $as "$bin/initdb" --no-sync --auth=trust "$DATA/pg" || exit
+    echo "host all all all trust" >>"$DATA/pg/pg_hba.conf" && touch "$DATA/ready"
+fi
+exec $as "$bin/postgres" -D "$DATA/pg" -h "$BIND" -p "$PORT" -k "" -c shared_buffers=8MB
+"#;
+
+/// A folder with the application, and with the data of the databases that are programs.
+struct Folder(PathBuf);
+
+impl Drop for Folder {
+    fn drop(&mut self) {
+        let _ = std::fs::remove_dir_all(&self.0);
+    }
+}
+
+/// Puts a shop whose database is on this node.
+fn deploy(cluster: &Cluster, shop: &str, home: usize, folder: &Path, is_docker: bool) {
+    let (postgres, redis) = match is_docker {
+        true => (5432, 6379),
+        false => (free_port(), free_port()),
+    };
+    let put = |name: &str, script: &str, mut document: Value| {
+        document["env"] = json!({
+            "POSTGRES": postgres.to_string(), "REDIS_URL": format!("redis://cache:{redis}"),
+            "PYTHONPATH": folder, "PYTHONDONTWRITEBYTECODE": "1", "PATH": "/usr/bin",
+            "BIND": if is_docker { "0.0.0.0" } else { "127.0.0.1" },
+            "DATA": if is_docker { "/data".into() } else { folder.join(shop) },
+        });
+        document[if is_docker { "entrypoint" } else { "command" }] = json!(["sh", "-c", script]);
+        if is_docker {
+            let shared = [
+                "/usr",
+                "/bin",
+                "/lib",
+                "/lib64",
+                "/etc/passwd",
+                "/etc/group",
+            ];
+            let shared = shared.iter().map(Path::new).chain([folder]);
+            let shared = shared.filter(|path| path.exists()).map(Path::display);
+            let mut volumes: Vec<String> = shared.map(|at| format!("{at}:{at}:ro")).collect();
+            volumes.extend((name == "db").then(|| format!("{shop}-data:/data")));
+            // Each engine has given the image another digest.
+            document["pull"] = json!("never");
+            (document["image"], document["volumes"]) = (json!(IMAGE), json!(volumes));
+        }
+        cluster.nodes[0].put(
+            "components",
+            &format!("{shop}-{name}"),
+            &document.to_string(),
+        );
+    };
+    let on = |node: usize| json!([format!("node=n{}", node % 3)]);
+    let uses = ["db", "cache"].map(|name| format!("{name}={shop}-{name}"));
+    let ready = "pg_isready -h 127.0.0.1 -p $PORT";
+    let mut db =
+        json!({"port": postgres, "max": 1, "constraints": on(home), "stop": {"signal": "SIGINT"}});
+    if !is_docker {
+        // Nothing else tells the node that this is Postgres, which opens its port before it is ready.
+        db["health"] =
+            json!({"command": ["sh", "-c", format!("/usr/lib/postgresql/*/bin/{ready}")]});
+    }
+    put("db", POSTGRES, db);
+    put(
+        "cache",
+        "exec redis-server --bind $BIND --port $PORT --protected-mode no --save ''",
+        json!({"port": redis, "max": 1, "constraints": on(home + 1)}),
+    );
+    put(
+        "web",
+        "exec python3 -m gunicorn --bind $BIND:$PORT --threads 8 --worker-tmp-dir /dev/shm shop",
+        json!({"uses": uses, "min": 2, "max": 2, "concurrency": 8, "stop": {"grace": "1s"}}),
+    );
+    let worker = json!({"kind": "worker", "uses": uses, "min": 2, "stop": {"grace": "1s"}});
+    put("worker", "exec python3 -m shop", worker);
+    let source = json!({"component": format!("{shop}-web"), "http": {"host": shop}});
+    cluster.nodes[0].put("sources", shop, &source.to_string());
+    cluster.routed_everywhere(shop);
+}
+
+#[derive(Default)]
+struct Customers {
+    accepted: Mutex<BTreeSet<String>>,
+    failed: Mutex<Vec<String>>,
+    /// Grows by one before and after each kill, so it is odd meanwhile.
+    kills: AtomicU32,
+    is_over: AtomicBool,
+}
+
+/// Ends the orders, also if the test fails.
+struct Open<'a>(&'a Customers);
+
+impl Drop for Open<'_> {
+    fn drop(&mut self) {
+        self.0.is_over.store(true, Ordering::SeqCst);
+    }
+}
+
+impl Customers {
+    /// One customer, who orders through one node until the end.
+    fn order(&self, shop: &str, entrance: SocketAddr) {
+        for number in (0..).take_while(|_| !self.is_over.load(Ordering::SeqCst)) {
+            thread::sleep(Duration::from_millis(200));
+            let (id, kills) = (
+                format!("{shop}-{entrance}-{number}"),
+                self.kills.load(Ordering::SeqCst),
+            );
+            // As a load balancer does, a customer skips a node that is away.
+            let Ok(stream) = TcpStream::connect(entrance) else {
+                continue;
+            };
+            let request = format!(
+                "POST /order HTTP/1.1\r\nHost: {shop}\r\nContent-Length: {}\r\nConnection: close\r\n\r\n{id}",
+                id.len()
+            );
+            match try_exchange(stream, &request) {
+                Ok((200, _)) => drop(self.accepted.lock().expect("no panic").insert(id)),
+                // It was under way at a kill.
+                _ if kills % 2 == 1 || kills != self.kills.load(Ordering::SeqCst) => {}
+                answer => (self.failed.lock().expect("no panic")).push(format!("{id}: {answer:?}")),
+            }
+        }
+    }
+
+    /// Waits until every customer has been served again, so that no call is left from before.
+    fn are_served(&self, cluster: &Cluster) {
+        let before = self.accepted.lock().expect("no panic").clone();
+        cluster.until("all customers are served", || {
+            let accepted = self.accepted.lock().expect("no panic");
+            let new = accepted.difference(&before);
+            let customers = new.filter_map(|id| Some(id.rsplit_once('-')?.0));
+            customers.collect::<BTreeSet<_>>().len() == SHOPS.len() * cluster.nodes.len()
+        });
+        let failed = self.failed.lock().expect("no panic").clone();
+        assert!(failed.is_empty(), "{failed:#?}\n{}", cluster.logs());
+    }
+}
+
+/// Kills these instances of the node with this number.
+type KillInstances<'a> = &'a dyn Fn(usize, &[Value]);
+
+/// Kills a daemon and, as the loss of its machine would, perhaps its instances. Starts it again when the
+/// others have missed it.
+fn kill(
+    cluster: &mut Cluster,
+    index: usize,
+    customers: &Customers,
+    kill_instances: Option<KillInstances<'_>>,
+) {
+    let mut instances = cluster.nodes[index].instances();
+    instances.retain(|one| one["node"] == format!("n{index}"));
+    customers.kills.fetch_add(1, Ordering::SeqCst);
+    let killed = cluster.kill_9(index);
+    kill_instances.inspect(|kill| kill(index, &instances));
+    customers.kills.fetch_add(1, Ordering::SeqCst);
+    cluster.until("the others miss it", || {
+        count(&cluster.nodes[0], "alive") == 2
+    });
+    cluster.start_again(index, killed);
+    cluster.all_alive();
+    customers.are_served(cluster);
+}
+
+fn play(mut cluster: Cluster, folder: &Folder, kill_instances: KillInstances<'_>) {
+    std::fs::create_dir_all(&folder.0).expect("a directory");
+    std::fs::write(folder.0.join("shop.py"), APPLICATION).expect("a file");
+    for (home, shop) in SHOPS.into_iter().enumerate() {
+        deploy(&cluster, shop, home, &folder.0, cluster.runtime == "docker");
+        // The first query wakes the database.
+        let (status, text) = cluster.nodes[2].ask(shop, "/orders");
+        assert_eq!(status, 200, "{text}\n{}", cluster.logs());
+    }
+    let (customers, mut successors) = (Customers::default(), Vec::new());
+    thread::scope(|scope| {
+        let (_open, customers) = (Open(&customers), &customers);
+        for (shop, node) in SHOPS
+            .iter()
+            .flat_map(|shop| cluster.nodes.iter().map(move |node| (shop, node.http)))
+        {
+            scope.spawn(move || customers.order(shop, node));
+        }
+        customers.are_served(&cluster);
+        for index in 0..3 {
+            kill(&mut cluster, index, customers, None);
+            kill(&mut cluster, index, customers, Some(kill_instances));
+        }
+        for node in &cluster.nodes {
+            node.signal("USR2");
+            successors.push(Successor::of(node));
+            node.until("it answers", || node.answers());
+            cluster.all_alive();
+            customers.are_served(&cluster);
+        }
+    });
+    let accepted = customers.accepted.into_inner().expect("no panic");
+    for shop in SHOPS {
+        let (_, stored) = cluster.nodes[0].ask(shop, "/orders");
+        for id in &accepted {
+            let is_stored = stored.contains(&format!("<{id} "));
+            assert_eq!(
+                is_stored,
+                id.starts_with(shop),
+                "{id} in the database of {shop}"
+            );
+        }
+        let request = format!(
+            "POST /order HTTP/1.1\r\nHost: {shop}\r\nContent-Length: 4\r\nConnection: close\r\n\r\nlast"
+        );
+        cluster.until("the workers handle an order", || {
+            let _ = TcpStream::connect(cluster.nodes[0].http)
+                .map(|stream| try_exchange(stream, &request));
+            cluster.nodes[0]
+                .ask(shop, "/orders")
+                .1
+                .contains("<last True>")
+        });
+    }
+}
+
+#[test]
+fn two_shops_in_containers_lose_no_order_and_no_call_while_nodes_die_and_are_upgraded() {
+    let Some(machines) = has_applications()
+        .then(|| Machines::start("shop", 3))
+        .flatten()
+    else {
+        return;
+    };
+    let folder = Folder(dir("shop-in-containers"));
+    play(machines.cluster(), &folder, &|index, _| {
+        machines.engines[index].clear()
+    });
+}
+
+#[test]
+fn two_shops_of_programs_lose_no_order_and_no_call_while_nodes_die_and_are_upgraded() {
+    if !has_applications() {
+        return;
+    }
+    let folder = Folder(dir("shop-of-programs"));
+    play(
+        Cluster::start("shop-programs", 3),
+        &folder,
+        &|_, instances| {
+            let groups = instances.iter().filter_map(|one| one["handle"].as_str());
+            let groups = groups.map(|pid| format!("-{pid}"));
+            let _ = Command::new("kill")
+                .args(["-KILL", "--"])
+                .args(groups)
+                .output();
+        },
+    );
+}

@@ -1,0 +1,174 @@
+//! Volumes on nodes that have a Docker engine each: components that share one, and its moves.
+
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use serde_json::{Value, json};
+
+use crate::support::cluster::Cluster;
+use crate::support::daemon::Daemon;
+use crate::support::disk::SmallDisk;
+use crate::support::engine::IMAGE;
+use crate::support::machines::Machines;
+use crate::support::maelctl::{self, code_and_text};
+
+fn put(node: &Daemon, name: &str, more: &Value) {
+    let mut document = json!({
+        "image": IMAGE, "pull": "never", "env": {"BIND": "0.0.0.0"}, "min": 1, "memory": "16MiB",
+        "stop": {"grace": "1s"},
+    });
+    let fields = document.as_object_mut().expect("an object");
+    fields.extend(more.as_object().cloned().expect("an object"));
+    node.put("components", name, &document.to_string());
+}
+
+/// Waits until all nodes know of this many ready instances, all on one node and no others. Returns its
+/// number.
+fn together(cluster: &Cluster, count: usize) -> usize {
+    let mut home = Value::Null;
+    cluster.until("all instances are ready on one node", || {
+        home = cluster.nodes[0].get_json("/v1/components/db")["home"]["node"].clone();
+        cluster.nodes.iter().all(|node| {
+            let all = node.instances();
+            let is_there = |one: &Value| one["state"] == "ready" && one["node"] == home;
+            all.len() == count && all.iter().all(is_there)
+        })
+    });
+    let name = home.as_str().expect("a name");
+    name.trim_start_matches('n').parse().expect("a number")
+}
+
+fn folder(machines: &Machines, node: usize, volume: &str) -> PathBuf {
+    machines.engines[node].volumes().join(volume).join("_data")
+}
+
+/// What a database cares about, and 32 MiB.
+fn fill(folder: &Path) {
+    let script = "mkdir -m 2750 empty && head -c 33554432 /dev/urandom > big && chmod 600 big && \
+                  ln big twin && ln -s /nowhere link && chown -hR 70:71 . && chmod 700 .";
+    let mut shell = Command::new("sh");
+    let status = shell.args(["-c", script]).current_dir(folder).status();
+    assert!(status.expect("it runs").success());
+}
+
+fn assert_same(one: &Path, other: &Path) {
+    for name in [".", "empty", "big", "twin", "link"] {
+        let [one, other] = [one, other].map(|folder| {
+            let path = folder.join(name);
+            let meta = path.symlink_metadata().expect(name);
+            let links = meta.is_file().then(|| meta.nlink());
+            let mode = meta.permissions().mode();
+            (meta.uid(), meta.gid(), mode, links, path.read_link().ok())
+        });
+        assert_eq!(one, other, "{name}");
+    }
+    let [one, other] =
+        [one, other].map(|folder| std::fs::read(folder.join("big")).expect("a file"));
+    assert!(one == other);
+}
+
+fn check(node: &Daemon, words: &[&str], code: i32, part: &str) {
+    let (is, text) = code_and_text(node, words);
+    assert!(is == code && text.contains(part), "{words:?}: {is} {text}");
+}
+
+#[test]
+fn components_that_share_a_volume_move_together_and_a_failed_move_changes_nothing() {
+    let Some(machines) = Machines::start("move", 2) else {
+        return;
+    };
+    let mut cluster = machines.cluster();
+    let db =
+        json!({"volumes": ["data:/data"], "env": {"BIND": "0.0.0.0", "WITNESS": "/data/lines"}});
+    let web = json!({"volumes": ["data:/data", "files:/files"], "min": 2, "max": 2});
+    put(&cluster.nodes[0], "db", &db);
+    put(&cluster.nodes[0], "web", &web);
+    let from = together(&cluster, 3);
+    let to = 1 - from;
+    let (source, target) = (format!("n{from}"), format!("n{to}"));
+    let (old, new) = (
+        folder(&machines, from, "files"),
+        folder(&machines, to, "files"),
+    );
+    fill(&old);
+    let move_it = ["volume", "move", "data", &target];
+
+    // The target has such a volume, and then too little room.
+    machines.engines[to].call("POST", "/volumes/create", Some(&json!({"Name": "files"})));
+    check(
+        &cluster.nodes[to],
+        &move_it,
+        1,
+        "has a volume files already",
+    );
+    machines.engines[to].call("DELETE", "/volumes/files", None);
+    let disk = SmallDisk::mount(&machines.engines[to].volumes(), "8m").expect("as root");
+    check(&cluster.nodes[to], &move_it, 1, "no space left");
+    assert!(!new.exists());
+    disk.unmount();
+    assert_eq!(together(&cluster, 3), from);
+
+    // The source dies in the middle. Until then, a container of somebody else holds up the copy.
+    let other = json!({"Image": IMAGE, "HostConfig": {"Binds": ["data:/data"]}});
+    machines.engines[from].call("POST", "/containers/create?name=other", Some(&other));
+    let mut command = maelctl::command(&maelctl::address(&cluster.nodes[to]), &move_it);
+    let command = command.stderr(Stdio::null());
+    let mut moving = command.spawn().expect("it runs");
+    cluster.until("the instances have stopped", || {
+        cluster.nodes[from].instances().is_empty()
+    });
+    check(
+        &cluster.nodes[to],
+        &["volume", "rm", "data"],
+        6,
+        "being moved",
+    );
+    let killed = cluster.kill_9(from);
+    assert_eq!(moving.wait().expect("it ends").code(), Some(1));
+    machines.engines[from].call("DELETE", "/containers/other", None);
+    cluster.start_again(from, killed);
+    assert_eq!(together(&cluster, 3), from);
+
+    // Requests to both nodes wait for the end of a move.
+    let route = json!({"component": "db", "http": {"host": "db.localhost"}});
+    cluster.nodes[0].put("sources", "db", &route.to_string());
+    cluster.routed_everywhere("db");
+    let mut command = maelctl::command(&maelctl::address(&cluster.nodes[to]), &move_it);
+    let mut moving = command.spawn().expect("it runs");
+    while moving.try_wait().expect("our child").is_none() {
+        std::thread::scope(|scope| {
+            for node in &cluster.nodes {
+                scope.spawn(|| assert_eq!(node.get("db.localhost"), 200, "{}", cluster.logs()));
+            }
+        });
+    }
+    assert!(moving.wait().expect("it has ended").success());
+    assert_eq!(together(&cluster, 3), to);
+    assert_same(&old, &new);
+    let lines = |node| std::fs::read(folder(&machines, node, "data").join("lines"));
+    let [before, after] = [from, to].map(|node| lines(node).expect("a file"));
+    assert!(!before.is_empty() && after.starts_with(&before));
+
+    // The old copy is never used or replaced, only removed.
+    let (node, there) = (&cluster.nodes[from], format!("node={source}"));
+    let back = ["volume", "move", "files", &source];
+    let bind = ["comp", "set", "db", "--constraint", &there];
+    check(node, &bind, 1, "volume move data");
+    check(node, &back, 1, "has an old copy");
+    check(
+        node,
+        &["volume", "rm", "data", "--on", &target],
+        6,
+        "keeps its data",
+    );
+    check(
+        node,
+        &["volume", "rm", "data", "files", "--on", &source],
+        0,
+        "removed",
+    );
+    check(node, &back, 0, "moved to");
+    assert_eq!(together(&cluster, 3), from);
+    assert_same(&old, &new);
+}

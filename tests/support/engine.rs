@@ -1,0 +1,205 @@
+//! A separate Docker engine for a node, in the node's network and with its own images. It can be
+//! stopped without affecting others, and runs do not see each other's containers.
+//!
+//! Must not know of Maelstrom.
+
+#![allow(
+    dead_code,
+    clippy::disallowed_methods,
+    reason = "each test uses its part, and waits in real time"
+)]
+#![allow(unreachable_pub, reason = "shared by tests only")]
+
+use std::fs::File;
+use std::os::unix::process::CommandExt as _;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, ensure};
+use serde_json::Value;
+
+use super::image;
+
+/// The longest time for a start or stop. On an idle machine an engine starts in half a second.
+const PATIENCE: Duration = Duration::from_secs(30);
+
+/// The image of the sample component.
+pub const IMAGE: &str = "maelstrom-chaos:1";
+
+pub struct Engine {
+    dir: PathBuf,
+    netns: String,
+    child: Option<Child>,
+}
+
+impl Engine {
+    /// Starts an engine with its data in `dir`, which must not be on an overlay file system.
+    pub fn start(dir: PathBuf, netns: String) -> anyhow::Result<Self> {
+        std::fs::create_dir_all(&dir)?;
+        let mut engine = Self {
+            dir,
+            netns,
+            child: None,
+        };
+        engine.begin()?;
+        Ok(engine)
+    }
+
+    /// Starts the engine again after [`Self::stop`].
+    pub fn begin(&mut self) -> anyhow::Result<()> {
+        let log = File::options()
+            .append(true)
+            .create(true)
+            .open(self.dir.join("log"))?;
+        // `ip netns exec` would hide the control groups, which the engine needs.
+        let mut command = Command::new("nsenter");
+        command
+            .arg(format!("--net=/run/netns/{}", self.netns))
+            .arg("dockerd");
+        for (flag, name) in [
+            ("--data-root", "data"),
+            ("--exec-root", "run"),
+            ("--pidfile", "pid"),
+        ] {
+            command.arg(flag).arg(self.dir.join(name));
+        }
+        command
+            .arg("--host")
+            .arg(format!("unix://{}", self.socket().display()));
+        command
+            .stdin(Stdio::null())
+            .stdout(log.try_clone()?)
+            .stderr(log);
+        // In its own group, so that Ctrl-C in the terminal does not reach it.
+        let child = command.process_group(0).spawn();
+        self.child = Some(child.context("dockerd does not start")?);
+        let answers = || {
+            image::call_at(&self.socket(), "GET", "/_ping", "text/plain", b"")
+                .is_ok_and(|(is, _)| is == 200)
+        };
+        let came = until(answers);
+        ensure!(
+            came,
+            "dockerd does not answer: {}",
+            last_line(&self.dir.join("log"))
+        );
+        Ok(())
+    }
+
+    pub fn socket(&self) -> PathBuf {
+        self.dir.join("docker.sock")
+    }
+
+    /// Imports the image of the sample component from a tarball.
+    pub fn import(&self, tar: &[u8]) -> anyhow::Result<()> {
+        let (name, tag) = IMAGE.split_once(':').context("a tag")?;
+        let changes = "ENTRYPOINT%20%5B%22%2Ftestapp%22%5D";
+        let path = format!("/images/create?fromSrc=-&repo={name}&tag={tag}&changes={changes}");
+        let (status, answer) =
+            image::call_at(&self.socket(), "POST", &path, "application/x-tar", tar)?;
+        ensure!(
+            status == 200,
+            "the image was refused: {}",
+            String::from_utf8_lossy(&answer)
+        );
+        Ok(())
+    }
+
+    /// Sends JSON. Panics unless the call succeeds.
+    pub fn call(&self, method: &str, path: &str, body: Option<&Value>) {
+        let (socket, body) = (
+            self.socket(),
+            body.map(Value::to_string).unwrap_or_default(),
+        );
+        let answer = image::call_at(&socket, method, path, "application/json", body.as_bytes());
+        let (status, answer) = answer.expect("Docker answers");
+        let answer = String::from_utf8_lossy(&answer);
+        assert!(status < 300, "{method} {path}: {status} {answer}");
+    }
+
+    /// The ids of all running containers.
+    pub fn containers(&self) -> anyhow::Result<Vec<String>> {
+        let (status, answer) =
+            image::call_at(&self.socket(), "GET", "/containers/json", "text/plain", b"")?;
+        ensure!(
+            status == 200,
+            "the list of containers was refused with {status}"
+        );
+        let all: Vec<Value> = serde_json::from_slice(&answer)?;
+        Ok(all
+            .iter()
+            .filter_map(|one| one["Id"].as_str().map(str::to_owned))
+            .collect())
+    }
+
+    /// Removes all running containers.
+    pub fn clear(&self) {
+        for id in self.containers().unwrap_or_default() {
+            let _ = image::call_at(
+                &self.socket(),
+                "DELETE",
+                &format!("/containers/{id}?force=1&v=1"),
+                "text/plain",
+                b"",
+            );
+        }
+    }
+
+    /// Stops the engine gracefully, with all its containers.
+    pub fn stop(&mut self) {
+        self.signal("TERM");
+        if let Some(mut child) = self.child.take() {
+            if !until(|| matches!(child.try_wait(), Ok(Some(_)))) {
+                let _ = child.kill();
+            }
+            let _ = child.wait();
+        }
+    }
+
+    /// Sends a signal to the engine. After `STOP` it stands still, and its containers go on.
+    pub fn signal(&self, name: &str) {
+        if let Some(child) = &self.child {
+            let arguments = [format!("-{name}"), child.id().to_string()];
+            let _ = Command::new("kill").args(arguments).status();
+        }
+    }
+
+    /// The folder in which the engine keeps its volumes: the files of each are in `NAME/_data`.
+    pub fn volumes(&self) -> PathBuf {
+        self.dir.join("data/volumes")
+    }
+}
+
+impl Drop for Engine {
+    fn drop(&mut self) {
+        self.clear();
+        self.stop();
+    }
+}
+
+/// The files of the sample component, as a tarball for [`Engine::import`].
+pub fn sample() -> anyhow::Result<Vec<u8>> {
+    let files = image::stage();
+    let mut tar = Command::new("tar");
+    let tar = tar.arg("-C").arg(&files).args(["-cf", "-", "."]).output()?;
+    std::fs::remove_dir_all(files)?;
+    Ok(tar.stdout)
+}
+
+/// Waits until `done`. Returns false after [`PATIENCE`].
+fn until(mut done: impl FnMut() -> bool) -> bool {
+    let start = Instant::now();
+    while !done() {
+        if start.elapsed() > PATIENCE {
+            return false;
+        }
+        std::thread::sleep(Duration::from_millis(50));
+    }
+    true
+}
+
+fn last_line(log: &Path) -> String {
+    let text = std::fs::read_to_string(log).unwrap_or_default();
+    text.lines().last().unwrap_or("it wrote nothing").to_owned()
+}

@@ -1,0 +1,77 @@
+//! Machines for a cluster in which each node has a Docker engine of its own, with the image of the
+//! sample component. Needs root, `dockerd`, and what [`Hosts`] needs.
+//!
+//! Must not know what a test checks.
+
+#![allow(
+    dead_code,
+    clippy::print_stderr,
+    clippy::unwrap_in_result,
+    reason = "each test uses its part, and says what did not run"
+)]
+#![allow(unreachable_pub, reason = "shared by tests only")]
+
+use std::path::PathBuf;
+use std::process::Command;
+
+use super::cluster::{self, Cluster};
+use super::engine::{self, Engine};
+use super::netns::Hosts;
+
+/// Declare it before its cluster, so that the nodes end before their engines.
+pub struct Machines {
+    pub engines: Vec<Engine>,
+    pub hosts: Hosts,
+    test: String,
+    /// Has a folder for each engine.
+    dir: PathBuf,
+}
+
+impl Machines {
+    /// Also moves this thread to the switch, from where it reaches the HTTP ports of all nodes. Returns
+    /// `None` if this machine cannot do that; the test then ends.
+    pub fn start(test: &str, count: u8) -> Option<Self> {
+        let hosts = Hosts::build(count)?;
+        if Command::new("dockerd").arg("--version").output().is_err() {
+            let is_required = std::env::var("MAELSTROM_TEST_DOCKER").as_deref() == Ok("1");
+            assert!(!is_required, "dockerd is not installed");
+            eprintln!("!!!! NOT RUN: this test needs dockerd");
+            return None;
+        }
+        let mut machines = Self {
+            engines: Vec::new(),
+            hosts,
+            test: test.to_owned(),
+            dir: cluster::dir(&format!("{test}-engines")),
+        };
+        let image = engine::sample().expect("the files of the image");
+        for (index, site) in machines.hosts.sites().into_iter().enumerate() {
+            let (dir, netns) = (machines.dir.join(index.to_string()), site.netns);
+            let engine = Engine::start(dir, netns.expect("a namespace")).expect("an engine");
+            engine.import(&image).expect("the image");
+            machines.engines.push(engine);
+        }
+        machines.hosts.enter_switch().expect("at the switch");
+        Some(machines)
+    }
+
+    /// Starts a node on each machine.
+    pub fn cluster(&self) -> Cluster {
+        let socket = format!("unix://{}/{{index}}/docker.sock", self.dir.display());
+        let flags = ["--docker-host", &socket];
+        Cluster::start_on(&self.test, self.hosts.sites(), "docker", &flags)
+    }
+}
+
+impl Drop for Machines {
+    fn drop(&mut self) {
+        self.engines.clear();
+        // An engine leaves the mount of its network namespace behind.
+        let mounts = std::fs::read_to_string("/proc/mounts").unwrap_or_default();
+        let mounts = mounts.lines().filter_map(|line| line.split(' ').nth(1));
+        for at in mounts.filter(|at| PathBuf::from(at).starts_with(&self.dir)) {
+            let _ = Command::new("umount").args(["--lazy", at]).status();
+        }
+        let _ = std::fs::remove_dir_all(&self.dir);
+    }
+}
