@@ -231,8 +231,9 @@ fn limits_and_profiles(sample: &Sample<'_>) {
     let instances = sample.run(0, "ps -o name");
     assert_eq!(instances.matches("limits-web-").count(), 2, "{instances}");
     assert!(!instances.contains("tools"), "{instances}");
+    // Not those of the command itself: `runc exec` before 1.1.13 at times raises the soft limit (runc issue 4195).
     assert_has(
-        &sample.exec("web", "grep files /proc/self/limits"),
+        &sample.exec("web", "grep files /proc/1/limits"),
         &["4096", "8192"],
     );
 }
