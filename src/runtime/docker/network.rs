@@ -4,20 +4,32 @@
 //! All nodes and clusters on an engine share the network, and it is never removed.
 
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use bollard::models::NetworkCreateRequest;
 use tokio::sync::Mutex;
 
 use super::client::{CallError, Client, QUICK, SLOW};
+use crate::time::Backoff;
 
 const NAME: &str = "maelstrom";
 
 /// The option of the bridge driver that lets containers of one network reach each other.
 const ICC: &str = "com.docker.network.bridge.enable_icc";
 
+/// The option that names the interface, and its name. Engines before 25 make two networks with one name if two
+/// nodes ask at once, and then know neither. They refuse a second one with the same interface.
+const INTERFACE: (&str, &str) = ("com.docker.network.bridge.name", "br-maelstrom");
+
+/// How often, and after which pauses, a node looks for the network that another one is making.
+const LOOKS: (u32, Backoff) = (
+    6,
+    Backoff::new(Duration::from_millis(200), Duration::from_secs(2)),
+);
+
 #[derive(Debug, Default)]
 pub(super) struct PrivateNetwork {
-    /// Held while the network is made: older engines would make two with one name.
+    /// Held while the network is made.
     making: Mutex<()>,
     has_warned: AtomicBool,
 }
@@ -40,8 +52,18 @@ impl PrivateNetwork {
             found = find().await;
             if found.is_err() {
                 let made = make(client).await;
-                // Another node on this engine may have made it.
-                found = find().await.map_err(|error| made.err().unwrap_or(error));
+                found = find().await;
+                // Another node on this engine may be making it.
+                let is_taken = made
+                    .as_ref()
+                    .is_err_and(|error| error.message.contains("conflicts with network"));
+                for looks in 1..=LOOKS.0 {
+                    if is_taken && found.is_err() {
+                        tokio::time::sleep(LOOKS.1.pause(looks, fastrand::u64(..))).await;
+                        found = find().await;
+                    }
+                }
+                found = found.map_err(|error| made.err().unwrap_or(error));
             }
         }
         let why = match found.map(|network| network.options.unwrap_or_default()) {
@@ -66,7 +88,11 @@ async fn make(client: &Client) -> Result<(), CallError> {
     let request = NetworkCreateRequest {
         name: NAME.to_owned(),
         driver: Some("bridge".to_owned()),
-        options: Some([(ICC.to_owned(), "false".to_owned())].into()),
+        options: Some(
+            [(ICC, "false"), INTERFACE]
+                .map(|(key, value)| (key.to_owned(), value.to_owned()))
+                .into(),
+        ),
         ..NetworkCreateRequest::default()
     };
     let call = client.call("create network", SLOW, async |docker| {
