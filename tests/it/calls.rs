@@ -107,9 +107,16 @@ fn five_thousand_connections_wake_a_callee_on_another_node_and_stay_half_open() 
     let [db] = caller(node, ["db"], json!({"constraints": ["node=n0"]}));
     assert_eq!(node.instances().len(), 1, "the callee sleeps");
 
-    let all: Vec<TcpStream> = (0..5000).map(|_| connect(db)).collect();
-    for stream in &all {
-        ping(stream).unwrap_or_else(|error| panic!("{error}\n{}", logs(node, "caller")));
+    // In bursts. With all at once, a debug build on a busy machine sends no heartbeat for seconds.
+    let mut all = Vec::new();
+    for _ in 0..20 {
+        let burst = Vec::from_iter((0..250).map(|_| connect(db)));
+        for stream in &burst {
+            ping(stream).unwrap_or_else(|error| {
+                panic!("{error}\n{}{}", logs(node, "caller"), cluster.logs())
+            });
+        }
+        all.extend(burst);
     }
 
     assert_eq!(node.instances().len(), 2, "one instance has them all");

@@ -279,6 +279,12 @@ fn run_samples(test: &str, nodes: u8) {
         "    build:",
         &format!("    image: sample-{test}\n    build:"),
     );
+    // Two builds with a step in common would take each other's cache, and so change their images.
+    laptop.edit(
+        "07/Dockerfile",
+        "ARG VERSION",
+        &format!("LABEL test={test}\nARG VERSION"),
+    );
     // Four at a time, no more: a program of the samples gives up on a call after three seconds.
     std::thread::scope(|scope| {
         for part in SAMPLES.chunks(3) {
