@@ -403,6 +403,17 @@ pub trait Runtime: fmt::Debug + Send + Sync + 'static {
         Box::pin(async { None })
     }
 
+    /// Checks that whoever listens at the address of an instance is no stranger. The error says who is. A
+    /// container with a network of its own has its address to itself.
+    fn check_port<'a>(
+        &'a self,
+        id: &'a InstanceId,
+        address: SocketAddr,
+    ) -> BoxFuture<'a, Result<(), String>> {
+        let _ = (id, address);
+        Box::pin(async { Ok(()) })
+    }
+
     /// Runs the health check that the image of an instance defines, once. `None` if there is none;
     /// the error says how the check failed.
     fn check<'a>(&'a self, id: &'a InstanceId) -> BoxFuture<'a, Option<Result<(), String>>> {

@@ -25,6 +25,8 @@ struct Listener {
     /// Connections that the system has opened and the program has not accepted yet.
     queued: u32,
     inode: String,
+    /// The ID of the user who opened it.
+    user: u32,
 }
 
 /// The addresses on which these processes listen. Processes that are gone, or that we may not
@@ -36,6 +38,42 @@ pub(super) fn of_processes(pids: &[Pid]) -> Vec<SocketAddr> {
         .filter(|listener| inodes.contains(&listener.inode))
         .map(|listener| listener.address)
         .collect()
+}
+
+/// Checks that no stranger listens where the requests for an instance go: any user may open its port while
+/// the program is starting. `pids` are the processes of the instance. Root and the user of the daemon are no
+/// strangers, so that a program may have a helper open the port, as `docker run -p` does.
+///
+/// # Errors
+/// Says who listens there.
+pub(super) fn check_owner(
+    address: SocketAddr,
+    pids: impl FnOnce() -> Vec<Pid>,
+) -> Result<(), String> {
+    let mut there = listeners(None);
+    if there.is_empty() {
+        // The system does not tell.
+        return Ok(());
+    }
+    there.retain(|one| {
+        let ip = one.address.ip().to_canonical();
+        one.address.port() == address.port() && (ip.is_unspecified() || ip == address.ip())
+    });
+    if there.is_empty() {
+        return Err(format!("nothing listens on {address} any more"));
+    }
+    let me = rustix::process::geteuid().as_raw();
+    there.retain(|one| ![0, me].contains(&one.user));
+    if there.is_empty() {
+        return Ok(());
+    }
+    let own: BTreeSet<String> = pids().iter().flat_map(sockets).collect();
+    match there.iter().find(|one| !own.contains(&one.inode)) {
+        Some(Listener { user, .. }) => Err(format!(
+            "a program of user {user} listens on {address}, and it is not this instance"
+        )),
+        None => Ok(()),
+    }
 }
 
 /// All addresses on which programs listen in the network of a process. `None` if we cannot see the
@@ -117,7 +155,8 @@ fn listener(line: &str) -> Option<Listener> {
     }
     let (_, queued) = fields.next()?.split_once(':')?;
     let queued = u32::from_str_radix(queued, 16).ok()?;
-    let inode = fields.nth(4)?.to_owned();
+    let user = fields.nth(2)?.parse().ok()?;
+    let inode = fields.nth(1)?.to_owned();
     // The address consists of 32-bit words in native byte order.
     let words: Option<Vec<u8>> = (0..address.len() / 8)
         .map(|at| {
@@ -140,6 +179,7 @@ fn listener(line: &str) -> Option<Listener> {
         address,
         queued,
         inode,
+        user,
     })
 }
 

@@ -835,6 +835,21 @@ impl Runtime for ProcessRuntime {
         })
     }
 
+    fn check_port<'a>(
+        &'a self,
+        id: &'a InstanceId,
+        address: SocketAddr,
+    ) -> BoxFuture<'a, Result<(), String>> {
+        Box::pin(async move {
+            let running = self.0.get(id).ok_or("the program has ended")?;
+            let inner = Arc::clone(&self.0);
+            let check =
+                move || listening::check_owner(address, || inner.tree_of(&running).members());
+            let checked = tokio::task::spawn_blocking(check).await;
+            checked.map_err(|error| error.to_string())?
+        })
+    }
+
     fn queued<'a>(&'a self, _: &'a InstanceId, port: u16) -> BoxFuture<'a, Option<u32>> {
         // The port belongs to this instance alone, in the network that we share.
         Box::pin(async move { listening::queued(None, port) })

@@ -601,6 +601,7 @@ impl Work {
         address: SocketAddr,
     ) -> Result<(), String> {
         let context = &self.worker_context;
+        context.runtime.check_port(&self.id, address).await?;
         if !component.health.command.is_empty() {
             let subject = context.subject(component, address);
             return context.run_check(&self.id, component, &subject).await;

@@ -71,6 +71,7 @@ fn ask(family: u8, socket_id: SocketId) -> io::Result<Vec<Listener>> {
                     address: SocketAddr::new(id.source_address, id.source_port),
                     queued: header.recv_queue,
                     inode: header.inode.to_string(),
+                    user: header.uid,
                 });
             }
             // Each message begins at a multiple of four bytes.
