@@ -12,6 +12,7 @@
 
 mod alerts;
 mod assignments;
+mod certificates;
 #[path = "chaos/tests.rs"]
 mod chaos;
 mod membership;
@@ -47,4 +48,19 @@ fn an_alert_tells_of_every_problem_and_twice_only_after_a_fault() {
     let add = |all: &mut u64, one: &u64| *all += one;
     let doubles = worlds::play(worlds::count("ALERT_SEEDS", 20, 500), play, add).hold();
     assert!(doubles > 0, "no fault came between sending and marking");
+}
+
+#[test]
+fn every_name_gets_its_certificates_and_none_is_issued_twice_although_the_orderer_dies() {
+    let play = |seed| {
+        let deaths = certificates::play(seed)?;
+        Ok((deaths, deaths))
+    };
+    let add =
+        |all: &mut [u64; 4], one: &[u64; 4]| *all = std::array::from_fn(|at| all[at] + one[at]);
+    let deaths = worlds::play(worlds::count("CERTIFICATE_SEEDS", 20, 500), play, add).hold();
+    assert!(
+        !deaths.contains(&0),
+        "the orderer did not die at each step: {deaths:?}"
+    );
 }

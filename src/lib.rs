@@ -8,6 +8,7 @@
 
 pub mod activation;
 pub mod alerts;
+pub mod certificates;
 pub mod consumer;
 pub mod crdt;
 pub mod detour;

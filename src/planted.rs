@@ -265,6 +265,11 @@ bugs! {
     /// The receiver hears of every problem. Shows when a delivery fails, or its node dies.
     ToldBeforeSent = "told-before-sent", "a problem is marked as told when its message is sent, before the receiver has it";
 
+    // ---- certificates: `certificates` ----
+
+    /// No certificate is issued twice. Shows when the answer of the certificate authority is lost.
+    OrderForgotten = "order-forgotten", "an order is given up when the certificate authority does not answer";
+
     // ---- queues: `consumer` ----
 
     /// A message is deleted only after it was handled successfully. Shows when a node dies while

@@ -37,6 +37,8 @@ pub enum Subject {
     Project(String),
     /// By name.
     Alert(String),
+    /// By host.
+    Certificate(String),
 }
 
 impl Subject {
@@ -51,6 +53,7 @@ impl Subject {
             Self::Node(name) => ("node", name),
             Self::Project(name) => ("project", name),
             Self::Alert(name) => ("alert", name),
+            Self::Certificate(host) => ("certificate", host),
         }
     }
 }

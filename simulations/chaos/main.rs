@@ -13,6 +13,9 @@
 #[cfg(feature = "planted")]
 #[path = "../alerts.rs"]
 mod alerts;
+#[cfg(feature = "planted")]
+#[path = "../certificates.rs"]
+mod certificates;
 mod churn;
 mod hunt;
 mod minimize;

@@ -114,6 +114,9 @@ fn fails(bug: Bug, seed: u64) -> Option<&'static str> {
     if bug == Bug::ToldBeforeSent {
         return crate::alerts::play(seed).err();
     }
+    if bug == Bug::OrderForgotten {
+        return crate::certificates::play(seed).err();
+    }
     let script = if bug == Bug::FreezeNeverEnds {
         // In drawn worlds the lost nodes return too soon.
         serde_json::from_str(include_str!("worlds/long-mass-failure.json")).expect("a world")

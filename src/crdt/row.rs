@@ -72,6 +72,10 @@ impl Kind {
     pub const ALERT: Self = Self(18);
     /// What the receiver of an alert was told.
     pub const ALERT_LEDGER: Self = Self(19);
+    /// The certificate of a name, and its order.
+    pub const CERTIFICATE: Self = Self(20);
+    /// The key of the ACME account, or the keys of session tickets.
+    pub const TLS_KEY: Self = Self(21);
 }
 
 impl fmt::Display for Kind {
@@ -94,6 +98,8 @@ impl fmt::Display for Kind {
             Self::MOVE => f.pad("move"),
             Self::ALERT => f.pad("alert"),
             Self::ALERT_LEDGER => f.pad("alert ledger"),
+            Self::CERTIFICATE => f.pad("certificate"),
+            Self::TLS_KEY => f.pad("TLS key"),
             Self(other) => write!(f, "kind-{other}"),
         }
     }

@@ -46,11 +46,13 @@ pub enum ProblemKind {
     Disk,
     /// The clock of a node differs from those of the others.
     Clock,
+    /// A certificate cannot be ordered or renewed, or one of a user ends soon.
+    Certificate,
 }
 
 impl ProblemKind {
     /// Every kind, with its name.
-    pub const ALL: [(Self, &str); 11] = [
+    pub const ALL: [(Self, &str); 12] = [
         (Self::Crash, "crash"),
         (Self::Rollback, "rollback"),
         (Self::FailedRun, "failed-run"),
@@ -62,6 +64,7 @@ impl ProblemKind {
         (Self::Node, "node"),
         (Self::Disk, "disk"),
         (Self::Clock, "clock"),
+        (Self::Certificate, "certificate"),
     ];
 }
 

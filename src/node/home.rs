@@ -186,6 +186,7 @@ mod tests {
             for (id, (name, volume, is_alive)) in (1..).map(NodeId).zip(nodes) {
                 names.insert(id, (*name).to_owned());
                 let info = NodeInfo {
+                    orders_certificates: false,
                     exposed: BTreeSet::new(),
                     ran: BTreeMap::new(),
                     problems: Vec::new(),

@@ -80,6 +80,9 @@ pub struct NodeInfo {
     /// The components whose last instance here listened on every address of the node.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub exposed: BTreeSet<ComponentName>,
+    /// The node has https and a certificate authority.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub orders_certificates: bool,
     /// The last run of each global job here.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub ran: BTreeMap<ComponentName, GlobalRun>,
@@ -779,6 +782,7 @@ mod tests {
 
     fn status(nodes: std::ops::RangeInclusive<u64>) -> StatusView {
         let node_info = |n: u64| NodeInfo {
+            orders_certificates: false,
             exposed: BTreeSet::new(),
             ran: BTreeMap::new(),
             problems: Vec::new(),

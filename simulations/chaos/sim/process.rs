@@ -140,6 +140,7 @@ impl Process {
         let start = Start {
             me,
             info: NodeInfo {
+                orders_certificates: false,
                 ran: BTreeMap::new(),
                 problems: Vec::new(),
                 exposed: Default::default(),

@@ -1,0 +1,262 @@
+//! Certificates for a few names, with an orderer that dies at every step, partitions, and a certificate authority (CA)
+//! that is away or whose answers are lost. Each node has a real `crdt::Registry`, and `certificates` decides as in
+//! the daemon.
+//!
+//! A tick is a second. In each, a node takes the rows of all nodes that it reaches, and makes one call to the CA.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+
+use maelstrom::certificates::{self, Certificate, Fault, Outcome, Record, Step};
+use maelstrom::crdt::{Expect, Hlc, Key, Kind, Registry, Row, Write};
+use maelstrom::id::NodeId;
+use maelstrom::rng::Rng;
+use maelstrom::time::Wall;
+
+/// Faults come in the first ticks. The others are enough for the longest pause.
+const FAULTY_TICKS: u64 = 1500;
+const TICKS: u64 = 2000;
+
+/// The life of a certificate in ticks.
+const LIFE: u64 = 600;
+const NAMES: [&str; 2] = ["a.example", "b.example"];
+
+/// How long the others take a dead node for alive.
+const DETECTION: u64 = 3;
+
+/// The property that was violated.
+type Violation = &'static str;
+
+/// An order at the CA.
+struct Order {
+    name: String,
+    is_checked: bool,
+    issued: Option<u64>,
+}
+
+struct Node {
+    registry: Registry,
+    /// What the registry has, as the catalog of a daemon keeps it.
+    records: BTreeMap<String, Record>,
+    /// The step under way, with the record from which it began.
+    work: Option<(String, Step, Option<Record>)>,
+    /// Nodes on one side reach each other.
+    side: u64,
+    down: Range<u64>,
+}
+
+struct World {
+    rng: Rng,
+    tick: u64,
+    has_partitions: bool,
+    nodes: Vec<Node>,
+    orders: Vec<Order>,
+    ca_away_until: u64,
+    /// How often the orderer died before the order, before the check, before the issue, and after it.
+    deaths: [u64; 4],
+}
+
+fn wall(tick: u64) -> Wall {
+    Wall(1_790_000_000_000 + tick * 1000)
+}
+
+fn key(name: &str) -> Key {
+    Key::new(Kind::CERTIFICATE, name).expect("a key")
+}
+
+impl Node {
+    fn read(&mut self, name: &str) {
+        let copies = self
+            .registry
+            .register(&key(name))
+            .into_iter()
+            .flat_map(|one| one.siblings());
+        let copies = copies.filter_map(|one| serde_json::from_slice(&one.row.as_ref()?.bytes).ok());
+        self.records.extend(
+            copies
+                .reduce(Record::merge)
+                .map(|record| (name.to_owned(), record)),
+        );
+    }
+}
+
+impl World {
+    fn fault(&mut self) {
+        let at = self.rng.below(self.nodes.len() as u64) as usize;
+        let until = self.tick + 1 + self.rng.below(40);
+        let is_working = self.nodes[at].work.is_some();
+        match self.rng.below(if is_working { 8 } else { 200 }) {
+            // The last node stays, so that no order is known only to dead nodes.
+            0..=3 if at + 1 < self.nodes.len() => {
+                self.nodes[at].down = self.tick..until;
+                if let Some((_, step, _)) = self.nodes[at].work.take() {
+                    let progress = |order: &Order| {
+                        1 + usize::from(order.is_checked) + usize::from(order.issued.is_some())
+                    };
+                    let stage = self.order_of(&step).map_or(0, |order| progress(order));
+                    self.deaths[stage] += 1;
+                }
+            }
+            4 if self.has_partitions => {
+                (self.nodes.iter_mut()).for_each(|node| node.side = self.rng.below(2))
+            }
+            5 => self.nodes.iter_mut().for_each(|node| node.side = 0),
+            6 => self.ca_away_until = until,
+            _ => {}
+        }
+    }
+
+    fn order_of(&mut self, step: &Step) -> Option<&mut Order> {
+        let Step::Complete(order) = step else {
+            return None;
+        };
+        self.orders.get_mut(order.parse::<usize>().ok()?)
+    }
+
+    fn sync(&mut self, to: usize) {
+        for (from, name) in (0..self.nodes.len()).flat_map(|from| NAMES.map(|name| (from, name))) {
+            let (from, node, key) = (&self.nodes[from], &self.nodes[to], key(name));
+            let is_reached = from.side == node.side && !from.down.contains(&self.tick);
+            let news = from.registry.register(&key);
+            if let Some(news) = news
+                .filter(|one| is_reached && Some(*one) != node.registry.register(&key))
+                .cloned()
+            {
+                self.nodes[to].registry.merge(key, news);
+                self.nodes[to].read(name);
+            }
+        }
+    }
+
+    /// One call to the CA. `None` if the step needs more of them.
+    fn call(&mut self, name: &str, step: &Step) -> Option<Outcome> {
+        let (tick, no_answer) = (self.tick, Outcome::Failed(Fault::Passing, String::new()));
+        if tick < self.ca_away_until {
+            return Some(no_answer);
+        }
+        let outcome = match self.order_of(step) {
+            None => {
+                self.orders.push(Order {
+                    name: name.to_owned(),
+                    is_checked: false,
+                    issued: None,
+                });
+                Some(Outcome::Ordered((self.orders.len() - 1).to_string()))
+            }
+            Some(Order {
+                issued: Some(at), ..
+            }) => Some(Outcome::Issued(Certificate {
+                chain: String::new(),
+                key: String::new(),
+                issuer: String::new(),
+                not_before: wall(*at),
+                not_after: wall(*at + LIFE),
+                stored: wall(tick),
+                is_own: false,
+            })),
+            Some(order) => {
+                order.issued = order.is_checked.then_some(tick);
+                order.is_checked = true;
+                None
+            }
+        };
+        let is_lost = tick < FAULTY_TICKS && self.rng.below(10) == 0;
+        if is_lost { Some(no_answer) } else { outcome }
+    }
+
+    fn turn(&mut self, at: usize, wanted: &BTreeSet<String>) {
+        let (tick, now) = (self.tick, wall(self.tick));
+        let seems_alive = |other: &Node| {
+            other.side == self.nodes[at].side
+                && !(other.down.start + DETECTION..other.down.end).contains(&tick)
+        };
+        let is_orderer = !self.nodes[..at].iter().any(seems_alive);
+        let node = &mut self.nodes[at];
+        let Some((name, step, before)) = node.work.clone() else {
+            let next = certificates::next(wanted, &node.records, now).filter(|_| is_orderer);
+            node.work =
+                next.map(|(name, step)| (name.clone(), step, node.records.get(&name).cloned()));
+            return;
+        };
+        let Some(outcome) = self.call(&name, &step) else {
+            return;
+        };
+        let node = &mut self.nodes[at];
+        node.work = None;
+        if node.records.get(&name) == before.as_ref() {
+            let after = before
+                .unwrap_or_default()
+                .after(outcome, now, self.rng.next_u64());
+            let row = after.map(|record| Row {
+                format: 1,
+                bytes: serde_json::to_vec(&record).expect("JSON").into(),
+            });
+            let write = Write {
+                key: key(&name),
+                row,
+                expect: Expect::Any,
+            };
+            node.registry.write(vec![write], now).expect("written");
+            node.read(&name);
+        }
+    }
+
+    fn judge(&self) -> Result<[u64; 4], Violation> {
+        for name in NAMES {
+            let end = |node: &Node| Some(node.records.get(name)?.certificate.as_ref()?.not_after);
+            if self
+                .nodes
+                .iter()
+                .any(|node| end(node) <= Some(wall(self.tick)))
+            {
+                return Err("in the end every node has a valid certificate for every name");
+            }
+            let orders = self.orders.iter().filter(|order| order.name == name);
+            let mut issued = Vec::from_iter(orders.filter_map(|order| order.issued));
+            issued.sort_unstable();
+            if !self.has_partitions && issued.windows(2).any(|two| two[1] - two[0] < LIFE / 3 * 2) {
+                return Err(
+                    "without a partition no certificate is issued before the last one is due",
+                );
+            }
+        }
+        Ok(self.deaths)
+    }
+}
+
+/// Plays one world. Returns how often the orderer has died at each step.
+pub fn play(seed: u64) -> Result<[u64; 4], Violation> {
+    let mut rng = Rng::from_seed(seed);
+    let nodes = (0..2 + rng.below(3)).map(|index| Node {
+        registry: Registry::restore(NodeId(index), Hlc::default(), []),
+        records: BTreeMap::new(),
+        work: None,
+        side: 0,
+        down: 0..0,
+    });
+    let mut world = World {
+        nodes: nodes.collect(),
+        has_partitions: rng.below(3) == 0,
+        rng,
+        tick: 0,
+        orders: Vec::new(),
+        ca_away_until: 0,
+        deaths: [0; 4],
+    };
+    let wanted = certificates::wanted(NAMES.into_iter(), &BTreeMap::new());
+    while world.tick < TICKS {
+        world.tick += 1;
+        if world.tick < FAULTY_TICKS {
+            world.fault();
+        } else {
+            world.nodes.iter_mut().for_each(|node| node.side = 0);
+        }
+        for at in 0..world.nodes.len() {
+            if !world.nodes[at].down.contains(&world.tick) {
+                world.sync(at);
+                world.turn(at, &wanted);
+            }
+        }
+    }
+    world.judge()
+}
