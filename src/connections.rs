@@ -7,6 +7,9 @@
 //!
 //! Knows nothing of what is sent on the connections.
 
+mod seats;
+mod share;
+
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,6 +21,8 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::telemetry;
+pub use seats::{ActiveRequest, Seat, Seats, Usage};
+pub use share::{Client, Share, Taken};
 
 /// The pause after the system refused a connection (no file descriptors, no memory): long enough not
 /// to spin, short enough to go unnoticed once the cause is gone.
@@ -28,7 +33,7 @@ pub const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 pub struct Limits {
     /// The name of the server in the log.
     pub name: &'static str,
-    /// The most open connections; more wait in the system's backlog.
+    /// The most open connections of each socket; more wait in the system's backlog.
     pub connections: usize,
     /// How long an idle connection stays open when connections must end: a request may be on its way.
     pub linger: Duration,
@@ -40,7 +45,6 @@ pub struct Limits {
 #[derive(Debug)]
 pub struct Connections {
     limits: Limits,
-    room: Arc<Semaphore>,
     /// Cancelled when no more connections are accepted.
     stop: CancellationToken,
     /// Cancelled when connections must end: after their next response, or when idle.
@@ -59,7 +63,6 @@ impl Connections {
     pub fn new(limits: Limits, stop: CancellationToken) -> Arc<Self> {
         Arc::new(Self {
             limits,
-            room: Arc::new(Semaphore::new(limits.connections)),
             closing: stop.child_token(),
             stop,
             early: TaskTracker::new(),
@@ -75,9 +78,10 @@ impl Connections {
         A: Future<Output = io::Result<S>>,
         F: Future<Output = ()> + Send + 'static,
     {
+        let room = Arc::new(Semaphore::new(self.limits.connections));
         loop {
             // The semaphore is never closed.
-            let accepted = async { (Arc::clone(&self.room).acquire_owned().await, next().await) };
+            let accepted = async { (Arc::clone(&room).acquire_owned().await, next().await) };
             match self.stop.run_until_cancelled(accepted).await {
                 Some((place, Ok(stream))) => {
                     let connection = serve(stream);

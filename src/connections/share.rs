@@ -1,0 +1,134 @@
+//! Who a client is, and how much it gets of something that may run short.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::net::{IpAddr, Ipv6Addr};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+/// What limits count as one client: an IPv4 address, or the /64 of an IPv6 address, because one
+/// subscriber has all of that.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Client(IpAddr);
+
+impl From<IpAddr> for Client {
+    fn from(address: IpAddr) -> Self {
+        Self(match address.to_canonical() {
+            IpAddr::V6(v6) => Ipv6Addr::from_bits(v6.to_bits() >> 64 << 64).into(),
+            v4 @ IpAddr::V4(_) => v4,
+        })
+    }
+}
+
+impl fmt::Display for Client {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.0 {
+            IpAddr::V4(address) => address.fmt(f),
+            IpAddr::V6(network) => write!(f, "{network}/64"),
+        }
+    }
+}
+
+/// An amount that clients share. Anybody may use the first half, because one address may be a load
+/// balancer or a whole office. The second half is for clients that have at most a 32nd of the whole.
+#[derive(Debug)]
+pub struct Share {
+    limit: u64,
+    used: Mutex<Used>,
+}
+
+#[derive(Debug, Default)]
+struct Used {
+    all: u64,
+    by: BTreeMap<Client, u64>,
+}
+
+impl Share {
+    pub fn new(limit: u64) -> Arc<Self> {
+        let used = Mutex::default();
+        Arc::new(Self { limit, used })
+    }
+
+    /// An account for a client, with nothing in it yet.
+    pub fn open(self: &Arc<Self>, client: Client) -> Taken {
+        Taken {
+            share: Arc::clone(self),
+            client,
+            amount: 0,
+        }
+    }
+
+    /// What all clients have together.
+    pub fn used(&self) -> u64 {
+        self.lock().all
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Used> {
+        self.used.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// What one request has of a [`Share`]. Dropping it gives that back.
+#[derive(Debug)]
+pub struct Taken {
+    share: Arc<Share>,
+    client: Client,
+    amount: u64,
+}
+
+impl Taken {
+    /// Takes more. Returns false, and takes nothing, if the client has had its share.
+    pub fn grow(&mut self, more: u64) -> bool {
+        let (limit, mut used) = (self.share.limit, self.share.lock());
+        let own = used.by.get(&self.client).copied().unwrap_or(0) + more;
+        let all = used.all + more;
+        if all > limit / 2 && (all > limit || own > limit / 32) {
+            return false;
+        }
+        used.all = all;
+        used.by.insert(self.client, own);
+        self.amount += more;
+        true
+    }
+}
+
+impl Drop for Taken {
+    fn drop(&mut self) {
+        let mut used = self.share.lock();
+        used.all -= self.amount;
+        let own = used.by.remove(&self.client).unwrap_or(0) - self.amount;
+        if own > 0 {
+            used.by.insert(self.client, own);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn client(text: &str) -> Client {
+        text.parse::<IpAddr>().expect("an address").into()
+    }
+
+    #[test]
+    fn an_ipv6_network_is_one_client_and_a_mapped_address_is_ipv4() {
+        assert_eq!(client("2001:db8:1:2::7"), client("2001:db8:1:2:ffff::1"));
+        assert_ne!(client("2001:db8:1:2::7"), client("2001:db8:1:3::7"));
+        assert_eq!(client("::ffff:192.0.2.7").to_string(), "192.0.2.7");
+    }
+
+    #[test]
+    fn a_greedy_client_gets_half_and_leaves_the_rest_to_others() {
+        let share = Share::new(320);
+        let mut greedy = share.open(client("192.0.2.1"));
+        assert!(greedy.grow(160));
+        assert!(!share.open(client("192.0.2.1")).grow(1));
+        let mut other = share.open(client("192.0.2.2"));
+        assert!(other.grow(10));
+        assert!(!other.grow(1));
+        drop(greedy);
+        assert!(other.grow(100));
+        drop(other);
+        assert!(share.used() == 0 && share.lock().by.is_empty());
+    }
+}
