@@ -1,5 +1,5 @@
-//! Streamed bodies: [`Payload`] goes to the instance, [`Body`] to the client. Nothing is buffered;
-//! the slower side sets the pace. A [`Body`] holds the permit and the connection until its last
+//! Streamed bodies: [`Payload`] goes to the instance, [`Body`] to the client. Nothing is buffered
+//! here; the slower side sets the pace. A [`Body`] holds the permit and the connection until its last
 //! byte.
 //!
 //! Knows nothing of routes or retries.
@@ -15,12 +15,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use http_body::{Body as HttpBody, Frame, SizeHint};
 use http_body_util::BodyExt as _;
+use http_body_util::combinators::BoxBody;
 use hyper::body::Incoming;
 use tokio::sync::mpsc;
 use tokio::time::Sleep;
 use tokio_util::sync::WaitForCancellationFutureOwned;
 
 use crate::admission::Permit;
+use crate::connections::ActiveRequest;
 use crate::proxy::headers;
 use crate::proxy::hop::body::PeerBody;
 use crate::proxy::kept_files::FileCopy;
@@ -108,6 +110,7 @@ impl Source {
                 })
             }
             Self::Peer(body) => body.poll_frame(cx),
+            Self::Other(body) => Pin::new(body).poll_frame(cx),
         }
     }
 
@@ -119,6 +122,7 @@ impl Source {
             Self::Incoming(body) => body.is_end_stream(),
             Self::Upload(upload) => upload.is_end(),
             Self::Peer(body) => body.is_over(),
+            Self::Other(body) => body.is_end_stream(),
         }
     }
 
@@ -127,6 +131,7 @@ impl Source {
             Self::Empty => SizeHint::with_exact(0),
             Self::Full(bytes) => SizeHint::with_exact(bytes.len() as u64),
             Self::Incoming(body) => body.size_hint(),
+            Self::Other(body) => body.size_hint(),
             Self::Upload(upload) => upload
                 .body
                 .as_ref()
@@ -159,7 +164,7 @@ enum Source {
     Incoming(Incoming),
     /// Of a client's request.
     Upload(Upload),
-    /// Of a request that a peer forwarded.
+    /// Read by another task: from a peer, or from a buffer.
     Pieces {
         pieces: mpsc::Receiver<Piece>,
         /// Bytes still to come, if the length is known.
@@ -167,6 +172,7 @@ enum Source {
     },
     /// Of a response from a peer.
     Peer(Box<PeerBody>),
+    Other(BoxBody<Bytes, BodyError>),
 }
 
 #[derive(Debug)]
@@ -314,7 +320,8 @@ impl Payload {
             | Source::Incoming(_)
             | Source::Upload(_)
             | Source::Pieces { .. }
-            | Source::Peer(_) => 0,
+            | Source::Peer(_)
+            | Source::Other(_) => 0,
         }
     }
 
@@ -395,7 +402,7 @@ pub struct Body {
     /// Keeps a copy of the body when it is complete.
     copy: Option<Box<FileCopy>>,
     /// Dropped together with the body.
-    guard: Option<Box<dyn Send>>,
+    guard: Option<ActiveRequest>,
     count: Option<Box<dyn ByteCount>>,
 }
 
@@ -434,7 +441,7 @@ impl Body {
 
     /// Keeps `guard` until the body is dropped: after its last byte, or when the client has gone.
     #[must_use]
-    pub fn keep(mut self, guard: Box<dyn Send>) -> Self {
+    pub fn keep(mut self, guard: ActiveRequest) -> Self {
         self.guard = Some(guard);
         self
     }
@@ -447,6 +454,24 @@ impl Body {
     pub(super) fn copied(mut self, copy: FileCopy) -> Self {
         self.copy = Some(Box::new(copy));
         self
+    }
+
+    /// Any other body.
+    pub(crate) fn of(
+        body: impl HttpBody<Data = Bytes, Error = BodyError> + Send + Sync + 'static,
+    ) -> Self {
+        Self {
+            source: Source::Other(body.boxed()),
+            ..Self::default()
+        }
+    }
+
+    /// A body that another task reads; `left` in bytes if it is known.
+    pub(crate) fn pieces(pieces: mpsc::Receiver<Piece>, left: Option<u64>) -> Self {
+        Self {
+            source: Source::Pieces { pieces, left },
+            ..Self::default()
+        }
     }
 
     /// The body of a response from a peer.

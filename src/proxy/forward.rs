@@ -318,7 +318,7 @@ impl Forwarder {
         })?;
         if is_visit {
             let head = carrier.retries.head();
-            let file = || FileRequest::of(head?, &component.name);
+            let file = || Some(FileRequest::of(head?, &component.name)?.through(target));
             response = self.with_kept_files(response, file).await;
             visitor.mark(&mut response, &timing.instance);
         }

@@ -33,6 +33,11 @@ pub const RUN_ID: HeaderName = HeaderName::from_static("maelstrom-run-id");
 /// Identifies one delivery of an event to a job, for whoever waits for its result later.
 pub const DELIVERY_ID: HeaderName = HeaderName::from_static("maelstrom-delivery-id");
 
+/// The addresses of the client and of the proxies on the way.
+pub const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
+/// `https` or `http`, as the client spoke it.
+pub const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
+
 const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
 
 /// The exit code of the job that answers.
@@ -43,8 +48,8 @@ const EXIT_CODE: HeaderName = HeaderName::from_static("maelstrom-exit-code");
 pub struct ExitCode(pub i32);
 
 /// The most headers of one message. hyper's default is 100, and some applications set more cookies
-/// than that. hyper allocates room for all of them for each message.
-pub const FIELDS_MAX: usize = 512;
+/// than that. hyper clears room for all of them for each message, so each one costs a request 20 instructions.
+pub const FIELDS_MAX: usize = 320;
 
 /// The most headers that we add to a request; room for them is reserved once.
 const ADDED: usize = 10;

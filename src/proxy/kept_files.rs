@@ -22,6 +22,7 @@ use super::body::Body;
 use super::headers::{REQUEST_ID, has_token};
 use crate::hash::Hash64;
 use crate::id::ComponentName;
+use crate::router::Target;
 use crate::telemetry;
 use crate::time::Wall;
 
@@ -96,6 +97,14 @@ impl FileRequest {
                 .into_iter()
                 .collect(),
         })
+    }
+
+    /// With its prefix removed, the URL may be that of another source, which has other guards or another port.
+    pub(super) fn through(mut self, target: &Target) -> Self {
+        if let Some(prefix) = &target.strip {
+            self.url = format!("{prefix} {}", self.url);
+        }
+        self
     }
 
     fn accepts(&self, coding: &str) -> bool {

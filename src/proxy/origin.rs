@@ -8,18 +8,18 @@
 use std::fmt::Write as _;
 use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;
+use std::sync::OnceLock;
 
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use ipnet::IpNet;
 
+use super::headers::{FORWARDED_FOR, FORWARDED_PROTO};
 use crate::id::ComponentName;
 use crate::model::Refusal;
 
 /// The component that has sent a request. The node removes this header from all requests of clients.
 const CALLER: HeaderName = HeaderName::from_static("maelstrom-caller");
 
-const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
-const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
 const FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
 const FORWARDED_PORT: HeaderName = HeaderName::from_static("x-forwarded-port");
 
@@ -117,6 +117,22 @@ impl FromStr for TrustedProxies {
 }
 
 impl TrustedProxies {
+    /// The last address on the way of a request to the trusted `proxy` that is no trusted proxy. A client may
+    /// invent earlier ones. One that cannot be read is `0.0.0.0`, so that its client does not pass for the proxy.
+    pub fn client_behind(&self, proxy: IpAddr, headers: &HeaderMap) -> IpAddr {
+        let mut client = proxy;
+        let values = headers.get_all(FORWARDED_FOR).iter().rev();
+        for text in values.flat_map(|value| value.to_str().unwrap_or_default().rsplit(',')) {
+            // Some proxies add the port.
+            let with_port = |_| text.trim().parse().map(|end: SocketAddr| end.ip());
+            client = (text.trim().parse().or_else(with_port)).unwrap_or_else(|_| [0; 4].into());
+            if !self.contains(client) {
+                break;
+            }
+        }
+        client
+    }
+
     /// Whether `address` is trusted. IPv4 addresses mapped into IPv6 count as IPv4.
     pub fn contains(&self, address: IpAddr) -> bool {
         let address = address.to_canonical();
@@ -179,8 +195,18 @@ struct Connection {
     host: HeaderValue,
     /// `for=ADDRESS;proto=SCHEME;host=`
     forwarded: String,
+    /// The headers for the first host that the client has named. It hardly ever names another one.
+    first_host: OnceLock<ForHost>,
     scheme: Scheme,
     is_trusted: bool,
+}
+
+/// The forwarding headers that depend on the host.
+#[derive(Debug, Clone)]
+struct ForHost {
+    host: HeaderValue,
+    port: HeaderValue,
+    forwarded: Option<HeaderValue>,
 }
 
 impl Origin {
@@ -198,6 +224,7 @@ impl Origin {
                 .unwrap_or(HeaderValue::from_static("unknown")),
             host: ends.local_host(),
             forwarded: format!("for={node};proto={};host=", ends.scheme.name()),
+            first_host: OnceLock::new(),
             scheme: ends.scheme,
             is_trusted,
         }))
@@ -213,14 +240,6 @@ impl Origin {
                 .unwrap_or(HeaderValue::from_static("unknown")),
             host: ends.local_host(),
         })
-    }
-
-    /// The address of the other end of a client's connection.
-    pub fn address(&self) -> Option<IpAddr> {
-        match &self.0 {
-            Kind::Connection(connection) => connection.address.to_str().ok()?.parse().ok(),
-            Kind::Call { .. } | Kind::Internal(_) => None,
-        }
     }
 
     pub(super) fn is_call(&self) -> bool {
@@ -288,19 +307,32 @@ impl Connection {
             FORWARDED_PROTO,
             HeaderValue::from_static(self.scheme.name()),
         );
+        let host = host.unwrap_or(&self.host);
+        let first = self.first_host.get_or_init(|| self.for_host(host));
+        let values = if first.host == host {
+            first.clone()
+        } else {
+            self.for_host(host)
+        };
+        headers.insert(FORWARDED_PORT, values.port);
+        if let Some(forwarded) = values.forwarded {
+            headers.insert(header::FORWARDED, forwarded);
+        }
+        headers.insert(FORWARDED_HOST, values.host);
+    }
+
+    fn for_host(&self, host: &HeaderValue) -> ForHost {
         // The port that the client used. The local port differs behind `docker run -p 80:8008` or a
         // load balancer.
         let default = match self.scheme {
             Scheme::Http => 80,
             Scheme::Https => 443,
         };
-        let port = host.and_then(port_of).unwrap_or(default);
-        headers.insert(FORWARDED_PORT, HeaderValue::from(port));
-        if let Some(host) = host {
-            if let Some(forwarded) = forwarded(&self.forwarded, host) {
-                headers.insert(header::FORWARDED, forwarded);
-            }
-            headers.insert(FORWARDED_HOST, host.clone());
+        ForHost {
+            // A copy, because the original keeps the read buffer of the connection.
+            host: HeaderValue::from_bytes(host.as_bytes()).unwrap_or_else(|_| host.clone()),
+            port: port_of(host).unwrap_or(default).into(),
+            forwarded: forwarded(&self.forwarded, host),
         }
     }
 
@@ -446,6 +478,19 @@ mod tests {
         }
         let refused = "10.0.0.0/8,all".parse::<TrustedProxies>();
         assert!(refused.is_err_and(|error| error.problem.contains("\"all\"")));
+    }
+
+    #[test]
+    fn a_client_behind_a_trusted_proxy_cannot_forge_its_address() {
+        for (way, client) in [
+            ("6.6.6.6, 192.0.2.7, 127.0.0.2", "192.0.2.7"),
+            ("6.6.6.6, 192.0.2.7:4711", "192.0.2.7"),
+            ("6.6.6.6, unknown", "0.0.0.0"),
+        ] {
+            let headers = HeaderMap::from_iter([(FORWARDED_FOR, HeaderValue::from_static(way))]);
+            let found = TrustedProxies::default().client_behind([127, 0, 0, 1].into(), &headers);
+            assert_eq!(found.to_string(), client, "{way}");
+        }
     }
 
     fn marked(

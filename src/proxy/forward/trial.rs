@@ -14,14 +14,13 @@ use crate::hash::hash64;
 use crate::metrics::{Class, Meter, Sender};
 use crate::proxy::body::Payload;
 use crate::proxy::deliver::Delivery;
-use crate::proxy::headers::{self, EVENT, RUN_ID};
+use crate::proxy::headers::{self, EVENT, FORWARDED_FOR, RUN_ID};
 
 /// How long the visitor waits for the standby at most, also after the deadline. An error is there already.
 const STANDBY_TIMEOUT: Duration = Duration::from_secs(10);
 
 const MESSAGE_ID: HeaderName = HeaderName::from_static("maelstrom-message-id");
 const CALLER: HeaderName = HeaderName::from_static("maelstrom-caller");
-const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 
 /// Who has sent a request. `None` for one by hand or by an SDK, whose errors are the sender's matter.
 pub(super) fn sender(
