@@ -99,6 +99,8 @@ pub struct Component {
     pub affinity: Affinity,
     /// The format of the access log; `None` if there is none.
     pub access_log: Option<AccessLog>,
+    /// Whether the node takes the bodies of slow clients, so that they keep no instance busy.
+    pub buffer: bool,
     /// Whether each node that may run it has one instance, or runs it once if it is a job.
     pub is_global: bool,
     /// Instances that are kept even when idle.

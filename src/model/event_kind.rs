@@ -31,7 +31,7 @@ pub enum EventKind {
     /// A start or an event source failed (a run of a schedule, reading a queue), or a node cannot
     /// find its cluster.
     Failed,
-    /// A request was refused, because it is larger than its component allows.
+    /// A request was refused, because it is larger than its component allows, or a limit has met a client.
     Refused,
     /// A definition or a setting was created or changed.
     Put,

@@ -397,6 +397,17 @@ impl<'a> Field<'a> {
         self.parsed(e, |text| choose(text, &[("true", true), ("false", false)]))
     }
 
+    /// A flag that may also be written as `on` or `off`.
+    pub(in crate::model) fn switch(&self, e: &mut Errors) -> Option<bool> {
+        let words = [
+            ("on", true),
+            ("off", false),
+            ("true", true),
+            ("false", false),
+        ];
+        self.parsed(e, |text| choose(text, &words))
+    }
+
     pub(in crate::model) fn choice<T: Choice>(&self, e: &mut Errors) -> Option<T> {
         self.parsed(e, |text| choose(text, T::ALL))
     }

@@ -14,6 +14,7 @@ use crate::model::invalid::{Invalid, Refusal};
 use crate::model::reader::{self, Errors, Object};
 
 mod cron;
+mod guards;
 mod http;
 mod once;
 mod queue;
@@ -24,6 +25,7 @@ mod tcp;
 mod tests;
 
 pub use cron::{Cron, Delivery, Gap, Missed, Overlap, Repeat};
+pub use guards::{Guards, Rate};
 pub use http::Http;
 pub use once::Once;
 pub use request::Request;

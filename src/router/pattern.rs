@@ -60,6 +60,35 @@ pub fn strip<'p>(prefix: &str, path: &'p str) -> &'p str {
     }
 }
 
+/// The ways in which lenient servers read a path: decoded, in lower case, with `\` as `/`, and without
+/// `;parameters`, empty segments and `.`. Some remove the parameters before they decode, and some after.
+pub fn plain_paths(path: &str) -> [String; 2] {
+    let without_parameters = |path: &str| {
+        let segments = path
+            .split(['/', '\\'])
+            .filter_map(|one| one.split(';').next());
+        String::from_iter(
+            segments
+                .filter(|one| !["", "."].contains(one))
+                .flat_map(|one| ["/", one]),
+        )
+    };
+    [path, &without_parameters(path)].map(|path| without_parameters(&decoded(path).to_lowercase()))
+}
+
+fn decoded(path: &str) -> String {
+    let mut parts = path.split('%');
+    let mut bytes = Vec::from(parts.next().unwrap_or_default());
+    for part in parts {
+        let byte = part
+            .get(..2)
+            .and_then(|hex| u8::from_str_radix(hex, 16).ok());
+        bytes.push(byte.unwrap_or(b'%'));
+        bytes.extend(part[if byte.is_some() { 2 } else { 0 }..].bytes());
+    }
+    String::from_utf8_lossy(&bytes).into_owned()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -5,13 +5,13 @@
 //! touches a few cache lines whatever the size of the table. Knows nothing of how sources are
 //! stored or changed.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use crate::endpoints::EndpointSet;
 use crate::id::{ComponentName, SourceName};
 use crate::model::Component;
-use crate::model::source::{Http, Source, Trigger};
+use crate::model::source::{Guards, Http, Source, Trigger};
 use crate::router::pattern::{self, HOST_MAX};
 
 #[derive(Debug)]
@@ -26,6 +26,8 @@ pub struct Target {
     pub strip: Option<String>,
     /// The port of the instances; `None` for their main port.
     pub port: Option<u16>,
+    /// `None` if the source has none.
+    pub guards: Option<Box<Guards>>,
 }
 
 /// Two enabled sources claim the same host and path. Both were accepted (at the same time, on
@@ -52,6 +54,8 @@ pub struct Table {
     /// lookup.
     wild_labels: usize,
     shadowed: Vec<Shadowed>,
+    /// The prefixes of the routes with guards: as written, and plain.
+    guarded_paths: BTreeSet<(String, String)>,
 }
 
 /// The key of a host while the table is built. The order matters: kind, then text.
@@ -132,6 +136,7 @@ impl Table {
                 live,
                 strip: (http.strip_prefix && !prefix.is_empty()).then(|| prefix.to_owned()),
                 port: http.port.map(u16::from),
+                guards: (http.guards != Guards::default()).then(|| Box::new(http.guards.clone())),
             };
             let key = (host, prefix);
             match routes.get_mut(&key) {
@@ -178,6 +183,10 @@ impl Table {
             if prefix.is_empty() {
                 host.root = Some(target);
                 continue;
+            }
+            if target.guards.is_some() {
+                let [plain, _] = pattern::plain_paths(prefix);
+                table.guarded_paths.insert((prefix.to_owned(), plain));
             }
             host.depth = host
                 .depth
@@ -233,6 +242,33 @@ impl Table {
             }
         }
         self.any.and_then(|at| self.longest_prefix(at, path))
+    }
+
+    /// The other targets with guards that a request would reach if its path were spelled as a component may read
+    /// it. Their guards apply too, or `//admin` and `/%61dmin` would pass those of `/admin`. A prefix that covers
+    /// the path as it is has lost against a longer one, and does not count.
+    pub fn guarded_alike(&self, host: &str, path: &str) -> Vec<Arc<Target>> {
+        if self.guarded_paths.is_empty() {
+            return Vec::new();
+        }
+        let spellings = pattern::plain_paths(path);
+        let alike = self.guarded_paths.iter().filter(|(prefix, plain)| {
+            !pattern::covers(prefix, path)
+                && spellings.iter().any(|one| pattern::covers(plain, one))
+        });
+        let own = self.lookup(host, path);
+        let targets = alike.filter_map(|(prefix, _)| self.lookup(host, prefix));
+        let is_other = |target: &&Arc<Target>| own.is_none_or(|own| !Arc::ptr_eq(own, target));
+        // A route for all paths of this host has no part in the guarded prefix of another host.
+        let is_root = |target: &Arc<Target>| {
+            self.lookup(host, "/")
+                .is_some_and(|root| Arc::ptr_eq(root, target))
+        };
+        targets
+            .filter(is_other)
+            .filter(|one| one.guards.is_some() && !is_root(one))
+            .cloned()
+            .collect()
     }
 
     /// The sources that do not serve because another one has the same host and path, sorted by
@@ -449,6 +485,7 @@ mod tests {
             component: "api".parse().expect("a name"),
             enabled: true,
             trigger: Trigger::Http(Http {
+                guards: Guards::default(),
                 port: None,
                 host: host.map(str::to_owned),
                 path: path.to_owned(),

@@ -18,6 +18,7 @@ use crate::admission::{Destination, Permit, PermitRequest};
 use crate::endpoints::EndpointSet;
 use crate::failure::{Failure, Phase};
 use crate::id::{ComponentName, SourceName};
+use crate::model::cfg::CfgName;
 use crate::model::component::Kind;
 use crate::model::source::Trigger;
 use crate::model::{self, Component, Source};
@@ -42,6 +43,10 @@ pub trait Components: fmt::Debug + Send + Sync + 'static {
 
     /// A host under which clients reach the component.
     fn host(&self, name: &ComponentName) -> Option<String>;
+
+    /// The value of a setting: that of the component, or else the global one. `None` if there is none
+    /// that this node can read.
+    fn setting(&self, component: &ComponentName, name: &CfgName) -> Option<Vec<u8>>;
 }
 
 /// An event that this node creates.
@@ -424,6 +429,7 @@ impl EventSender {
             event_headers.insert(DELIVERY_ID, id);
         }
         let target = Target {
+            guards: None,
             source: Some(source),
             component: component.clone(),
             live,

@@ -1,31 +1,43 @@
 //! The HTTP listener: accepts connections, looks up the route of each request and hands it to the
 //! proxy.
 //!
-//! HTTP/1.0, HTTP/1.1 and HTTP/2 without TLS (prior knowledge) share one port. `GET
+//! HTTP/1.0, HTTP/1.1 and HTTP/2 share one port, and with TLS another one. `GET
 //! /.well-known/maelstrom/health` is answered here on any host, before the routes are consulted, so
 //! that a load balancer's health check starts no instance: 200, or 503 once the node is draining.
 //! Knows nothing of instances; [`super::respond`] turns failures into responses.
 
 mod access;
+mod buffers;
 mod connection;
+mod guards;
 mod request;
+mod spool;
 mod stream;
+mod tls;
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
+use futures_util::future::join_all;
+use http::Response;
 use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
 
-use crate::connections::{self, Connections, Limits};
+use crate::connections::{self, Client, Connections, Limits, Seat, Seats, Usage};
+use crate::failure::Failure;
 use crate::id::ComponentName;
-use crate::proxy::{Ends, Forwarder, Scheme, TrustedProxies};
+use crate::proxy::{Body, Ends, Forwarder, Scheme, TrustedProxies};
 use crate::router::{Table, Target};
 use crate::source::event_sender::Components;
 use crate::source::log_sink::LogSink;
+use crate::source::respond::{self, ErrorFormat};
+use buffers::Buffers;
+use guards::Rates;
 pub use stream::Stream;
+pub use tls::{CHALLENGE, Keys, Tls};
 
 /// The path of the health check, which the node itself answers.
 pub const HEALTH: &str = "/.well-known/maelstrom/health";
@@ -37,12 +49,18 @@ const BACKLOG_MAX: usize = 4096;
 /// Settings of the listener. Each default is explained.
 #[derive(Debug, Clone)]
 pub struct Options {
-    /// The most open connections; more wait in the system's backlog. An idle connection takes about
+    /// The most open connections; another one takes the place of an idle one. An idle connection takes about
     /// 20 KiB, so this is 200 MiB.
     pub connections: usize,
     /// From the first to the last byte of a request's head. A head is one packet or a few; 10 s is
     /// for the worst of links.
     pub head_timeout: Duration,
+    /// Between two reads of a body that is buffered, as `client_body_timeout` in nginx.
+    pub body_timeout: Duration,
+    /// Where bodies are buffered; by default in the folder for temporary files.
+    pub buffer_folder: Option<Arc<Path>>,
+    /// The most bytes there.
+    pub buffer_max: u64,
     /// How long a connection may be idle. Longer than the usual 60 s of a load balancer in front:
     /// the side that closes first may cut off a request.
     pub idle_timeout: Duration,
@@ -63,8 +81,12 @@ pub struct Options {
     /// Whether connections of trusted proxies may begin with a PROXY protocol header, version 1 or
     /// 2.
     pub proxy_protocol: bool,
-    /// Takes the lines of components that have an access log.
+    /// Takes the lines of access logs, and the reasons of failures and limits.
     pub logs: Option<Arc<dyn LogSink>>,
+    /// Has the settings with the logins of sources.
+    pub settings: Option<Arc<dyn Components>>,
+    /// For [`Port::Https`].
+    pub tls: Option<Arc<Tls>>,
 }
 
 impl Default for Options {
@@ -72,6 +94,9 @@ impl Default for Options {
         Self {
             connections: 10_000,
             head_timeout: Duration::from_secs(10),
+            body_timeout: Duration::from_secs(60),
+            buffer_folder: None,
+            buffer_max: 4 << 30,
             idle_timeout: Duration::from_secs(75),
             head_max: 64 * 1024,
             streams: 200,
@@ -80,8 +105,19 @@ impl Default for Options {
             trusted_proxies: TrustedProxies::default(),
             proxy_protocol: false,
             logs: None,
+            settings: None,
+            tls: None,
         }
     }
+}
+
+/// What a listening socket is for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Port {
+    Http,
+    Https,
+    /// As `Http`, but hosts that have a certificate are redirected to https.
+    Redirect,
 }
 
 /// A running listener.
@@ -95,7 +131,7 @@ pub struct HttpSource {
 impl HttpSource {
     /// Serves until `shutdown`, then drains.
     pub fn serve(
-        listener: TcpListener,
+        listeners: Vec<(Port, TcpListener)>,
         table: Arc<ArcSwap<Table>>,
         forwarder: Arc<Forwarder>,
         options: Options,
@@ -103,18 +139,23 @@ impl HttpSource {
     ) -> Self {
         let limits = Limits {
             name: "HTTP listener",
-            connections: options.connections,
+            connections: Seats::room(options.connections),
             linger: options.linger,
             drain: options.drain,
         };
         let connections = Connections::new(limits, shutdown);
         let shared = Arc::new(Server {
             routes: Routes::Table(table),
+            edge: Some(Edge {
+                seats: Seats::new(options.connections),
+                buffers: Buffers::new(&options),
+                rates: Rates::default(),
+            }),
             forwarder,
             options,
             connections: Arc::clone(&connections),
         });
-        let server = connections::Server::spawn(connections, run(Arc::clone(&shared), listener));
+        let server = connections::Server::spawn(connections, run(Arc::clone(&shared), listeners));
         Self { shared, server }
     }
 
@@ -122,7 +163,7 @@ impl HttpSource {
     /// the caller limits how many there are.
     pub fn serve_stream(&self, stream: impl Stream, ends: Ends) {
         let server = Arc::clone(&self.shared);
-        let connection = async move { connection::serve(&server, stream, ends).await };
+        let connection = async move { connection::serve(&server, stream, ends, Port::Http).await };
         self.shared.connections.serve(connection);
     }
 }
@@ -148,11 +189,12 @@ impl Call {
     ) {
         let server = Arc::new(Server {
             routes: Routes::Call(self),
+            edge: None,
             forwarder,
             options,
             connections,
         });
-        connection::serve(&server, stream, ends).await;
+        connection::serve(&server, stream, ends, Port::Http).await;
     }
 }
 
@@ -173,7 +215,16 @@ impl Routes {
                 strip: None,
                 port: None,
                 source: None,
+                guards: None,
             })),
+        }
+    }
+
+    /// As [`Table::guarded_alike`].
+    fn guarded_alike(&self, host: &str, path: &str) -> Vec<Arc<Target>> {
+        match self {
+            Self::Table(table) => table.load().guarded_alike(host, path),
+            Self::Call(_) => Vec::new(),
         }
     }
 }
@@ -181,38 +232,102 @@ impl Routes {
 #[derive(Debug)]
 struct Server {
     routes: Routes,
+    /// `None` for the calls of a component, which pass as on a Docker network.
+    edge: Option<Edge>,
     forwarder: Arc<Forwarder>,
     options: Options,
     connections: Arc<Connections>,
 }
 
-async fn run(server: Arc<Server>, listener: TcpListener) {
-    let serve = |(stream, client)| serve_tcp(Arc::clone(&server), stream, client);
+/// What keeps the clients from outside from harming each other.
+#[derive(Debug)]
+struct Edge {
+    seats: Arc<Seats>,
+    buffers: Buffers,
+    rates: Rates,
+}
+
+impl Server {
+    fn seat(&self, address: IpAddr, usage: &Arc<Usage>) -> Option<Seat> {
+        let is_proxy = self.options.trusted_proxies.contains(address);
+        let seat = self
+            .edge
+            .as_ref()?
+            .seats
+            .take(address.into(), is_proxy, usage);
+        if let Some(client) = seat.displaced {
+            self.limited(client, "has the most connections, and the node is at its limit; its idlest ones are closed");
+        }
+        Some(seat)
+    }
+
+    fn limited(&self, client: Client, what: &'static str) {
+        if let Some(logs) = &self.options.logs {
+            logs.limited(client, what);
+        }
+    }
+
+    /// The reason may name paths, settings and nodes. So a client from outside gets only an ID for it.
+    #[cold]
+    fn failed(&self, failure: &Failure, format: &ErrorFormat) -> Response<Body> {
+        tracing::debug!(%failure, "a request failed before a component answered it");
+        let logs = self.options.logs.as_ref();
+        respond::failed(failure, format, |component, reason| {
+            match (&self.edge, logs) {
+                (None, _) => respond::Shown::Reason(reason),
+                (Some(_), logs) => {
+                    respond::Shown::Id(logs.and_then(|logs| logs.failed(component, reason)))
+                }
+            }
+        })
+    }
+}
+
+async fn run(server: Arc<Server>, listeners: Vec<(Port, TcpListener)>) {
+    let connections = &server.connections;
+    let accepting = listeners
+        .into_iter()
+        .map(|(port, listener)| accept(&server, port, listener));
+    let served = async {
+        join_all(accepting).await;
+        if !connections.drain(server.forwarder.tunnels_ended()).await {
+            server.forwarder.close_tunnels();
+        }
+    };
+    let Some(edge) = &server.edge else { return };
+    tokio::select! {
+        () = served => {}
+        () = edge.buffers.run() => {}
+    }
+}
+
+async fn accept(server: &Arc<Server>, port: Port, listener: TcpListener) {
+    let serve = |(stream, client)| serve_tcp(Arc::clone(server), stream, client, port);
     let connections = &server.connections;
     connections.accept(|| listener.accept(), serve).await;
-    if connections.has_successor() {
-        // Otherwise this process would hold the port while it drains.
-        drop(listener);
-    } else {
-        // The system has already accepted these for us, and would reset them.
+    // A successor accepts the others. Without one, the system has accepted them for us and would reset them.
+    if !connections.has_successor() {
         for accepted in backlog(listener) {
             connections.serve(serve(accepted));
         }
     }
-    if !connections.drain(server.forwarder.tunnels_ended()).await {
-        server.forwarder.close_tunnels();
-    }
 }
 
-async fn serve_tcp(server: Arc<Server>, stream: TcpStream, client: SocketAddr) {
+async fn serve_tcp(server: Arc<Server>, stream: TcpStream, client: SocketAddr, port: Port) {
     if let (Ok(local), Ok(())) = (stream.local_addr(), stream.set_nodelay(true)) {
         watch(&stream);
+        // A socket on `[::]` gives IPv4 addresses in the form of IPv6.
+        let plain = |end: SocketAddr| SocketAddr::new(end.ip().to_canonical(), end.port());
         let ends = Ends {
-            client,
-            local,
-            scheme: Scheme::Http,
+            client: plain(client),
+            local: plain(local),
+            scheme: if port == Port::Https {
+                Scheme::Https
+            } else {
+                Scheme::Http
+            },
         };
-        connection::serve(&server, stream, ends).await;
+        connection::serve(&server, stream, ends, port).await;
     }
 }
 

@@ -1,10 +1,12 @@
-//! Where event sources write their lines: those of the access log, and one for each run.
+//! Where event sources write their lines: those of the access log, one for each run, and why requests
+//! failed or were limited.
 //!
 //! Knows nothing of files.
 
 use std::fmt;
 use std::time::Duration;
 
+use crate::connections::Client;
 use crate::id::{ComponentName, InstanceId};
 use crate::time::{Now, Wall};
 
@@ -14,6 +16,13 @@ pub trait LogSink: fmt::Debug + Send + Sync + 'static {
 
     /// Adds a line to the access log of a component.
     fn access(&self, component: &ComponentName, at: Wall, line: String);
+
+    /// Logs why a request failed, and returns the ID under which the line is found. `None` if too many
+    /// have failed just now.
+    fn failed(&self, component: &ComponentName, reason: String) -> Option<String>;
+
+    /// Tells operators that a limit has met a client. `what` continues a sentence that begins with the client.
+    fn limited(&self, client: Client, what: &'static str);
 
     /// Notes that an instance has just finished a run, so that the lines of the run can be found.
     fn run(&self, id: &str, instance: &InstanceId, took: Duration);

@@ -13,13 +13,14 @@ use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use serde::Serialize;
 
 use crate::failure::{Failure, Phase};
+use crate::id::ComponentName;
 use crate::proxy::{Body, headers};
 
 /// When to retry if there is no memory. Not too soon, since each attempt asks all nodes again; soon
 /// enough for a page that reloads by itself.
 const NO_ROOM: Duration = Duration::from_secs(5);
 
-/// Why a request was rejected before its route was looked up.
+/// Why a request was rejected before an instance was asked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
     /// It is ambiguous where the request ends.
@@ -40,6 +41,32 @@ pub enum Refusal {
     /// This is no forward proxy.
     #[error("CONNECT is not supported")]
     Connect,
+    /// The source does not allow the client's network.
+    #[error("this address is not allowed here")]
+    Forbidden,
+    /// With the value of `WWW-Authenticate`.
+    #[error("a valid login is required")]
+    Login(&'static str),
+    /// With the time until the client may try again.
+    #[error("too many requests; try again later")]
+    TooMany(Duration),
+    /// The source was on hold for the whole request timeout.
+    #[error("the service is being changed; try again later")]
+    Held,
+    #[error("the request body did not arrive in time")]
+    BodyTimeout,
+    #[error("the request body is incomplete or invalid")]
+    BrokenBody,
+    #[error("the request body is larger than {0} bytes, the max_body of its component")]
+    BodyTooLarge(u64),
+}
+
+/// What a client learns of the reason for a failure.
+#[derive(Debug)]
+pub enum Shown {
+    Reason(String),
+    /// What `maelctl explain` takes, if the reason was logged.
+    Id(Option<String>),
 }
 
 impl Refusal {
@@ -48,6 +75,13 @@ impl Refusal {
             Self::TwoLengths | Self::Host | Self::Path => (StatusCode::BAD_REQUEST, "bad_request"),
             Self::Coding => (StatusCode::NOT_IMPLEMENTED, "not_implemented"),
             Self::Connect => (StatusCode::METHOD_NOT_ALLOWED, "method_not_allowed"),
+            Self::Forbidden => (StatusCode::FORBIDDEN, "forbidden"),
+            Self::Login(_) => (StatusCode::UNAUTHORIZED, "unauthorized"),
+            Self::TooMany(_) => (StatusCode::TOO_MANY_REQUESTS, "too_many_requests"),
+            Self::Held => (StatusCode::SERVICE_UNAVAILABLE, "held"),
+            Self::BodyTimeout => (StatusCode::REQUEST_TIMEOUT, "body_timeout"),
+            Self::BrokenBody => (StatusCode::BAD_REQUEST, "broken_body"),
+            Self::BodyTooLarge(_) => (StatusCode::PAYLOAD_TOO_LARGE, "body_too_large"),
         }
     }
 }
@@ -69,6 +103,11 @@ impl ErrorFormat {
         }
     }
 
+    /// Whether the request is a gRPC call.
+    pub fn is_grpc(&self) -> bool {
+        self.grpc
+    }
+
     /// Text for clients that accept some kind of text and not JSON, as browsers do.
     fn wants_text(&self) -> bool {
         let accept = self
@@ -88,10 +127,17 @@ struct Problem<'a> {
     phase: Option<Phase>,
     #[serde(skip_serializing_if = "Option::is_none")]
     component: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    id: Option<String>,
 }
 
-/// The response to a request that failed.
-pub fn failed(failure: &Failure, format: &ErrorFormat) -> Response<Body> {
+/// The response to a request that failed. `show` gets the component and the reason, if that is not the
+/// client's own business.
+pub fn failed(
+    failure: &Failure,
+    format: &ErrorFormat,
+    show: impl FnOnce(&ComponentName, String) -> Shown,
+) -> Response<Body> {
     use Failure as F;
     let (status, code, phase, component) = match failure {
         F::NoRoute => (StatusCode::NOT_FOUND, "no_route", None, None),
@@ -161,33 +207,68 @@ pub fn failed(failure: &Failure, format: &ErrorFormat) -> Response<Body> {
         | F::Stopped(_)
         | F::Ended(_) => None,
     };
+    let (error, id) = words(failure, component, show);
+    let problem = Problem {
+        error,
+        code,
+        phase,
+        component: component.map(|name| name.as_str()),
+        id,
+    };
+    let mut response = build(status, &problem, format);
+    if let Some(after) = retry_after {
+        set_retry_after(&mut response, after);
+    }
+    response
+}
+
+/// The text for the client, and the ID of the reason if the text leaves that out.
+fn words(
+    failure: &Failure,
+    component: Option<&ComponentName>,
+    show: impl FnOnce(&ComponentName, String) -> Shown,
+) -> (String, Option<String>) {
+    use Failure as F;
+    let general = match failure {
+        F::NoRoute => {
+            return (
+                "no event source matches this host and path".to_owned(),
+                None,
+            );
+        }
+        F::Draining | F::BodyTooLarge { .. } | F::BrokenBody(_) => {
+            return (failure.to_string(), None);
+        }
+        F::NoComponent(_) => "the service does not exist",
+        F::QueueFull { .. } | F::NoRoom { .. } | F::Nowhere { .. } => {
+            "the service has no capacity; try again later"
+        }
+        F::Deadline { .. } => "the service did not answer in time",
+        F::NotStarted { .. } => "the service could not be started",
+        F::Stopped(_) => "the service is stopped",
+        F::Upstream { .. } | F::NodeLost { .. } | F::Ended(_) => {
+            "the service failed while it had the request"
+        }
+    };
     // The instance's output is left out: only its owners may read it, since it may contain
     // passwords.
-    let mut error = failure.to_string();
+    let mut reason = failure.to_string();
     if let F::NotStarted { component, log, .. } = failure
         && !log.is_empty()
     {
-        error.push_str(&format!("; `maelctl logs {component}` shows its output"));
+        reason.push_str(&format!("; `maelctl logs {component}` shows its output"));
     }
-    let component = component.map(|name| name.as_str());
-    let mut response = build(
-        status,
-        &Problem {
-            error,
-            code,
-            phase,
-            component,
-        },
-        format,
-    );
-    if let Some(after) = retry_after {
-        // Whole seconds and never 0, which would make clients retry in a loop.
-        let seconds = after.as_secs() + u64::from(after.subsec_nanos() > 0);
-        response
-            .headers_mut()
-            .insert(header::RETRY_AFTER, HeaderValue::from(seconds.max(1)));
+    match component.map(|component| show(component, reason)) {
+        Some(Shown::Reason(reason)) => (reason, None),
+        Some(Shown::Id(Some(id))) => (format!("{general} (error ID {id})"), Some(id)),
+        Some(Shown::Id(None)) | None => (general.to_owned(), None),
     }
-    response
+}
+
+/// Whole seconds and never 0, which would make clients retry in a loop.
+fn set_retry_after(response: &mut Response<Body>, after: Duration) {
+    let seconds = after.as_secs() + u64::from(after.subsec_nanos() > 0);
+    (response.headers_mut()).insert(header::RETRY_AFTER, HeaderValue::from(seconds.max(1)));
 }
 
 /// The response to a request that is rejected. With `close` an HTTP/1 connection ends after it,
@@ -200,8 +281,14 @@ pub fn refused(refusal: Refusal, format: &ErrorFormat, close: bool) -> Response<
         code,
         phase: None,
         component: None,
+        id: None,
     };
     let mut response = build(status, &problem, format);
+    if let Refusal::Login(scheme) = refusal {
+        (response.headers_mut()).insert(header::WWW_AUTHENTICATE, HeaderValue::from_static(scheme));
+    } else if let Refusal::TooMany(after) = refusal {
+        set_retry_after(&mut response, after);
+    }
     if close {
         response
             .headers_mut()
@@ -222,6 +309,18 @@ pub fn health(draining: bool) -> Response<Body> {
         "text/plain; charset=utf-8",
         Bytes::from_static(text.as_bytes()),
     )
+}
+
+/// A text of the node itself, with status 200.
+pub fn text(text: String) -> Response<Body> {
+    plain(StatusCode::OK, "text/plain", text.into())
+}
+
+/// A redirect for which clients keep the method and the body. `None` if the URL is no header value.
+pub fn redirect(url: &str) -> Option<Response<Body>> {
+    let mut response = plain(StatusCode::PERMANENT_REDIRECT, "text/plain", Bytes::new());
+    (response.headers_mut()).insert(header::LOCATION, HeaderValue::try_from(url).ok()?);
+    Some(response)
 }
 
 fn build(status: StatusCode, problem: &Problem<'_>, format: &ErrorFormat) -> Response<Body> {
@@ -247,7 +346,9 @@ fn grpc(status: StatusCode, message: &str) -> Response<Body> {
     let code = match status {
         StatusCode::NOT_FOUND => 12,
         StatusCode::GATEWAY_TIMEOUT => 4,
-        StatusCode::PAYLOAD_TOO_LARGE => 8,
+        StatusCode::PAYLOAD_TOO_LARGE | StatusCode::TOO_MANY_REQUESTS => 8,
+        StatusCode::FORBIDDEN => 7,
+        StatusCode::UNAUTHORIZED => 16,
         StatusCode::BAD_REQUEST | StatusCode::METHOD_NOT_ALLOWED => 13,
         _ => 14,
     };
@@ -280,6 +381,10 @@ fn plain(status: StatusCode, kind: &'static str, body: Bytes) -> Response<Body> 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn failed(failure: &Failure, format: &ErrorFormat) -> Response<Body> {
+        super::failed(failure, format, |_, reason| Shown::Reason(reason))
+    }
 
     fn format(accept: &'static str) -> ErrorFormat {
         ErrorFormat {

@@ -141,13 +141,14 @@ fields! { Component(name: ComponentName, workload: Workload, image_volumes: Vec<
     // bursts fit. A waiting event takes a few KiB, so a full queue takes some tens of MiB, and the
     // longest one 10 GB, more than a node should risk.
     queue_limit: live "queue" whole(0..=1_000_000) = 4_096,
-    // Bodies are streamed, so this protects the instance and not the node. It is twice Cloud Run's
+    // This protects the instance; the node has bounds of its own. It is twice Cloud Run's
     // 32 MiB, which covers forms and photographs; for uploads there is `unlimited`. A function holds
     // a whole event in memory and never got more than 6 MiB on AWS.
     max_body: live "max_body" unless("unlimited", |field, e| field.bytes(e, 0..=u64::MAX >> 1))
         = Some(if kind == Kind::Function { 6 << 20 } else { 64 << 20 })
         => max_body.map_or_else(|| "unlimited".into(), |most| most.written()),
     access_log: live "access_log" choice(),
+    buffer: live "buffer" switch() = true,
     before: live "before" parsed(values::component_name),
     restart_order: live "restart" choice()
         = usual_order(

@@ -7,7 +7,7 @@ use std::num::NonZeroU16;
 use crate::model::address;
 use crate::model::fields::fields;
 use crate::model::reader::{Errors, Object};
-use crate::model::source::Section;
+use crate::model::source::{Guards, Section};
 
 /// Requests to a host and path prefix. At least one of the two is given.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -21,6 +21,7 @@ pub struct Http {
     pub strip_prefix: bool,
     /// The port of the component that gets the requests; `None` for its main port.
     pub port: Option<NonZeroU16>,
+    pub guards: Guards,
 }
 
 fields! { Http {
@@ -30,6 +31,7 @@ fields! { Http {
         = (if host.is_some() { "/" } else { "" }).to_owned(),
     strip_prefix: "strip_prefix" flag() = false,
     port: "port" whole(1..=65_535),
+    ..guards: Guards,
 }}
 
 impl Section for Http {

@@ -31,7 +31,8 @@ fn each_kind_gets_its_defaults() {
     assert_eq!(
         good(json!({"component": "api", "http": {"host": "API.example.com"}})).with_defaults(),
         json!({"component": "api", "enabled": true,
-            "http": {"host": "api.example.com", "path": "/", "strip_prefix": false, "port": null}})
+            "http": {"host": "api.example.com", "path": "/", "strip_prefix": false, "port": null, "allow": [],
+                "basic_auth": null, "bearer_auth": null, "rate": null, "hold": false, "hsts": null}})
     );
     assert_eq!(
         good(json!({"component": "api", "enabled": false, "cron": {"schedule": "0  8 * * mon", "path": "/run?x=1"}}))

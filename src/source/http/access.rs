@@ -7,7 +7,7 @@ use std::fmt::Write as _;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use http::{HeaderMap, HeaderValue, Method, Request, Response, Version, header};
+use http::{HeaderValue, Method, Request, Response, Version, header};
 use jiff::Timestamp;
 use serde_json::json;
 
@@ -15,7 +15,7 @@ use super::Options;
 use crate::id::ComponentName;
 use crate::model::component::AccessLog;
 use crate::proxy::headers::REQUEST_ID;
-use crate::proxy::{Body, ByteCount, Origin, Payload, TrustedProxies};
+use crate::proxy::{Body, ByteCount, Payload};
 use crate::source::log_sink::LogSink;
 use crate::time::Now;
 
@@ -53,7 +53,7 @@ impl Access {
     pub(super) fn begin(
         options: &Options,
         (component, format): (&ComponentName, AccessLog),
-        origin: &Origin,
+        client: Option<IpAddr>,
         request: &Request<Payload>,
         host: &str,
     ) -> Option<Box<Self>> {
@@ -67,9 +67,7 @@ impl Access {
             sink,
             format,
             component: component.clone(),
-            client: origin
-                .address()
-                .map(|peer| client(peer, headers, &options.trusted_proxies)),
+            client,
             method: request.method().clone(),
             version: request.version(),
             host: escaped(host.as_bytes(), HEADER_MAX),
@@ -144,19 +142,6 @@ impl Drop for Access {
     }
 }
 
-/// The last address on the way of a request that is no trusted proxy. A client may invent earlier ones.
-fn client(peer: IpAddr, headers: &HeaderMap, trusted: &TrustedProxies) -> IpAddr {
-    let values = headers.get_all("x-forwarded-for").iter().rev();
-    let mut earlier = values.flat_map(|value| value.to_str().unwrap_or_default().rsplit(','));
-    let mut client = peer;
-    while trusted.contains(client)
-        && let Some(Ok(address)) = earlier.next().map(|text| text.trim().parse())
-    {
-        client = address;
-    }
-    client
-}
-
 fn text(value: Option<&HeaderValue>) -> String {
     escaped(
         value.map(HeaderValue::as_bytes).unwrap_or_default(),
@@ -189,18 +174,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_client_can_forge_neither_its_address_nor_a_field() {
-        let mut headers = HeaderMap::new();
-        let way = HeaderValue::from_static("6.6.6.6, 192.0.2.7, 127.0.0.2");
-        headers.insert("x-forwarded-for", way);
-        let of = |peer: &str| {
-            let peer = peer.parse().expect("an address");
-            client(peer, &headers, &TrustedProxies::default()).to_string()
-        };
-        assert_eq!(
-            [of("127.0.0.1"), of("192.0.2.9")],
-            ["192.0.2.7", "192.0.2.9"]
-        );
+    fn a_client_cannot_forge_a_field() {
         assert_eq!(escaped(b"a\" \\\t\xff", 99), r"a\x22 \x5C\x09\xFF");
         assert_eq!(escaped(b"abcdef", 3), "abc");
     }

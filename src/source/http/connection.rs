@@ -1,8 +1,9 @@
-//! One connection of a client, from its first byte to its end: HTTP/1 or HTTP/2, and the time limits.
+//! One connection of a client, from its first byte to its end: TLS, HTTP/1 or HTTP/2, and the time limits.
 //!
 //! Does not know what carries the bytes.
 
 use std::convert::Infallible;
+use std::io;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,9 +14,12 @@ use hyper::server::conn::{http1, http2};
 use hyper::service::{HttpService, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::io::AsyncReadExt as _;
+use tokio::time::timeout;
+use tokio_util::either::Either;
 
 use super::stream::{self, Activity, ClientStream, Stream};
-use super::{Routes, Server, request};
+use super::{Port, Routes, Server, request};
+use crate::connections::Usage;
 use crate::proxy::headers::FIELDS_MAX;
 use crate::proxy::{Body, Ends, Origin};
 use crate::telemetry;
@@ -28,73 +32,155 @@ const CHECKS: u32 = 4;
 const CHECK_MIN: Duration = Duration::from_millis(10);
 
 /// HTTP/2 flow control windows: what a client may send ahead on one stream, and on the whole
-/// connection. The latter is larger, so that a stream that waits for its instance does not stall
-/// the others.
-const WINDOWS: (u32, u32) = (1 << 20, 8 << 20);
+/// connection. They open again as a buffer or an instance takes the bytes. The latter is larger, so that a
+/// stream that waits for its instance does not stall the others.
+const WINDOWS: (u32, u32) = (256 << 10, 1 << 20);
 
-/// Serves the requests of a connection until it ends.
-pub(super) async fn serve(server: &Arc<Server>, mut stream: impl Stream, mut ends: Ends) {
-    let (options, peer) = (&server.options, ends.client);
-    // The first read takes only what tells the protocols apart, so that it does not split a body.
-    let mut read = Vec::with_capacity(stream::PREFACE.len());
-    // The first byte may take as long as the idle timeout, because load balancers open connections
-    // in advance.
-    let first = tokio::time::timeout(options.idle_timeout, stream.read_buf(&mut read));
-    let first = tokio::select! {
-        biased;
-        first = first => first,
-        () = server.connections.lingered() => return,
-    };
-    let Ok(Ok(1..)) = first else { return };
+/// What all requests of a connection have in common.
+#[derive(Debug)]
+pub(super) struct Connection {
+    pub(super) server: Arc<Server>,
+    pub(super) origin: Origin,
+    pub(super) ends: Ends,
+    /// Whether the other end is a proxy that may name the clients.
+    pub(super) is_trusted: bool,
+    /// Whether hosts with a certificate are redirected to https.
+    pub(super) redirects: bool,
+    /// `None` for HTTP/2.
+    pub(super) head: Option<Arc<Activity>>,
+}
+
+/// Serves the requests of a connection to this port until it ends, or gives its seat to another one.
+pub(super) async fn serve<S: Stream>(
+    server: &Arc<Server>,
+    mut stream: S,
+    mut ends: Ends,
+    port: Port,
+) {
+    let (usage, peer) = (Arc::<Usage>::default(), ends.client);
+    let mut seat = server.seat(peer.ip(), &usage);
+    let first = usage
+        .unless_closed(pin!(first_bytes(server, &mut stream, &mut ends)))
+        .await;
+    let Some(Some(mut read)) = first else { return };
+    if ends.client != peer {
+        drop(seat);
+        seat = server.seat(ends.client.ip(), &usage);
+    }
+    let options = &server.options;
+    let is_trusted = options.trusted_proxies.contains(ends.client.ip());
     let begin = async {
-        if options.proxy_protocol
-            && options.trusted_proxies.contains(peer.ip())
-            && let Some(original) = stream::proxied(&mut stream, &mut read).await?
-        {
-            (ends.client, ends.local) = original;
+        let mut stream = match options.tls.as_ref().filter(|_| port == Port::Https) {
+            None => Either::Left(stream),
+            Some(tls) => {
+                let turn = seat
+                    .as_ref()
+                    .filter(|_| !is_trusted)
+                    .map(|seat| &*seat.turn);
+                // Both are large, and connections without TLS would have room for them.
+                let handshake = Box::pin(tls.accept(stream, std::mem::take(&mut read), turn));
+                Either::Right(Box::new(timeout(options.head_timeout, handshake).await??))
+            }
+        };
+        if read.is_empty() && port == Port::Https {
+            // Browsers make the handshake in advance too.
+            first_read(server, &mut stream, &mut read)
+                .await
+                .ok_or(io::ErrorKind::UnexpectedEof)?;
         }
-        stream::is_http2(&mut stream, &mut read).await
+        let is_http2 = timeout(
+            options.head_timeout,
+            stream::is_http2(&mut stream, &mut read),
+        )
+        .await??;
+        Ok::<_, io::Error>((is_http2, stream))
     };
-    let is_http2 = match tokio::time::timeout(options.head_timeout, begin).await {
-        Ok(Ok(is_http2)) => is_http2,
-        Ok(Err(error)) => {
-            tracing::debug!(%peer, %error, "connection ended before its first request");
-            return;
+    let begun = usage.unless_closed(pin!(begin)).await;
+    let (is_http2, stream) = match begun {
+        Some(Ok(begun)) => begun,
+        Some(Err(error)) => {
+            return tracing::debug!(%peer, %error, "connection ended before its first request");
         }
-        Err(_) => return,
+        None => return,
     };
-    let activity = Activity::new(options.head_max);
+    let activity = Activity::new(Arc::clone(&usage), options.head_max);
     let head = (!is_http2).then(|| Arc::clone(&activity));
     let io = TokioIo::new(ClientStream::new(stream, read, head.clone()));
-    let is_trusted = options.trusted_proxies.contains(ends.client.ip());
-    let origin = Arc::new(match &server.routes {
-        Routes::Table(_) => Origin::connection(ends, is_trusted),
-        Routes::Call(call) => Origin::call(ends, &call.caller),
+    let connection = Arc::new(Connection {
+        server: Arc::clone(server),
+        origin: match &server.routes {
+            Routes::Table(_) => Origin::connection(ends, is_trusted),
+            Routes::Call(call) => Origin::call(ends, &call.caller),
+        },
+        ends,
+        is_trusted,
+        redirects: port == Port::Redirect,
+        head,
     });
     let service = service_fn(|request| {
-        let (visit, head) = (activity.begin(), head.clone());
-        let (server, origin) = (Arc::clone(server), Arc::clone(&origin));
+        let (active, connection) = (usage.begin(), Arc::clone(&connection));
         async move {
-            let mut response = request::answer(&server, &origin, head.as_ref(), request).await;
+            let mut response = request::answer(&connection, request).await;
             let switched = response.status() == StatusCode::SWITCHING_PROTOCOLS;
             let is_last = |head: &Arc<Activity>| {
-                server.connections.closing().is_cancelled() || head.should_end()
+                connection.server.connections.closing().is_cancelled() || head.should_end()
             };
-            if !switched && head.as_ref().is_some_and(is_last) {
+            if !switched && connection.head.as_ref().is_some_and(is_last) {
                 response
                     .headers_mut()
                     .insert(header::CONNECTION, HeaderValue::from_static("close"));
             }
-            Ok::<_, Infallible>(response.map(|body| body.keep(Box::new(visit))))
+            Ok::<_, Infallible>(response.map(|body| body.keep(active)))
         }
     });
     let result = match is_http2 {
-        true => serve_http2(server, &activity, io, service).await,
-        false => serve_http1(server, &activity, io, service).await,
+        true => {
+            usage
+                .unless_closed(pin!(serve_http2(server, &activity, io, service)))
+                .await
+        }
+        false => {
+            usage
+                .unless_closed(pin!(serve_http1(server, &activity, io, service)))
+                .await
+        }
     };
-    if let Err(error) = result {
+    if let Some(Err(error)) = result {
         tracing::debug!(%peer, %error, "connection ended");
     }
+}
+
+/// Reads only what tells the protocols apart, so that it does not split a body. That may take as long as the
+/// idle timeout, because load balancers open connections in advance.
+async fn first_read(server: &Server, stream: &mut impl Stream, read: &mut Vec<u8>) -> Option<()> {
+    read.reserve_exact(stream::PREFACE.len());
+    tokio::select! {
+        biased;
+        first = timeout(server.options.idle_timeout, stream.read_buf(read)) => matches!(first, Ok(Ok(1..))).then_some(()),
+        () = server.connections.lingered() => None,
+    }
+}
+
+/// Waits for the first bytes of a client. A header of the PROXY protocol before them changes `ends`.
+async fn first_bytes(
+    server: &Server,
+    stream: &mut impl Stream,
+    ends: &mut Ends,
+) -> Option<Vec<u8>> {
+    let (options, peer) = (&server.options, ends.client);
+    let mut read = Vec::new();
+    first_read(server, stream, &mut read).await?;
+    if options.proxy_protocol && options.trusted_proxies.contains(peer.ip()) {
+        let header = timeout(options.head_timeout, stream::proxied(stream, &mut read))
+            .await
+            .ok()?;
+        let header =
+            header.inspect_err(|error| tracing::debug!(%peer, %error, "invalid PROXY header"));
+        if let Some(original) = header.ok()? {
+            (ends.client, ends.local) = original;
+        }
+    }
+    Some(read)
 }
 
 async fn serve_http2(

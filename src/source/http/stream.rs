@@ -7,7 +7,7 @@ use std::io;
 use std::mem::MaybeUninit;
 use std::net::SocketAddr;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
@@ -19,6 +19,7 @@ use ppp::{HeaderResult, PartialResult as _, v1, v2};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
 use tokio::time::Sleep;
 
+use crate::connections::Usage;
 use crate::proxy::body::Progress;
 
 /// The bytes from and to a client, whatever carries them: TCP, TLS, a Unix socket.
@@ -137,11 +138,9 @@ const REST_MAX: u64 = 1024 * 1024;
 /// clients.
 #[derive(Debug)]
 pub(super) struct Activity {
-    /// Requests in progress.
-    active: AtomicU64,
-    /// Counts changes, so that a standstill can be detected without reading a clock for each of
-    /// them.
-    changes: AtomicU64,
+    pub(super) usage: Arc<Usage>,
+    /// Whether the client has ever read more slowly than the node wrote.
+    pub(super) is_slow: AtomicBool,
     /// Bytes read while no request is in progress: the head of the next one.
     head: Mutex<Vec<u8>>,
     /// The most bytes of a head that are kept.
@@ -172,10 +171,10 @@ impl Hints {
 }
 
 impl Activity {
-    pub(super) fn new(head_max: usize) -> Arc<Self> {
+    pub(super) fn new(usage: Arc<Usage>, head_max: usize) -> Arc<Self> {
         Arc::new(Self {
-            active: AtomicU64::new(0),
-            changes: AtomicU64::new(0),
+            usage,
+            is_slow: AtomicBool::new(false),
             head: Mutex::default(),
             head_max,
             hints: Hints::default(),
@@ -206,19 +205,12 @@ impl Activity {
             .is_some_and(|progress| !progress.is_done())
     }
 
-    /// Begins a request; it ends when the result is dropped.
-    pub(super) fn begin(self: &Arc<Self>) -> ActiveRequest {
-        self.active.fetch_add(1, Ordering::AcqRel);
-        self.changes.fetch_add(1, Ordering::AcqRel);
-        ActiveRequest(Arc::clone(self))
-    }
-
     /// The number of requests in progress, and a counter that differs if anything happened in
     /// between.
     pub(super) fn state(&self) -> (u64, u64) {
         (
-            self.active.load(Ordering::Acquire),
-            self.changes.load(Ordering::Acquire),
+            self.usage.active.load(Ordering::Acquire),
+            self.usage.changes.load(Ordering::Acquire),
         )
     }
 
@@ -260,12 +252,12 @@ impl Activity {
     }
 
     fn record(&self, bytes: &[u8]) {
-        if self.active.load(Ordering::Acquire) > 0 {
+        if self.usage.active.load(Ordering::Acquire) > 0 {
             return;
         }
         let mut head = self.lock();
         if head.is_empty() {
-            self.changes.fetch_add(1, Ordering::AcqRel);
+            self.usage.changes.fetch_add(1, Ordering::AcqRel);
         }
         let room = self.head_max.saturating_sub(head.len());
         head.extend_from_slice(&bytes[..bytes.len().min(room)]);
@@ -273,17 +265,6 @@ impl Activity {
 
     fn lock(&self) -> std::sync::MutexGuard<'_, Vec<u8>> {
         self.head.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-/// A request in progress.
-#[derive(Debug)]
-pub(super) struct ActiveRequest(Arc<Activity>);
-
-impl Drop for ActiveRequest {
-    fn drop(&mut self) {
-        self.0.active.fetch_sub(1, Ordering::AcqRel);
-        self.0.changes.fetch_add(1, Ordering::AcqRel);
     }
 }
 
@@ -392,7 +373,11 @@ impl<S: Stream> AsyncWrite for ClientStream<S> {
         bufs: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         ready!(self.poll_hints(cx, false))?;
-        Pin::new(&mut self.stream).poll_write_vectored(cx, bufs)
+        let written = Pin::new(&mut self.stream).poll_write_vectored(cx, bufs);
+        if let (Poll::Pending, Some(activity)) = (&written, &self.activity) {
+            activity.is_slow.store(true, Ordering::Relaxed);
+        }
+        written
     }
 
     fn is_write_vectored(&self) -> bool {

@@ -1,0 +1,103 @@
+//! What an HTTP source demands of its clients: a network, a login, a rate, https.
+//!
+//! Knows nothing of requests; `source/http/guards.rs` applies them.
+
+use std::fmt;
+use std::net::IpAddr;
+use std::num::NonZeroU32;
+use std::time::Duration;
+
+use ipnet::IpNet;
+use serde_json::{Value, json};
+
+use crate::model::Refusal;
+use crate::model::cfg::CfgName;
+use crate::model::fields::fields;
+use crate::model::reader::{Errors, Field};
+
+/// The guards of one source. The default lets everybody in.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Guards {
+    /// The networks of the clients that are answered; if empty, all are.
+    pub allow: Vec<IpNet>,
+    /// The setting with one `USER:PASSWORD` on each line.
+    pub basic_auth: Option<CfgName>,
+    /// The setting with one token on each line.
+    pub bearer_auth: Option<CfgName>,
+    pub rate: Option<Rate>,
+    /// Whether requests wait at the node.
+    pub hold: bool,
+    /// For how long browsers are told to use only https.
+    pub hsts: Option<Duration>,
+}
+
+fields! { Guards {
+    allow: "allow" with(networks) = Vec::new()
+        => allow.iter().map(ToString::to_string).collect::<Value>(),
+    basic_auth: "basic_auth" parsed(setting) => json!(basic_auth.as_ref().map(CfgName::as_str)),
+    bearer_auth: "bearer_auth" parsed(setting) => json!(bearer_auth.as_ref().map(CfgName::as_str)),
+    rate: "rate" parsed(Rate::parse) => json!(rate.map(|rate| rate.to_string())),
+    hold: "hold" flag() = false,
+    hsts: "hsts" duration(Duration::ZERO..=Duration::from_secs(730 * 24 * 3600)),
+}}
+
+fn networks(field: &Field<'_>, e: &mut Errors) -> Vec<IpNet> {
+    const FORM: &str = "networks and addresses such as 10.0.0.0/8 and 2001:db8::7";
+    let parse = |text: &str| {
+        let network = text
+            .parse()
+            .or_else(|_| text.parse::<IpAddr>().map(IpNet::from));
+        network.map_err(|_| Refusal::new("is not a network", FORM))
+    };
+    let items = field.items(e, FORM);
+    items
+        .iter()
+        .filter_map(|item| item.required(e, FORM, parse))
+        .collect()
+}
+
+fn setting(text: &str) -> Result<CfgName, Refusal> {
+    let allowed = "the name of a setting, as in `maelctl cfg put NAME --secret`";
+    text.parse()
+        .map_err(|_| Refusal::new("is not a name", allowed))
+}
+
+/// So many requests of one client in a period. All of them may come at once.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Rate {
+    pub requests: NonZeroU32,
+    pub period: Duration,
+}
+
+const PERIODS: [(&str, Duration); 3] = [
+    ("s", Duration::from_secs(1)),
+    ("m", Duration::from_secs(60)),
+    ("h", Duration::from_secs(3600)),
+];
+
+impl Rate {
+    /// # Errors
+    /// The text has not the form `10/s`.
+    pub fn parse(text: &str) -> Result<Self, Refusal> {
+        let parsed = text.split_once('/').and_then(|(requests, unit)| {
+            Some(Self {
+                requests: requests.parse().ok()?,
+                period: PERIODS.iter().find(|(name, _)| *name == unit)?.1,
+            })
+        });
+        let allowed = "requests in a second, minute or hour, such as 10/s, 300/m or 1000/h";
+        parsed.ok_or_else(|| Refusal::new("is not a rate", allowed))
+    }
+}
+
+impl fmt::Display for Rate {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let unit = PERIODS.iter().find(|(_, period)| *period == self.period);
+        write!(
+            f,
+            "{}/{}",
+            self.requests,
+            unit.map_or("s", |(name, _)| name)
+        )
+    }
+}
