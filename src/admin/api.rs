@@ -7,6 +7,7 @@
 use crate::time::Wall;
 
 mod alert;
+mod certificate;
 mod error;
 mod invoke;
 mod overview;
@@ -19,6 +20,7 @@ mod view;
 mod volume_move;
 
 pub use alert::{AlertSpec, AlertTested, AlertView};
+pub use certificate::{CertificateSpec, CertificateView};
 pub use error::{ApiError, Code};
 pub(crate) use invoke::{ARGUMENTS, CALL, STATUS, TIMING, arguments, pack, unpack};
 pub use invoke::{CallView, Invoke, OUTPUTS, Timing};
@@ -34,7 +36,7 @@ pub use project::{
 pub use query::{
     ComponentQuery, DeleteSettingQuery, EVENTS_MAX, EventQuery, INVOKE_TIMEOUT_MAX, InvokeQuery,
     LogQuery, ModeQuery, NEXT_MAX, NextQuery, PEEK_MAX, PeekQuery, PortQuery, PurgeQuery, PutQuery,
-    PutSettingQuery, RedriveQuery, TAIL_MAX, UndoQuery, VolumeQuery,
+    PutSettingQuery, RedriveQuery, TAIL_MAX, UndoQuery, VolumeQuery, error_line,
 };
 pub use queue::{MessageView, PEEK_BODY, Peeked, Purged, QueueView, Redriven};
 pub use rollout::{PlanNode, PlanView, RevisionView, RolloutNode, RolloutView, TrialView};

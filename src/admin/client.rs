@@ -22,8 +22,10 @@ use crate::model::node_mode::NodeMode;
 use crate::session::Exec;
 
 mod alerts;
+mod certificates;
 mod connect;
 mod http_client;
+mod port_owner;
 mod projects;
 mod ssh;
 mod stream;

@@ -5,6 +5,8 @@
 //! [`Upgrade`] and [`crate::admin::api::Expect`].
 
 use std::convert::Infallible;
+use std::net::SocketAddr;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,6 +16,7 @@ use axum::response::{IntoResponse as _, Response};
 use axum::{Extension, Router};
 use http::header::{ALLOW, CACHE_CONTROL, CONNECTION, X_CONTENT_TYPE_OPTIONS};
 use http::{HeaderValue, Method, StatusCode};
+use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::{Service as _, service_fn};
@@ -24,7 +27,7 @@ use tokio::net::{TcpListener, TcpStream, UnixListener};
 use tokio_util::sync::CancellationToken;
 
 use crate::admin::api::{ApiError, Code};
-use crate::connections::{Connections, Limits, Server};
+use crate::connections::{Connections, Limits, Seats, Server, Usage};
 
 mod answer;
 mod guard;
@@ -48,8 +51,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// once.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Connections at once over both sockets; more wait in the kernel. Each can hold a body of 6 MiB,
-/// so 64 stay below 400 MiB in the worst case; people and scripts need a handful.
+/// Connections at once over each socket. Over TCP another one takes the place of an idle one; others
+/// wait in the kernel. Each can hold a body of 6 MiB; people and scripts need a handful.
 const CONNECTIONS_MAX: usize = 64;
 
 /// Requests at once that last as long as somebody else wants: `invoke`, `exec`, forwarded ports, and logs
@@ -61,7 +64,7 @@ const LASTING_MAX: usize = CONNECTIONS_MAX / 4 * 3;
 #[derive(Debug, Clone, Copy)]
 pub struct Options {
     limits: Limits,
-    /// Whether programs of other machines, and web pages, may ask.
+    /// Whether programs of other machines may ask.
     is_public: bool,
 }
 
@@ -103,7 +106,11 @@ pub fn serve(
     options: Options,
     stop: CancellationToken,
 ) -> Server {
-    let connections = Connections::new(options.limits, stop.clone());
+    let limits = Limits {
+        connections: Seats::room(options.limits.connections),
+        ..options.limits
+    };
+    let connections = Connections::new(limits, stop.clone());
     let shared = Shared {
         options,
         router: router.layer(Extension(LastingLimit::new(stop))),
@@ -119,24 +126,33 @@ pub async fn serve_public(stream: TcpStream, router: Router, connections: Arc<Co
         router,
         connections,
     };
-    connection(Arc::new(shared), stream).await;
+    connection(Arc::new(shared), stream, Arc::default()).await;
 }
 
 async fn run(shared: Arc<Shared>, tcp: Option<TcpListener>, unix: Option<UnixListener>) {
     // Each socket is closed when the server stops, and not only when its requests have ended.
     let tcp = async {
         if let Some(tcp) = tcp {
-            let serve = |(stream, _): (TcpStream, _)| {
+            let seats = Seats::new(shared.options.limits.connections);
+            let serve = |(stream, peer): (TcpStream, SocketAddr)| {
                 // A terminal sends single keys.
                 let _ = stream.set_nodelay(true);
-                connection(Arc::clone(&shared), stream)
+                let usage = Arc::<Usage>::default();
+                // All users of this machine have one address.
+                let is_proxy = peer.ip().to_canonical().is_loopback();
+                let seat = seats.take(peer.ip().into(), is_proxy, &usage);
+                let served = connection(Arc::clone(&shared), stream, Arc::clone(&usage));
+                async move {
+                    usage.unless_closed(pin!(served)).await;
+                    drop(seat);
+                }
             };
             shared.connections.accept(|| tcp.accept(), serve).await;
         }
     };
     let unix = async {
         if let Some(unix) = unix {
-            let serve = |(stream, _)| connection(Arc::clone(&shared), stream);
+            let serve = |(stream, _)| connection(Arc::clone(&shared), stream, Arc::default());
             shared.connections.accept(|| unix.accept(), serve).await;
         }
     };
@@ -151,13 +167,14 @@ struct Shared {
     connections: Arc<Connections>,
 }
 
-async fn connection<S>(shared: Arc<Shared>, stream: S)
+async fn connection<S>(shared: Arc<Shared>, stream: S, usage: Arc<Usage>)
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     let router = TowerToHyperService::new(shared.router.clone());
     let service = service_fn(|request| {
         let answer = answer(request, router.clone(), shared.options.is_public);
+        let active = usage.begin();
         async {
             let mut response = answer.await;
             let is_upgraded = response.status() == StatusCode::SWITCHING_PROTOCOLS;
@@ -165,14 +182,19 @@ where
                 let headers = response.headers_mut();
                 headers.insert(CONNECTION, HeaderValue::from_static("close"));
             }
-            Ok::<_, Infallible>(response)
+            // The closure keeps the request active until its body has ended.
+            let keep = move |error| {
+                let _ = &active;
+                error
+            };
+            Ok::<_, Infallible>(response.map(|body| body.map_err(keep)))
         }
     });
     let mut http = http1::Builder::new();
     http.timer(TokioTimer::new())
         .header_read_timeout(HEAD_TIMEOUT);
     let serving = http.serve_connection(TokioIo::new(stream), service);
-    let mut serving = std::pin::pin!(serving.with_upgrades());
+    let mut serving = pin!(serving.with_upgrades());
     let ended = tokio::select! {
         ended = serving.as_mut() => ended,
         () = shared.connections.lingered() => {
@@ -193,9 +215,13 @@ async fn answer(
     is_public: bool,
 ) -> Response {
     let (method, path) = (request.method().clone(), request.uri().path().to_owned());
-    let mut response = match guard::check(request.headers()) {
-        Err(refusal) if !is_public => refusal.into_response(),
-        _ => {
+    let checked = match is_public {
+        true => guard::check_public(&method, request.headers()),
+        false => guard::check(request.headers()),
+    };
+    let mut response = match checked {
+        Err(refusal) => refusal.into_response(),
+        Ok(()) => {
             let Ok(response) = router.call(request).await;
             response
         }

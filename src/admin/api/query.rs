@@ -196,6 +196,11 @@ pub struct LogQuery {
     pub stream: Option<String>,
 }
 
+/// How the line of a log begins that has the reason for the error ID in an answer to a client.
+pub fn error_line(id: &str) -> String {
+    format!("error ID {id}: ")
+}
+
 /// Of a request for the event log.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]

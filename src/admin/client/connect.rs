@@ -13,7 +13,7 @@ use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
 
-use crate::admin::client::{ClientError, Target, ssh};
+use crate::admin::client::{ClientError, Target, port_owner, ssh};
 
 /// To connect. A node on this machine answers in microseconds, one across the world in a third of a
 /// second; three lost SYN packets are repeated within 7 s, and nobody waits that long for a command
@@ -32,8 +32,11 @@ pub(super) async fn connect(
     let opened = match target {
         Target::Tcp { host, port } => {
             let stream = within(TcpStream::connect((host.as_str(), *port))).await;
-            // A terminal sends single keys.
-            stream.and_then(|stream| stream.set_nodelay(true).map(|()| Box::new(stream) as _))
+            stream.and_then(|stream| {
+                port_owner::check(stream.peer_addr()?)?;
+                // A terminal sends single keys.
+                stream.set_nodelay(true).map(|()| Box::new(stream) as _)
+            })
         }
         Target::Unix(path) => {
             (within(UnixStream::connect(path)).await).map(|one| Box::new(one) as _)

@@ -4,6 +4,7 @@
 //! its own host name is made to resolve to loopback (DNS rebinding). Browsers name both in headers
 //! that pages cannot change.
 
+use http::Method;
 use http::header::{HOST, HeaderMap, ORIGIN};
 
 use crate::admin::api::{ApiError, Code};
@@ -46,6 +47,23 @@ pub(super) fn check(headers: &HeaderMap) -> Result<(), ApiError> {
     }
 }
 
+/// The same for an API that programs reach under any name. It has no page, so no origin is its own.
+/// A person may follow a link to it.
+///
+/// # Errors
+/// Says which header gave it away.
+pub(super) fn check_public(method: &Method, headers: &HeaderMap) -> Result<(), ApiError> {
+    let text = |name: &str| Some(headers.get(name)?.to_str().unwrap_or_default());
+    let is_link = method == Method::GET && text("sec-fetch-mode") == Some("navigate");
+    match (text("origin"), text("sec-fetch-site")) {
+        (Some(origin), _) => Err(cross_site(&format!("origin {origin:?}"))),
+        (None, Some(site)) if site != "none" && !is_link => {
+            Err(cross_site(&format!("Sec-Fetch-Site {site:?}")))
+        }
+        (None, _) => Ok(()),
+    }
+}
+
 fn cross_site(what: &str) -> ApiError {
     let message = format!("the request comes from a web page of another site ({what})");
     ApiError::new(Code::Unauthorized, message).hint("use maelctl, curl or a program of your own")
@@ -67,6 +85,35 @@ fn is_local(host: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_public_api_answers_programs_and_links_but_no_script_of_a_web_page() {
+        let (site, mode) = (
+            ("sec-fetch-site", "cross-site"),
+            ("sec-fetch-mode", "navigate"),
+        );
+        for (method, sent, is_allowed) in [
+            (Method::POST, &[("host", "lambda.internal")][..], true),
+            (Method::GET, &[site, mode], true),
+            (Method::POST, &[site, mode], false),
+            (Method::GET, &[site], false),
+            (
+                Method::POST,
+                &[("host", "evil.example"), ("origin", "http://evil.example")],
+                false,
+            ),
+        ] {
+            let mut headers = HeaderMap::new();
+            for (name, value) in sent {
+                headers.insert(*name, value.parse().expect("a value"));
+            }
+            assert_eq!(
+                check_public(&method, &headers).is_ok(),
+                is_allowed,
+                "{method} {sent:?}"
+            );
+        }
+    }
 
     fn verdict(headers: &[(&str, &str)]) -> Option<Code> {
         let header = |(name, value): &(&str, &str)| {

@@ -1,0 +1,47 @@
+//! Certificates for https.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+/// A certificate of one's own.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct CertificateSpec {
+    /// PEM: the certificate, and then its intermediates.
+    pub chain: String,
+    /// PEM: the private key, without a password. It is stored encrypted and never shown again.
+    pub key: String,
+}
+
+/// Leaves out the key.
+impl fmt::Debug for CertificateSpec {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("CertificateSpec").finish_non_exhaustive()
+    }
+}
+
+/// The certificate of a name, or why it has none.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct CertificateView {
+    /// A host, or `*.` and a domain.
+    pub name: String,
+    /// `valid`, `ordering`, `failing`, `expired`; `unused` if no source has the name; `missing` if nobody orders it.
+    pub state: String,
+    /// Whether a user has put it.
+    pub own: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub issuer: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub expires_at: Option<String>,
+    /// When it is renewed, or tried again.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub next_try_at: Option<String>,
+    /// Why the last attempt failed, or why none is made.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub error: Option<String>,
+    /// The name of the node that orders it now.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub node: Option<String>,
+}

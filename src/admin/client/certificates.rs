@@ -1,0 +1,41 @@
+//! The requests about certificates.
+
+use http::Method;
+
+use super::{Client, ClientError};
+use crate::admin::api::{CertificateSpec, CertificateView, Expect, List, PutAnswer};
+
+/// A method for each request. All of them fail with a [`ClientError`].
+impl Client {
+    pub async fn certificates(&self) -> Result<List<CertificateView>, ClientError> {
+        self.get(&["certificates"], &()).await
+    }
+
+    pub async fn put_certificate(
+        &self,
+        name: &str,
+        spec: &CertificateSpec,
+    ) -> Result<PutAnswer, ClientError> {
+        let body = serde_json::json!(spec).to_string();
+        self.edit(
+            Method::PUT,
+            &["certificates", name],
+            &(),
+            body,
+            &Expect::Any,
+        )
+        .await
+    }
+
+    /// Removes a certificate, and returns what it was.
+    pub async fn delete_certificate(&self, name: &str) -> Result<CertificateView, ClientError> {
+        self.edit(
+            Method::DELETE,
+            &["certificates", name],
+            &(),
+            "",
+            &Expect::Any,
+        )
+        .await
+    }
+}
