@@ -13,6 +13,8 @@ use clap::builder::{ArgPredicate, ValueParser};
 use clap::error::{ContextKind, ContextValue, Error, ErrorKind};
 use clap::parser::ValueSource;
 use clap::{ArgAction, ArgMatches, Args, Command, FromArgMatches, ValueEnum};
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject as _;
 
 use crate::id::NodeName;
 use crate::model::constraint::is_word;
@@ -42,6 +44,21 @@ pub enum OnShutdown {
 
 /// An address, or `none`. Has a name because for clap an `Option` is a flag without a default.
 type AddressOrNone = Option<SocketAddr>;
+type PortOrNone = Option<u16>;
+
+/// Has a name because for clap a `Vec` is a flag that is given several times.
+type Roots = Vec<CertificateDer<'static>>;
+
+/// The certificate authority at which a node orders.
+#[derive(Debug, Clone)]
+pub struct Acme {
+    /// The URL of its directory.
+    pub directory: String,
+    /// What is trusted for that URL, if not the root certificates of the system.
+    pub roots: Option<Roots>,
+    /// The port at which it asks for its challenges.
+    pub challenge_port: u16,
+}
 
 /// The settings of a node.
 #[derive(Debug, Clone, Args)]
@@ -53,8 +70,27 @@ pub struct Config {
     pub data_dir: PathBuf,
     /// Address for requests to components
     #[arg(long, env = "MAEL_HTTP", value_name = "ADDR")]
-    #[arg(default_value = "0.0.0.0:8008", value_parser = address)]
+    #[arg(default_value = "[::]:8008", value_parser = address)]
     pub http: SocketAddr,
+    /// Serve https, with certificates that the cluster orders by itself; without ADDR on port 443. This
+    /// accepts the terms of the certificate authority [default: none]
+    #[arg(long, env = "MAEL_HTTPS", value_name = "ADDR")]
+    #[arg(num_args = 0..=1, default_missing_value = "[::]:443", value_parser = address)]
+    pub https: Option<SocketAddr>,
+    /// With --https, the port for redirects to https and for the checks of the certificate authority, or
+    /// `none`
+    #[arg(long, env = "MAEL_REDIRECT_PORT", value_name = "PORT")]
+    #[arg(default_value = "80", value_parser = port_or_none)]
+    redirect_port: PortOrNone,
+    /// ACME directory of the certificate authority, or `none` to use only certificates of your own
+    #[arg(long, env = "MAEL_ACME_CA", value_name = "URL")]
+    #[arg(default_value = "https://acme-v02.api.letsencrypt.org/directory", value_parser = directory)]
+    acme_ca: String,
+    /// PEM file with the root certificate of that URL, for a private authority [default: those of the
+    /// system]
+    #[arg(long, env = "MAEL_ACME_ROOT", value_name = "FILE")]
+    #[arg(value_parser = read_roots)]
+    acme_root: Option<Roots>,
     /// Loopback address of the admin API, or `none` to use only --socket
     #[arg(long, env = "MAEL_API", value_name = "ADDR")]
     #[arg(default_value = "127.0.0.1:8374", value_parser = loopback)]
@@ -172,6 +208,20 @@ impl Config {
     pub fn socket(&self) -> PathBuf {
         let default = || self.data_dir.join("maelstrom.sock");
         self.socket.clone().unwrap_or_else(default)
+    }
+
+    /// The address for redirects to https. If its port is that of `http`, one socket serves both.
+    pub fn redirect(&self) -> Option<SocketAddr> {
+        Some((self.https?.ip(), self.redirect_port?).into())
+    }
+
+    /// `None` if this node orders no certificates.
+    pub fn acme(&self) -> Option<Acme> {
+        (self.https.is_some() && self.acme_ca != "none" && !self.alone).then(|| Acme {
+            directory: self.acme_ca.clone(),
+            roots: self.acme_root.clone(),
+            challenge_port: self.redirect_port.unwrap_or(80),
+        })
     }
 
     /// The settings for a node that knows no other one, with this data directory.
@@ -330,6 +380,31 @@ fn address(text: &str) -> Result<SocketAddr, Refusal> {
         )
     };
     text.parse().map_err(refuse)
+}
+
+fn port_or_none(text: &str) -> Result<PortOrNone, Refusal> {
+    match text.parse() {
+        Ok(port @ 1..) => Ok(Some(port)),
+        _ if text == "none" => Ok(None),
+        _ => Err(Refusal::new("is not a port", "1 to 65535, or none")),
+    }
+}
+
+fn directory(text: &str) -> Result<String, Refusal> {
+    let is_url = text.starts_with("https://") && text.parse::<http::Uri>().is_ok();
+    let allowed = "such as https://acme-staging-v02.api.letsencrypt.org/directory, or none";
+    (is_url || text == "none")
+        .then(|| text.to_owned())
+        .ok_or_else(|| Refusal::new("is not a URL with https", allowed))
+}
+
+fn read_roots(path: &str) -> Result<Roots, Refusal> {
+    let refuse = |problem| Refusal::new(problem, "a file with certificates in PEM");
+    let roots = CertificateDer::pem_file_iter(path).and_then(Iterator::collect::<Result<Roots, _>>);
+    match roots.map_err(|error| refuse(format!("cannot be read: {error}")))? {
+        roots if roots.is_empty() => Err(refuse("has no certificate".to_owned())),
+        roots => Ok(roots),
+    }
 }
 
 fn loopback(text: &str) -> Result<AddressOrNone, Refusal> {

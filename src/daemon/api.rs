@@ -40,7 +40,9 @@ mod alerts;
 mod backup;
 mod blobs;
 mod calls;
+mod certificates;
 mod change;
+mod client_tls;
 mod components;
 mod deploys;
 mod events;
@@ -126,6 +128,13 @@ pub(crate) fn start(
     telemetry::spawn("peer calls", answer);
     let alerts = alerts::driver::run(Arc::clone(&context), stop.clone());
     telemetry::spawn("alerts", alerts);
+    if config.https.is_some() {
+        let orderer = certificates::orderer::run(Arc::clone(&context), config.acme());
+        telemetry::spawn(
+            "certificates",
+            stop.clone().run_until_cancelled_owned(orderer),
+        );
+    }
     telemetry::spawn(
         "releases",
         projects::driver::run(Arc::clone(&context), stop),
@@ -197,6 +206,11 @@ fn routes() -> OpenApiRouter<Arc<ApiContext>> {
         .routes(routes!(alerts::list_alerts))
         .routes(routes!(alerts::put_alert, alerts::delete_alert))
         .routes(routes!(alerts::test_alert))
+        .routes(routes!(certificates::list_certificates))
+        .routes(routes!(
+            certificates::put_certificate,
+            certificates::delete_certificate
+        ))
         .routes(routes!(queues::list_queues))
         .routes(routes!(queues::peek_queue))
         .routes(routes!(queues::redrive_queue))

@@ -73,6 +73,25 @@ pub(crate) fn http(config: &Config) -> Listener {
     }
 }
 
+pub(crate) fn https(config: &Config) -> Option<Listener> {
+    config.https.map(|address| Listener {
+        flag: "--https",
+        what: "requests with TLS",
+        address: Address::Tcp(address),
+    })
+}
+
+pub(crate) fn redirect(config: &Config) -> Option<Listener> {
+    let address = config
+        .redirect()
+        .filter(|address| address.port() != config.http.port());
+    address.map(|address| Listener {
+        flag: "--redirect-port",
+        what: "redirects to https",
+        address: Address::Tcp(address),
+    })
+}
+
 pub(crate) fn invoke_api(config: &Config) -> Option<Listener> {
     config.lambda_api.map(|address| Listener {
         flag: "--lambda-api",
@@ -115,7 +134,13 @@ pub(crate) fn peers(config: &Config) -> Listener {
 
 fn all(config: &Config) -> Vec<Listener> {
     let always = [http(config), admin_socket(config), peers(config)];
-    let optional = [invoke_api(config), metrics(config), admin_api(config)];
+    let optional = [
+        https(config),
+        redirect(config),
+        invoke_api(config),
+        metrics(config),
+        admin_api(config),
+    ];
     always
         .into_iter()
         .chain(optional.into_iter().flatten())
@@ -459,7 +484,16 @@ fn bind_tcp(address: SocketAddr) -> io::Result<OwnedFd> {
         SocketAddr::V6(_) => AddressFamily::INET6,
     };
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
-    let socket = net::socket_with(family, SocketType::STREAM, flags, None)?;
+    let is_everywhere = address.ip() == Ipv6Addr::UNSPECIFIED;
+    let socket = match net::socket_with(family, SocketType::STREAM, flags, None) {
+        // A system without IPv6.
+        Err(_) if is_everywhere => return bind_tcp((Ipv4Addr::UNSPECIFIED, address.port()).into()),
+        socket => socket?,
+    };
+    if is_everywhere {
+        // IPv4 too, whatever `net.ipv6.bindv6only` says.
+        sockopt::set_ipv6_v6only(&socket, false)?;
+    }
     sockopt::set_socket_reuseaddr(&socket, true)?;
     net::bind(&socket, &address)?;
     net::listen(&socket, BACKLOG)?;

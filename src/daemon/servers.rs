@@ -4,6 +4,7 @@
 
 mod calls;
 mod tcp;
+mod tls;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -26,14 +27,16 @@ use crate::endpoints::EndpointSet;
 use crate::failure::Failure;
 use crate::model::Component;
 use crate::proxy::{self, Forwarder};
+use crate::source::http::{Port, Tls};
 use crate::source::{HttpSource, Options};
 use crate::telemetry;
 pub(crate) use calls::Calls;
 
 /// The sockets of the servers. Connections wait there until [`start`].
 pub(crate) struct Ports {
-    http: TcpListener,
-    /// The address that `http` got.
+    http: Vec<(Port, TcpListener)>,
+    tls: Option<Arc<Tls>>,
+    /// The address that `--http` got.
     pub(crate) http_address: SocketAddr,
     invoke_api: Option<TcpListener>,
     metrics: Option<TcpListener>,
@@ -45,9 +48,36 @@ impl Ports {
     /// An address is in use, or this process may not open it.
     pub(crate) async fn open(config: &Config, sockets: &mut Sockets) -> Result<Self, DaemonError> {
         let http = sockets.tcp(listeners::http(config)).await?;
-        Ok(Self {
-            http_address: http.local_addr().unwrap_or(config.http),
+        let http_address = http.local_addr().unwrap_or(config.http);
+        let redirects = config
+            .redirect()
+            .is_some_and(|address| address.port() == config.http.port());
+        let mut all = vec![(
+            if redirects {
+                Port::Redirect
+            } else {
+                Port::Http
+            },
             http,
+        )];
+        for (port, listener) in [
+            (Port::Https, listeners::https(config)),
+            (Port::Redirect, listeners::redirect(config)),
+        ] {
+            all.extend(
+                sockets
+                    .tcp_if_set(listener)
+                    .await?
+                    .map(|socket| (port, socket)),
+            );
+        }
+        let tls = config
+            .https
+            .map(|address| Tls::new(address.port()).map_err(std::io::Error::other));
+        Ok(Self {
+            http_address,
+            http: all,
+            tls: tls.transpose().map_err(DaemonError::io("set up TLS"))?,
             sources: sockets.sources.clone(),
             invoke_api: sockets.tcp_if_set(listeners::invoke_api(config)).await?,
             metrics: sockets.tcp_if_set(listeners::metrics(config)).await?,
@@ -69,9 +99,21 @@ pub(crate) fn start(
         drain: config.drain_timeout,
         trusted_proxies: config.trusted_proxies.clone(),
         proxy_protocol: config.proxy_protocol,
-        logs: Some(SourceLogs::sink(&services.logs, services.clock)),
+        logs: Some(SourceLogs::sink(
+            &services.logs,
+            &services.event_log,
+            &config.name,
+            services.clock,
+        )),
+        settings: Some(Arc::clone(&services.catalog) as _),
+        tls: ports.tls.clone(),
+        buffer_folder: Some(config.data_dir.as_path().into()),
+        buffer_max: buffer_max(config),
         ..Options::default()
     };
+    if let Some(tls) = ports.tls {
+        tls::follow(tls, Arc::clone(&services.catalog), stop.clone());
+    }
     let table = Arc::clone(&services.catalog.table);
     let http = HttpSource::serve(ports.http, table, forwarder(), options, stop.clone());
     let options = admin::Options::public("Invoke API", config.drain_timeout);
@@ -88,6 +130,13 @@ pub(crate) fn start(
     telemetry::spawn("tcp sources", sources);
     let calls = Calls::start(Arc::clone(services), invoke, config.drain_timeout);
     (Servers(vec![http.server, invoke_api, metrics]), calls)
+}
+
+/// Buffered bodies may take a quarter of what is free at the start, because the registry is on the same disk.
+fn buffer_max(config: &Config) -> u64 {
+    let free = rustix::fs::statvfs(&config.data_dir)
+        .map_or(0, |disk| disk.f_bavail.saturating_mul(disk.f_frsize));
+    Options::default().buffer_max.min(free / 4)
 }
 
 /// Accepts connections while there is room. `serve` gets each with its client's address, and with its place

@@ -1,10 +1,13 @@
 //! Looks after the logs of this node: gives them the lines of event sources, and has old lines removed.
 
-use std::sync::Arc;
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
+use crate::admin::api::error_line;
+use crate::connections::Client;
 use crate::daemon::clock::Clock;
 use crate::daemon::cluster::event_log::EventLog;
 use crate::daemon::registry::catalog::Catalog;
@@ -32,14 +35,36 @@ const TELL: Duration = Duration::from_secs(3600);
 #[derive(Debug)]
 pub(crate) struct SourceLogs {
     logs: Arc<LogBook>,
+    event_log: Arc<EventLog>,
+    node: NodeName,
     clock: Clock,
+    /// The reasons of the failures in this period, each with its ID; and when the period began.
+    failures: Mutex<(BTreeMap<String, String>, Mono)>,
+    /// When each limit was last told.
+    limits: Mutex<BTreeMap<&'static str, Mono>>,
 }
 
+/// Requests that fail for the same reason within this time have one line. So many reasons are logged in it.
+const FAILURE_PERIOD: Duration = Duration::from_secs(10);
+const FAILURES_MAX: usize = 100;
+
+/// Each limit is told once in this time, so that an attack does not fill the event log.
+const LIMIT_PERIOD: Duration = Duration::from_secs(60);
+
 impl SourceLogs {
-    pub(crate) fn sink(logs: &Arc<LogBook>, clock: Clock) -> Arc<dyn LogSink> {
+    pub(crate) fn sink(
+        logs: &Arc<LogBook>,
+        event_log: &Arc<EventLog>,
+        node: &NodeName,
+        clock: Clock,
+    ) -> Arc<dyn LogSink> {
         Arc::new(Self {
             logs: Arc::clone(logs),
+            event_log: Arc::clone(event_log),
+            node: node.clone(),
             clock,
+            failures: Mutex::default(),
+            limits: Mutex::default(),
         })
     }
 }
@@ -51,6 +76,41 @@ impl LogSink for SourceLogs {
 
     fn access(&self, component: &ComponentName, at: Wall, line: String) {
         self.logs.record(LogKind::Access, component, at, line);
+    }
+
+    fn failed(&self, component: &ComponentName, reason: String) -> Option<String> {
+        let mut failures = self.failures.lock().unwrap_or_else(PoisonError::into_inner);
+        let now = self.clock.now();
+        if now.mono.since(failures.1) > FAILURE_PERIOD {
+            *failures = (BTreeMap::new(), now.mono);
+        }
+        let known = failures.0.get(&reason).cloned();
+        if known.is_some() || failures.0.len() >= FAILURES_MAX {
+            return known;
+        }
+        let id = format!("{:016x}", fastrand::u64(..));
+        let line = format!("{}{reason}", error_line(&id));
+        self.logs
+            .system(now.wall, &InstanceId::new(component, 0), line);
+        failures.0.insert(reason, id.clone());
+        Some(id)
+    }
+
+    fn limited(&self, client: Client, what: &'static str) {
+        let mut told = self.limits.lock().unwrap_or_else(PoisonError::into_inner);
+        let now = self.clock.mono();
+        if told
+            .get(what)
+            .is_none_or(|at| now.since(*at) > LIMIT_PERIOD)
+        {
+            told.insert(what, now);
+            tracing::warn!(%client, "a client {what}");
+            let (node, text) = (
+                Subject::Node(self.node.to_string()),
+                format!("client {client} {what}"),
+            );
+            self.event_log.note(EventKind::Refused, node, None, &text);
+        }
     }
 
     fn run(&self, id: &str, instance: &InstanceId, took: Duration) {

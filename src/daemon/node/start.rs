@@ -162,14 +162,14 @@ pub(crate) fn start(
         catalog: Arc::clone(catalog),
         cluster: cluster.clone(),
     });
+    let event_log = Arc::new(EventLog::new(me, config.name.as_str(), &runtime.logs));
     let event_sender = EventSender::new(
         Arc::clone(&forwarder),
         Arc::clone(catalog) as Arc<_>,
         Arc::clone(&jobs) as Arc<_>,
-        SourceLogs::sink(&runtime.logs, clock),
+        SourceLogs::sink(&runtime.logs, &event_log, &config.name, clock),
         shutdown.jobs.clone(),
     );
-    let event_log = Arc::new(EventLog::new(me, config.name.as_str(), &runtime.logs));
     let services = Services {
         sessions: Sessions::new(&runtime.runtime, catalog, &admission, &messages, &event_log),
         cron_store: Arc::new(CronStore {
@@ -251,6 +251,7 @@ fn new_node(
             runtime: runtime.name().to_owned(),
             memory: config.memory.unwrap_or_else(share),
             labels: config.labels.iter().cloned().collect(),
+            orders_certificates: config.acme().is_some(),
             ..NodeInfo::default()
         },
         starts_max: std::thread::available_parallelism().map_or(1, NonZeroUsize::get),

@@ -16,7 +16,7 @@ use crate::endpoints::{EndpointSet, EndpointSets};
 use crate::id::{ComponentName, NodeId, SourceName};
 use crate::model::Component;
 use crate::model::blob::Artifact;
-use crate::model::cfg::SettingValue;
+use crate::model::cfg::{CfgKey, CfgName, SettingValue};
 use crate::node::ComponentDefinitions;
 use crate::router::Table;
 use crate::source::event_sender::Components;
@@ -235,6 +235,21 @@ impl Components for Catalog {
 
     fn host(&self, name: &ComponentName) -> Option<String> {
         self.read().sources.host(name).map(str::to_owned)
+    }
+
+    fn setting(&self, component: &ComponentName, name: &CfgName) -> Option<Vec<u8>> {
+        let definitions = self.read();
+        let (key, setting) = [Some(component.clone()), None]
+            .into_iter()
+            .find_map(|component| {
+                let key = CfgKey {
+                    component,
+                    name: name.clone(),
+                };
+                definitions.settings.get(&key).map(|setting| (key, setting))
+            })?;
+        let place = SettingRows::key(&key.row_name()).ok()?;
+        self.cluster_key.decrypt(&place, setting.row()?).ok()
     }
 }
 

@@ -20,6 +20,7 @@ use crate::time::Wall;
 
 pub(crate) mod alert_ledgers;
 pub(crate) mod alerts;
+pub(crate) mod certificates;
 pub(crate) mod components;
 pub(crate) mod homes;
 pub(crate) mod image_volumes;
@@ -31,6 +32,7 @@ pub(crate) mod revisions;
 pub(crate) mod runs;
 pub(crate) mod settings;
 pub(crate) mod sources;
+pub(crate) mod tls_keys;
 pub(crate) mod volume_moves;
 
 /// The format of the rows that this version writes.
@@ -39,7 +41,7 @@ const ROW_FORMAT: u16 = 1;
 /// One kind of row. The type that implements this is the view of all rows of the kind, and a field of
 /// [`Definitions`].
 pub(crate) trait Rows: Default {
-    /// Stored in each key, so it never changes. A new kind writes `Kind(N)` with an N from 20 on; two
+    /// Stored in each key, so it never changes. A new kind writes `Kind(N)` with an N from 22 on; two
     /// kinds with one number do not compile. Messages show it as `kind-N`, unless [`Kind`] has a name for it.
     const KIND: Kind;
 
@@ -157,6 +159,8 @@ kinds! {
     releases: ReleaseRows,
     alerts: AlertRows,
     alert_ledgers: AlertLedgerRows,
+    certificates: CertificateRows,
+    tls_keys: TlsKeyRows,
 }
 
 impl Definitions {

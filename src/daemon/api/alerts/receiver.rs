@@ -2,11 +2,9 @@
 //!
 //! The URL is a secret. So no error has a part of it, nor the body of an answer, which may repeat it.
 
-use std::error::Error;
 use std::io;
 use std::path::PathBuf;
 use std::process::Stdio;
-use std::sync::Arc;
 use std::time::Duration;
 
 use base64::Engine as _;
@@ -15,14 +13,14 @@ use bytes::Bytes;
 use http::header::{AUTHORIZATION, CONTENT_TYPE, RETRY_AFTER, USER_AGENT};
 use http::{Method, Request, Uri};
 use http_body_util::Full;
-use hyper_rustls::{ConfigBuilderExt as _, HttpsConnectorBuilder};
+use hyper_rustls::HttpsConnectorBuilder;
 use hyper_util::client::legacy::Client;
 use hyper_util::rt::TokioExecutor;
 use percent_encoding::percent_decode_str;
-use rustls::{ClientConfig, RootCertStore};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use crate::alerts::{Message, SEND_TIMEOUT, Undelivered};
+use crate::daemon::api::client_tls::{self, cause};
 use crate::id::AlertName;
 use crate::model::alert::AlertFormat;
 use crate::model::terminal::sanitized;
@@ -155,13 +153,12 @@ impl Receiver {
         let request = request.map_err(|error| cause(&error))?;
         let is_https = self.uri.scheme_str() == Some("https");
         let tls = match is_https {
-            true => on_disk(|| tls(true)).await,
-            false => Some(tls(false)),
+            true => on_disk(|| client_tls::config(None)).await,
+            false => Some(client_tls::config(Some(&[]))),
         };
         let tls = tls.ok_or_else(|| "this node is stopping".to_owned())?;
-        let tls = tls.map_err(|error| format!("{error}; install the package ca-certificates"))?;
         let connector = HttpsConnectorBuilder::new()
-            .with_tls_config(tls)
+            .with_tls_config(tls?)
             .https_or_http()
             .enable_http1()
             .build();
@@ -213,28 +210,6 @@ impl Receiver {
             sanitized(&words.join(" "))
         ))
     }
-}
-
-/// The settings of TLS, with the root certificates of the system if they are needed. Reads files.
-fn tls(is_needed: bool) -> io::Result<ClientConfig> {
-    let builder =
-        ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
-    let builder = builder
-        .with_safe_default_protocol_versions()
-        .map_err(io::Error::other)?;
-    let builder = match is_needed {
-        true => builder.with_native_roots()?,
-        false => builder.with_root_certificates(RootCertStore::empty()),
-    };
-    Ok(builder.with_no_client_auth())
-}
-
-/// The innermost error, which says the most.
-fn cause(mut error: &dyn Error) -> String {
-    while let Some(source) = error.source() {
-        error = source;
-    }
-    format!("{:.300}", error.to_string())
 }
 
 /// Finds the program in `PATH`, or where mail servers put it.

@@ -49,6 +49,7 @@ impl ApiContext {
         found.extend(self.failed_starts());
         found.extend(self.recent_failures(now));
         found.extend(self.schedule_problems(now));
+        found.extend(self.certificate_problems(now));
         let is_informed = now.since(self.started) >= START_TIME || now < self.started;
         found.extend(self.dead_nodes(now, is_informed));
         // Of several with the same key, the first one counts.
@@ -170,6 +171,19 @@ impl ApiContext {
         problems.collect()
     }
 
+    fn certificate_problems(&self, now: Wall) -> Vec<LocalProblem> {
+        let definitions = self.catalog.read();
+        let problems = definitions
+            .certificates
+            .0
+            .iter()
+            .filter_map(|(name, record)| {
+                let (since, text) = record.problem(now)?;
+                Some(problem(ProblemKind::Certificate, name, since, text))
+            });
+        problems.collect()
+    }
+
     /// `is_informed`: a node that this one has not met since its start counts as dead.
     fn dead_nodes(&self, now: Wall, is_informed: bool) -> Vec<LocalProblem> {
         let members = self.cluster.members.load();
@@ -263,6 +277,10 @@ fn words(kind: ProblemKind) -> (&'static str, &'static str, &'static [[&'static 
     const RUNS: [&str; 2] = ["maelctl cron history {}", "see its runs and their output"];
     const RUN: [&str; 2] = ["maelctl cron run {}", "run it now"];
     const QUEUES: [&str; 2] = ["maelctl queue ls", "see the queues and their dead letters"];
+    const CERTIFICATES: [&str; 2] = [
+        "maelctl cert ls -o wide",
+        "see why, and when it is tried again",
+    ];
     const NODES: [&str; 2] = ["maelctl node ls", "see all nodes, their disks and clocks"];
     const REMOVE: [&str; 2] = ["maelctl node rm {}", "only if it will never come back"];
     match kind {
@@ -278,6 +296,11 @@ fn words(kind: ProblemKind) -> (&'static str, &'static str, &'static [[&'static 
         ProblemKind::MissingRun => ("source", "A run of {} is missing", &[RUNS, RUN]),
         ProblemKind::Queue => ("source", "Messages of {} pile up", &[QUEUES, LOGS]),
         ProblemKind::DeadLetter => ("source", "{} has dead letters", &[QUEUES, LOGS]),
+        ProblemKind::Certificate => (
+            "certificate",
+            "The certificate of {} needs attention",
+            &[CERTIFICATES],
+        ),
         ProblemKind::Node => ("node", "Node {} is down", &[NODES, REMOVE]),
         ProblemKind::Disk => ("node", "The disk of node {} is nearly full", &[NODES]),
         ProblemKind::Clock => ("node", "The clock of node {} is wrong", &[NODES]),

@@ -12,6 +12,7 @@ use crate::daemon::registry::edit::{Edit, EditError, Edited, not_found};
 use crate::daemon::registry::workers;
 use crate::id::{ComponentName, SourceName};
 use crate::model::Source;
+use crate::model::cfg::CfgKey;
 use crate::model::component::Kind as ComponentKind;
 use crate::model::event_kind::EventKind;
 use crate::model::source::{Http, Tcp, Trigger};
@@ -92,6 +93,20 @@ impl SourceRows {
         hosts.values().next().map(String::as_str)
     }
 
+    /// The hosts of all enabled HTTP sources.
+    pub(crate) fn enabled_hosts(&self) -> impl Iterator<Item = &str> {
+        self.all
+            .values()
+            .filter_map(|entry| match &entry.value.trigger {
+                Trigger::Http(http) if entry.value.enabled => http.host.as_deref(),
+                Trigger::Http(_)
+                | Trigger::Tcp(_)
+                | Trigger::Cron(_)
+                | Trigger::Sqs(_)
+                | Trigger::Once(_) => None,
+            })
+    }
+
     /// The sources `tcp` by their port. If two were put for one port at the same time, the one whose name
     /// sorts first has it.
     pub(crate) fn tcp(&self) -> BTreeMap<u16, Arc<Source>> {
@@ -169,6 +184,7 @@ fn replaced(
     }
     check_port(definitions, source)?;
     check_tcp(definitions, source)?;
+    check_logins(definitions, source)?;
     let begun = runs::begun(definitions, source, now)?;
     let put = SourceRows::write_if(&source.name, Some(json_row(&source.to_doc())), expect)?;
     Ok(Edited::of(begun.into_iter().chain([put])))
@@ -195,6 +211,34 @@ fn check_port(definitions: &Definitions, source: &Source) -> Result<(), EditErro
         "port {port} of the node may belong to another program than {name}; if it is its own: \
          `maelctl comp set {name} --expose {port}`"
     )))
+}
+
+/// Without its setting, a login would let nobody in.
+fn check_logins(definitions: &Definitions, source: &Source) -> Result<(), EditError> {
+    let Trigger::Http(Http { guards, .. }) = &source.trigger else {
+        return Ok(());
+    };
+    for (name, form) in [
+        (&guards.basic_auth, "USER:PASSWORD"),
+        (&guards.bearer_auth, "TOKEN"),
+    ] {
+        let Some(name) = name else { continue };
+        let keys = [Some(source.component.clone()), None];
+        let keys = keys.map(|component| CfgKey {
+            component,
+            name: name.clone(),
+        });
+        if source.enabled
+            && keys
+                .iter()
+                .all(|key| definitions.settings.get(key).is_none())
+        {
+            return Err(EditError::Refused(format!(
+                "setting {name} does not exist; `maelctl cfg put {name}={form} --secret` creates it"
+            )));
+        }
+    }
+    Ok(())
 }
 
 fn check_tcp(definitions: &Definitions, source: &Source) -> Result<(), EditError> {

@@ -1,0 +1,274 @@
+//! The two steps with a certificate authority (CA), by ACME (RFC 8555): placing an order, and completing it.
+//!
+//! Any node can complete an order from whatever state it has. Decides nothing about when.
+
+use std::pin::Pin;
+use std::time::Duration;
+
+use bytes::Bytes;
+use http_body_util::Limited;
+use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
+use hyper_util::client::legacy::Client;
+use hyper_util::client::legacy::connect::HttpConnector;
+use hyper_util::rt::TokioExecutor;
+use instant_acme::{
+    Account, BodyWrapper, BytesResponse, ChallengeStatus, ChallengeType, Error, HttpClient,
+    Identifier, Key, NewOrder, Order, OrderStatus, Problem,
+};
+use rcgen::{CertificateParams, DistinguishedName, KeyPair};
+use rustls::pki_types::PrivatePkcs8KeyDer;
+use serde::{Deserialize, Serialize};
+
+use super::precheck;
+use crate::certificates::{Fault, Outcome};
+use crate::config::Acme;
+use crate::daemon::api::ApiContext;
+use crate::daemon::api::client_tls::{self, cause};
+use crate::daemon::registry::rows::certificates::{seal, unseal};
+use crate::daemon::registry::rows::tls_keys::{AccountKey, TlsKey as _};
+use crate::model::terminal::sanitized;
+use crate::runtime::disk::on_disk;
+use crate::time::Backoff;
+
+/// For one request to the CA, and the most bytes of its answer.
+const CALL_TIMEOUT: Duration = Duration::from_secs(20);
+const ANSWER_MAX: usize = 1 << 20;
+
+/// Between two looks at an order on which the CA works.
+const POLL: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(8));
+
+/// Until the precheck is repeated once: the nodes hear of a new name or account within milliseconds.
+const SPREAD: Duration = Duration::from_millis(500);
+
+/// Why a step failed.
+pub(super) struct Failed {
+    pub(super) fault: Fault,
+    pub(super) reason: String,
+}
+
+/// The `order` of a record, when it is decrypted. It has no `Debug`.
+#[derive(Serialize, Deserialize)]
+struct Placed {
+    url: String,
+    /// The key of the future certificate, ECDSA P-256 in PKCS #8.
+    key: Vec<u8>,
+}
+
+/// Checks that the name leads here, and places an order.
+pub(super) async fn order(
+    context: &ApiContext,
+    authority: &Acme,
+    name: &str,
+) -> Result<Outcome, Failed> {
+    let addresses = precheck::resolve(name, authority.challenge_port).await?;
+    let account = account(context, authority).await?;
+    let probe = || precheck::probe(name, &addresses, account.key_thumbprint());
+    if probe().await.is_err() {
+        tokio::time::sleep(SPREAD).await;
+        probe().await?;
+    }
+    let key = KeyPair::generate().map_err(|error| error.to_string())?;
+    let identifiers = [Identifier::Dns(name.to_owned())];
+    let order = account.new_order(&NewOrder::new(&identifiers)).await?;
+    let placed = Placed {
+        url: order.url().to_owned(),
+        key: key.serialize_der(),
+    };
+    let plain = serde_json::to_vec(&placed).unwrap_or_default();
+    Ok(Outcome::Ordered(seal(
+        &context.catalog.cluster_key,
+        name,
+        &plain,
+    )?))
+}
+
+/// Takes an order to its certificate. The caller sets a deadline.
+pub(super) async fn complete(
+    context: &ApiContext,
+    authority: &Acme,
+    name: &str,
+    order: &str,
+) -> Result<Outcome, Failed> {
+    let failed = |fault| move |reason| Failed { fault, reason };
+    let plain =
+        unseal(&context.catalog.cluster_key, name, order).map_err(failed(Fault::OrderLost))?;
+    let placed =
+        serde_json::from_slice(&plain).map_err(|_| "the stored order cannot be read".to_owned());
+    let Placed { url, key } = placed.map_err(failed(Fault::OrderLost))?;
+    let origin = |url: &str| url.split('/').nth(2).map(str::to_owned);
+    if origin(&url) != origin(&authority.directory) {
+        return Err(failed(Fault::OrderLost)(
+            "the order is one of another CA".to_owned(),
+        ));
+    }
+    let order = account(context, authority).await?.order(url).await;
+    let mut order = order.map_err(|error| match Failed::from(error) {
+        Failed {
+            fault: Fault::Refused,
+            reason,
+        } => failed(Fault::OrderLost)(reason),
+        passing => passing,
+    })?;
+    let mut looks = 0;
+    let chain = loop {
+        match order.state().status {
+            OrderStatus::Pending if looks == 0 => begin_check(&mut order).await?,
+            OrderStatus::Pending | OrderStatus::Processing => {}
+            OrderStatus::Ready => order.finalize_csr(&request(name, &key)?).await?,
+            OrderStatus::Valid => break order.certificate().await?.unwrap_or_default(),
+            OrderStatus::Invalid => return Err(refusal(&mut order).await),
+        }
+        looks += 1;
+        tokio::time::sleep(POLL.pause(looks, fastrand::u64(..))).await;
+        order.refresh().await?;
+    };
+    let certificate = context.certificate(name, &chain, PrivatePkcs8KeyDer::from(key).into());
+    certificate
+        .map(Outcome::Issued)
+        .map_err(failed(Fault::Refused))
+}
+
+/// Tells the CA that it may ask for its challenge, unless an earlier orderer has.
+async fn begin_check(order: &mut Order) -> Result<(), Failed> {
+    let mut authorizations = order.authorizations();
+    while let Some(authorization) = authorizations.next().await {
+        let mut authorization = authorization?;
+        let mut challenge = authorization
+            .challenge(ChallengeType::Http01)
+            .ok_or_else(|| Failed {
+                fault: Fault::Refused,
+                reason: "the CA offers no challenge http-01".to_owned(),
+            })?;
+        if challenge.status == ChallengeStatus::Pending {
+            challenge.set_ready().await?;
+        }
+    }
+    Ok(())
+}
+
+/// Why an order is invalid. Its challenge says more than the order does.
+async fn refusal(order: &mut Order) -> Failed {
+    let mut problem = order.state().error.clone();
+    let mut authorizations = order.authorizations();
+    while let Some(Ok(mut authorization)) = authorizations.next().await {
+        if let Ok(state) = authorization.refresh().await {
+            problem = state
+                .challenges
+                .iter()
+                .find_map(|one| one.error.clone())
+                .or(problem);
+        }
+    }
+    Failed {
+        fault: Fault::Refused,
+        reason: problem
+            .as_ref()
+            .map_or_else(|| "the CA has ended the order".to_owned(), words),
+    }
+}
+
+/// A certificate signing request.
+fn request(name: &str, key: &[u8]) -> Result<Vec<u8>, String> {
+    let make = || {
+        let mut parameters = CertificateParams::new([name.to_owned()])?;
+        parameters.distinguished_name = DistinguishedName::new();
+        Ok(parameters
+            .serialize_request(&KeyPair::try_from(key)?)?
+            .der()
+            .to_vec())
+    };
+    make().map_err(|error: rcgen::Error| error.to_string())
+}
+
+/// The account of the cluster. Registering its key again finds it, or makes it anew at a CA that does not know it.
+async fn account(context: &ApiContext, authority: &Acme) -> Result<Account, Failed> {
+    let roots = authority.roots.clone();
+    let tls = on_disk(move || client_tls::config(roots.as_deref())).await;
+    let tls = tls.ok_or_else(|| "this node is stopping".to_owned())??;
+    let connector = HttpsConnectorBuilder::new()
+        .with_tls_config(tls)
+        .https_only()
+        .enable_http1()
+        .build();
+    let client = Caller(Client::builder(TokioExecutor::new()).build(connector));
+    let stored = AccountKey::load(&context.catalog);
+    let secret = match &stored {
+        Some(stored) => PrivatePkcs8KeyDer::from(stored.key.clone()),
+        None => Key::generate_pkcs8()?.1,
+    };
+    let key = (
+        Key::from_pkcs8_der(secret.clone_key())?,
+        secret.clone_key().into(),
+    );
+    let builder = Account::builder_with_http(Box::new(client));
+    let (account, _) = builder
+        .create_from_key(key, authority.directory.clone())
+        .await?;
+    if stored.is_none() {
+        let new = AccountKey {
+            key: secret.secret_pkcs8_der().to_vec(),
+            thumbprint: account.key_thumbprint().to_owned(),
+        };
+        let saved = context.try_edit(new.put(&context.catalog)).await;
+        saved.map_err(|error| format!("cannot save the account: {error}"))?;
+    }
+    Ok(account)
+}
+
+/// Sends the requests of `instant_acme`, each with a deadline and a limit.
+struct Caller(Client<HttpsConnector<HttpConnector>, BodyWrapper<Bytes>>);
+
+impl HttpClient for Caller {
+    fn request(
+        &self,
+        request: http::Request<BodyWrapper<Bytes>>,
+    ) -> Pin<Box<dyn Future<Output = Result<BytesResponse, Error>> + Send>> {
+        let answer = tokio::time::timeout(CALL_TIMEOUT, self.0.request(request));
+        Box::pin(async move {
+            let answer = answer
+                .await
+                .map_err(|_| Error::Other(format!("no answer within {CALL_TIMEOUT:?}").into()))?;
+            let answer = answer.map_err(|error| Error::Other(cause(&error).into()))?;
+            Ok(answer.map(|body| Limited::new(body, ANSWER_MAX)).into())
+        })
+    }
+}
+
+fn words(problem: &Problem) -> String {
+    let detail = problem.detail.as_ref().or(problem.r#type.as_ref());
+    format!(
+        "the CA says: {:.500}",
+        sanitized(detail.map_or("no reason", String::as_str))
+    )
+}
+
+impl From<String> for Failed {
+    fn from(reason: String) -> Self {
+        let fault = Fault::Passing;
+        Self { fault, reason }
+    }
+}
+
+impl From<Error> for Failed {
+    fn from(error: Error) -> Self {
+        let Error::Api(problem) = &error else {
+            return format!("cannot talk to the CA: {}", cause(&error)).into();
+        };
+        // The second comes when another node has completed the order at the same time.
+        let is = |kind| {
+            problem
+                .r#type
+                .as_ref()
+                .is_some_and(|found| found.ends_with(kind))
+        };
+        let is_passing = is(":badNonce") || is(":orderNotReady") || problem.status >= Some(500);
+        Self {
+            fault: if is_passing {
+                Fault::Passing
+            } else {
+                Fault::Refused
+            },
+            reason: words(problem),
+        }
+    }
+}

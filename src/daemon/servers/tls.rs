@@ -1,0 +1,77 @@
+//! Gives the HTTP listener the certificates and keys that the registry has.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::sign::CertifiedKey;
+use tokio_util::sync::CancellationToken;
+
+use crate::certificates::Certificate;
+use crate::daemon::registry::catalog::Catalog;
+use crate::daemon::registry::rows::certificates::unseal;
+use crate::daemon::registry::rows::tls_keys::{AccountKey, TicketKeys, TlsKey as _};
+use crate::source::http::{Keys, Tls};
+use crate::telemetry;
+
+/// The certificates that were parsed before, by their encrypted key, which differs at each write. `None` if that
+/// failed.
+type Parsed = BTreeMap<String, Option<Arc<CertifiedKey>>>;
+
+/// Sets the keys now, so that the first handshake finds them, and again at each change until `stop`.
+pub(super) fn follow(tls: Arc<Tls>, catalog: Arc<Catalog>, stop: CancellationToken) {
+    let (mut changes, mut parsed) = (catalog.changes(), Parsed::new());
+    tls.set_keys(keys(&catalog, &mut parsed));
+    let follow = async move {
+        while changes.changed().await.is_ok() {
+            tls.set_keys(keys(&catalog, &mut parsed));
+        }
+    };
+    telemetry::spawn("tls keys", stop.run_until_cancelled_owned(follow));
+}
+
+fn keys(catalog: &Catalog, parsed: &mut Parsed) -> Keys {
+    let mut keys = Keys {
+        thumbprint: AccountKey::load(catalog).map(|account| account.thumbprint),
+        tickets: TicketKeys::load(catalog).map_or_else(Vec::new, |tickets| tickets.keys.into()),
+        ..Keys::default()
+    };
+    let (definitions, mut before) = (catalog.read(), std::mem::take(parsed));
+    keys.ordered = definitions.wanted_certificates();
+    let records = &definitions.certificates.0;
+    for (name, record) in records {
+        let wildcard = name
+            .split_once('.')
+            .and_then(|(_, domain)| records.get(&format!("*.{domain}")));
+        // The wildcard of a user has replaced it, so it is no longer renewed.
+        let is_replaced = !record.is_own() && wildcard.is_some();
+        let Some(certificate) = record.certificate.as_ref().filter(|_| !is_replaced) else {
+            continue;
+        };
+        let pair = before.remove(&certificate.key).unwrap_or_else(|| {
+            let pair = parse(catalog, name, certificate);
+            pair.inspect_err(|error| tracing::warn!(name, error, "cannot use a certificate"))
+                .ok()
+        });
+        keys.certificates
+            .extend(pair.clone().map(|pair| (name.clone(), pair)));
+        parsed.insert(certificate.key.clone(), pair);
+    }
+    keys
+}
+
+fn parse(
+    catalog: &Catalog,
+    name: &str,
+    certificate: &Certificate,
+) -> Result<Arc<CertifiedKey>, String> {
+    let key = PrivateKeyDer::try_from(unseal(&catalog.cluster_key, name, &certificate.key)?)?;
+    let chain = CertificateDer::pem_slice_iter(certificate.chain.as_bytes()).flatten();
+    let pair = CertifiedKey::from_der(
+        chain.collect(),
+        key,
+        &rustls::crypto::ring::default_provider(),
+    );
+    pair.map(Arc::new).map_err(|error| error.to_string())
+}
