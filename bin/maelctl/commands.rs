@@ -11,6 +11,7 @@ use crate::exit::Failure;
 mod alert;
 mod apply;
 mod backup;
+mod cert;
 mod cfg;
 mod comp;
 mod completions;
@@ -74,11 +75,13 @@ pub(crate) enum Command {
     /// Volumes: see where the data of components are, move them, and remove them
     #[command(subcommand, alias = "volumes")]
     Volume(volume::Volume),
+    /// Certificates for https: see their state, or put your own
+    #[command(subcommand, alias = "certs")]
+    Cert(cert::Cert),
     /// Alerts: get a message when something is wrong, and when it is over
     #[command(subcommand, alias = "alerts")]
     Alert(alert::Alert),
-    /// Explain why a component runs where it does
-    #[command(subcommand)]
+    /// Explain why a request failed, or why a component runs where it does
     Explain(explain::Explain),
     /// Open the page: whether all is green, what is slow, and what happened
     #[command(alias = "dashboard")]
@@ -152,6 +155,7 @@ pub(crate) async fn run(command: Command, context: &Context) -> Result<(), Failu
         Command::Queue(command) => queue::run(command, context).await,
         Command::Node(command) => node::run(command, context).await,
         Command::Volume(command) => volume::run(command, context).await,
+        Command::Cert(command) => cert::run(command, context).await,
         Command::Alert(command) => alert::run(command, context).await,
         Command::Explain(command) => explain::run(command, context).await,
         Command::Ui(args) => ui::run(args, context).await,

@@ -35,6 +35,10 @@ pub(crate) fn alerts() -> ArgValueCandidates {
     names(Client::alerts, |alert| alert.name)
 }
 
+pub(crate) fn certificates() -> ArgValueCandidates {
+    names(Client::certificates, |certificate| certificate.name)
+}
+
 pub(crate) fn nodes() -> ArgValueCandidates {
     names(Client::nodes, |node| node.name)
 }

@@ -37,6 +37,14 @@ pub(crate) enum Es {
     /// Disable event sources without removing them
     #[command(before_help = "Examples:\n  maelctl es disable nightly\n")]
     Disable(switch::Args),
+    /// Let the requests of HTTP routes wait at the nodes, while something is changed
+    #[command(
+        before_help = "Examples:\n  maelctl es hold shop && ./migrate; maelctl es resume shop\n"
+    )]
+    Hold(switch::Args),
+    /// End a hold, and pass the waiting requests on
+    #[command(before_help = "Examples:\n  maelctl es resume shop\n")]
+    Resume(switch::Args),
 }
 
 pub(crate) async fn run(command: Es, context: &Context) -> Result<(), Failure> {
@@ -47,5 +55,7 @@ pub(crate) async fn run(command: Es, context: &Context) -> Result<(), Failure> {
         Es::Rm(args) => rm::run(&args, context).await,
         Es::Enable(args) => switch::run(&args, true, context).await,
         Es::Disable(args) => switch::run(&args, false, context).await,
+        Es::Hold(args) => switch::hold(&args, true, context).await,
+        Es::Resume(args) => switch::hold(&args, false, context).await,
     }
 }

@@ -1,23 +1,42 @@
-//! `maelctl explain`: why a component runs where it does.
+//! `maelctl explain`: why a request failed, and why a component runs where it does.
 
 use clap::Subcommand;
-use maelstrom::admin::api::PlanNode;
+use maelstrom::admin::api::{LogQuery, PlanNode, error_line};
+use maelstrom::model::terminal::sanitized;
 
 use crate::cli;
 use crate::context::Context;
-use crate::exit::Failure;
+use crate::exit::{Exit, Failure};
 use crate::names;
 use crate::output::{Details, optional};
 
-#[derive(Debug, Subcommand)]
+#[derive(Debug, clap::Args)]
 #[command(
-    before_help = "Examples:\n  maelctl explain comp hello\n  maelctl explain comp hello -o json\n",
-    disable_help_subcommand = true
+    before_help = "Examples:\n  maelctl explain 5c1e09a7d3b8f246\n  maelctl explain comp hello\n",
+    disable_help_subcommand = true,
+    args_conflicts_with_subcommands = true,
+    arg_required_else_help = true
 )]
-pub(crate) enum Explain {
+pub(crate) struct Explain {
+    /// The error ID in the answer that a client got
+    #[arg(value_parser = error_id)]
+    id: Option<String>,
+    #[command(subcommand)]
+    subject: Option<Subject>,
+}
+
+#[derive(Debug, Subcommand)]
+enum Subject {
     /// Explain the number of instances of a component, and their nodes
     #[command(alias = "component")]
     Comp(Args),
+}
+
+fn error_id(text: &str) -> Result<String, &'static str> {
+    let is_id = text.len() == 16 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
+    let problem =
+        "an error ID has 16 hexadecimal digits; for a component: maelctl explain comp NAME";
+    is_id.then(|| text.to_ascii_lowercase()).ok_or(problem)
 }
 
 #[derive(Debug, clap::Args)]
@@ -31,7 +50,41 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(command: Explain, context: &Context) -> Result<(), Failure> {
-    let Explain::Comp(args) = command;
+    match command.subject {
+        Some(Subject::Comp(args)) => component(&args, context).await,
+        None => error(&command.id.unwrap_or_default(), context).await,
+    }
+}
+
+/// The node that answered the client has written the reason to the log of the component.
+async fn error(id: &str, context: &Context) -> Result<(), Failure> {
+    let start = error_line(id);
+    let query = LogQuery {
+        grep: Some(format!("^{start}")),
+        stream: Some("system".to_owned()),
+        ..LogQuery::default()
+    };
+    let mut lines = context.client.all_logs(&query).await?;
+    while let Some(line) = lines.next().await? {
+        if let Some(reason) = line.text.strip_prefix(&start) {
+            let mut details = Details::default();
+            details
+                .field("time", &line.at)
+                .field("node", &line.node)
+                .field("reason", sanitized(reason));
+            return context.show(&line, id, details);
+        } else if line.missing {
+            context.say(&line.text);
+        }
+    }
+    Err(
+        Failure::new(Exit::NotFound, format!("no log has error ID {id}")).hint(
+            "its line ends with the log of its component, and only the node that answered has it",
+        ),
+    )
+}
+
+async fn component(args: &Args, context: &Context) -> Result<(), Failure> {
     let plan = context.client.explain(&args.name).await?;
     let mut details = Details::default();
     details

@@ -184,6 +184,9 @@ struct Scale {
     /// Log each request, as `json` or `combined`; `maelctl logs NAME --access` prints the lines
     #[arg(long, value_name = "FORMAT")]
     access_log: Option<String>,
+    /// `off` passes bodies on as they come, for a program that answers while it reads [default: on]
+    #[arg(long, value_name = "on|off")]
+    buffer: Option<String>,
 }
 
 #[derive(Debug, clap::Args, Serialize)]
@@ -577,7 +580,7 @@ mod tests {
     fn every_flag_ends_in_a_field_that_a_component_has() {
         let line = "put api --image nginx:1 --kind service --command x --port 80 --env A=1 --cfg B --min 1 --max 1 --per-node 2 \
                     --singleton strict --concurrency 10 --concurrency-target 8 --connections 9 --affinity cookie --memory 64MiB --memory-limit 128MiB --cpu 0.5 --queue 5 \
-                    --max-body 1MiB --access-log json --idle 5m --freeze-after never --start-timeout 10s --request-timeout 20s \
+                    --max-body 1MiB --access-log json --buffer off --idle 5m --freeze-after never --start-timeout 10s --request-timeout 20s \
                     --health-path /h --health-host a.example --health-header x-token=1 --health-interval 5s --health-timeout 1s --health-failures 3 --before m \
                     --restart stop-first --rollout-order series --rollback false --rollout-deadline 2m --rollout-trial 1m \
                     --stop-signal SIGINT --stop-grace 3s --entrypoint /bin/x --init --pull always \

@@ -39,6 +39,8 @@ pub(in crate::commands) fn state(source: &SourceView) -> &'static str {
         "disabled"
     } else if source.stopped {
         "stopped"
+    } else if source.definition["http"]["hold"] == true {
+        "held"
     } else if source.problem.is_some() {
         "failing"
     } else {

@@ -16,6 +16,7 @@ const EXAMPLES: &str = "\
 Examples:
   maelctl es put web --component hello --http-host hello.example
   maelctl es put api --component hello --http-host '*.example' --http-path /api --strip-prefix
+  maelctl es put wiki --component wiki --http-host wiki.example.com --basic-auth WIKI_USERS
   maelctl es put ssh --component gitea --tcp 2222 --port 22
   maelctl es put nightly --component hello --cron '0 3 * * *' --tz Europe/Berlin --path /clean
   maelctl es put jobs --component hello --sqs jobs --path /job --concurrency 20
@@ -68,6 +69,24 @@ struct Http {
     /// Remove the prefix from the path that the component gets
     #[arg(long)]
     strip_prefix: bool,
+    /// Answer only clients in these networks, such as 10.0.0.0/8,2001:db8::7 [default: all]
+    #[arg(long, value_name = "CIDR", value_delimiter = ',')]
+    allow: Vec<String>,
+    /// Ask for a login; this setting has one USER:PASSWORD on each line
+    #[arg(long, value_name = "SETTING", add = names::settings())]
+    basic_auth: Option<String>,
+    /// Ask for `Authorization: Bearer TOKEN`; this setting has one token on each line
+    #[arg(long, value_name = "SETTING", add = names::settings())]
+    bearer_auth: Option<String>,
+    /// Requests of one client to one node, such as 10/s or 300/m; more get 429
+    #[arg(long)]
+    rate: Option<String>,
+    /// Let requests wait at the nodes, until `maelctl es resume`
+    #[arg(long)]
+    hold: bool,
+    /// Tell browsers to use only https for this long, such as 365d
+    #[arg(long, value_name = "DURATION")]
+    hsts: Option<String>,
 }
 
 #[derive(Debug, clap::Args, Serialize)]
@@ -285,6 +304,12 @@ mod tests {
                     "--strip-prefix",
                     "--port",
                     "9090",
+                    "--allow=10.0.0.0/8,::1",
+                    "--basic-auth=USERS",
+                    "--bearer-auth=TOKENS",
+                    "--rate=5/s",
+                    "--hold",
+                    "--hsts=1d",
                 ],
                 "http",
             ),

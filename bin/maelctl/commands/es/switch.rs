@@ -1,6 +1,7 @@
-//! `maelctl es enable` and `maelctl es disable`.
+//! `maelctl es enable`, `disable`, `hold` and `resume`.
 
-use maelstrom::admin::api::Change;
+use maelstrom::admin::api::{Change, Expect};
+use maelstrom::admin::client::Kind;
 
 use crate::cli;
 use crate::context::Context;
@@ -30,4 +31,27 @@ pub(crate) async fn run(args: &Args, enabled: bool, context: &Context) -> Result
             context.show(&answer, name, text)
         })
         .await
+}
+
+pub(crate) async fn hold(args: &Args, is_held: bool, context: &Context) -> Result<(), Failure> {
+    let change = async |name: &String| {
+        let mut source = context.client.source(name).await?;
+        let Some(http) = source.definition.get_mut("http") else {
+            return Err(
+                Failure::usage(format!("event source {name} is no HTTP route"))
+                    .hint(format!("`maelctl es disable {name}` pauses it")),
+            );
+        };
+        http["hold"] = is_held.into();
+        let expect = Expect::Version(source.version);
+        let put = (context.client).put(Kind::Source, name, &source.definition, &expect, false);
+        let text = match is_held {
+            true => {
+                format!("event source {name} holds its requests until `maelctl es resume {name}`")
+            }
+            false => format!("event source {name} passes its requests on"),
+        };
+        context.show(&put.await?, name, text)
+    };
+    context.each(&args.names, change).await
 }

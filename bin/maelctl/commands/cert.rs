@@ -1,0 +1,110 @@
+//! `maelctl cert`: the certificates for https. Never prints a private key.
+
+use clap::Subcommand;
+use maelstrom::admin::api::{CertificateSpec, CertificateView};
+
+use crate::context::Context;
+use crate::exit::Failure;
+use crate::output::optional;
+use crate::{input, names};
+
+const PUT_EXAMPLES: &str = "\
+Examples:
+  maelctl cert put shop.example.com --cert fullchain.pem --key privkey.pem
+  maelctl cert put '*.example.com' --cert wildcard.pem
+";
+
+const PUT_AFTER: &str = "\
+    Nodes with --https order the certificates of their hosts by themselves. One that is put is not renewed; an alert \
+    tells two weeks before its end.";
+
+/// The most bytes that are read from a file. The node has the exact limit.
+const INPUT_MAX: usize = 256 * 1024;
+
+#[derive(Debug, Subcommand)]
+#[command(
+    before_help = "Examples:\n  maelctl cert ls\n  maelctl cert put shop.example.com --cert fullchain.pem --key privkey.pem\n",
+    disable_help_subcommand = true
+)]
+pub(crate) enum Cert {
+    /// Use a certificate of your own for a name
+    Put(Put),
+    /// List certificates, with their end, their next try and their last error
+    #[command(
+        alias = "list",
+        before_help = "Examples:\n  maelctl cert ls\n  maelctl cert ls -o wide\n"
+    )]
+    Ls,
+    /// Remove certificates; for the host of an event source a new one is ordered at once
+    #[command(
+        alias = "delete",
+        before_help = "Examples:\n  maelctl cert rm shop.example.com\n"
+    )]
+    Rm(Names),
+}
+
+#[derive(Debug, clap::Args)]
+#[command(before_help = PUT_EXAMPLES, after_help = PUT_AFTER)]
+pub(crate) struct Put {
+    /// A host, or '*.' and a domain
+    #[arg(add = names::certificates())]
+    name: String,
+    /// PEM file with the certificate and its intermediates; `-` is stdin
+    #[arg(long, value_name = "FILE")]
+    cert: String,
+    /// PEM file with the private key; `-` is stdin [default: the file of --cert]
+    #[arg(long, value_name = "FILE")]
+    key: Option<String>,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Names {
+    /// Names of the certificates
+    #[arg(required = true, value_name = "NAME", add = names::certificates())]
+    names: Vec<String>,
+}
+
+pub(crate) async fn run(command: Cert, context: &Context) -> Result<(), Failure> {
+    match command {
+        Cert::Put(Put { name, cert, key }) => {
+            let read = |path: &str| {
+                input::read(path, INPUT_MAX)
+                    .map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
+            };
+            let chain = read(&cert)?;
+            let key = key.map_or_else(|| Ok(chain.clone()), |path| read(&path))?;
+            let answer = context
+                .client
+                .put_certificate(&name, &CertificateSpec { chain, key })
+                .await;
+            context.put("certificate", answer, false)
+        }
+        Cert::Ls => ls(context).await,
+        Cert::Rm(Names { names }) => {
+            let remove = async |name: &String| {
+                let removed = context.client.delete_certificate(name).await?;
+                context.show(&removed, name, format!("certificate {name} removed"))
+            };
+            context.each(&names, remove).await
+        }
+    }
+}
+
+async fn ls(context: &Context) -> Result<(), Failure> {
+    let list = context.client.certificates().await?;
+    let until = |at: &Option<String>| optional(at.as_ref().map(|at| context.until(at)));
+    let kind = |one: &CertificateView| if one.own { "own" } else { "acme" };
+    let table = context
+        .table(&list.items, |one| &one.name)
+        .column("NAME", |one| &one.name)
+        .column("KIND", kind)
+        .column("STATE", |one| &one.state)
+        .column("EXPIRES", |one| until(&one.expires_at))
+        .column("NEXT TRY", |one| until(&one.next_try_at))
+        .wide("ISSUER", |one| optional(one.issuer.as_ref()))
+        .wide("NODE", |one| optional(one.node.as_ref()))
+        .long("ERROR", 110, |one| optional(one.error.as_ref()));
+    let empty =
+        "no certificates; nodes with --https order one for the --http-host of each event source";
+    context.list(&list, &table, empty)
+}
