@@ -142,7 +142,12 @@ fn measure(daemon: &Path) -> anyhow::Result<Vec<(String, f64)>> {
     counts.extend(count("http1", &mut [&mut home], http1(http)?, 40)?);
     counts.extend(count("http2", &mut [&mut home], http2(http)?, 40)?);
     counts.extend(count("websocket", &mut [&mut home], websocket(http)?, 100)?);
+    // Its client and instance take turns within a body.
+    let mut streaming = component.clone();
+    streaming["buffer"] = false.into();
+    put(home.api, "/v1/components/bench", &streaming)?;
     counts.extend(count("mebibyte", &mut [&mut home], mebibyte(http)?, 2)?);
+    put(home.api, "/v1/components/bench", &component)?;
 
     let callee = bench::start_caller(home.api, folder.path(), "bench", PATIENCE)?;
     counts.extend(count("call", &mut [&mut home], http1(callee)?, 40)?);

@@ -321,7 +321,7 @@ fn a_missing_setting_is_named_with_the_command_that_creates_it_and_then_the_comp
     ] {
         assert!(problem().contains(part), "{part} is not in {}", problem());
     }
-    let (status, body) = ask(node.http, "/");
+    let (status, body) = node.ask("api.localhost", "/");
     assert!(
         status == 503 && body.contains("setting GREETING"),
         "{status} {body}"

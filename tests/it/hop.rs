@@ -18,14 +18,14 @@ use crate::proxy::rig::{self, Rig, component, eventually, honest, scripted};
 mod cases;
 
 /// The instances run on another node than the one that receives the requests.
-const IS_HOP: bool = true;
+const WAY: rig::Way = rig::Way::Hop;
 
 const GET: &str = "GET /x HTTP/1.1\r\nHost: a\r\n\r\n";
 const POST: &str = "POST /x HTTP/1.1\r\nHost: a\r\nContent-Length: 3\r\n\r\nabc";
 
 /// A [`Rig`] with these instances on the far node, and none on the node that receives the requests.
 async fn two_nodes(far: &[std::net::SocketAddr]) -> Rig {
-    Rig::with(IS_HOP, component(), Options::default(), far).await
+    Rig::with(WAY, component(), Options::default(), far).await
 }
 
 fn entrance(rig: &Rig) -> &rig::Entry {
@@ -65,7 +65,7 @@ async fn when_a_node_dies_with_a_request_a_post_fails_and_a_get_is_retried() {
         let answer = client.answer().await;
         assert!(answer.starts_with(expected), "{request:?}: {answer}");
         assert!(
-            expected.contains("200") || answer.contains("the node that had the request was lost"),
+            expected.contains("200") || answer.contains(r#""code":"upstream""#),
             "{answer}"
         );
     }
@@ -117,7 +117,9 @@ async fn an_unreachable_node_fails_no_request_whatever_its_method() {
 
 #[tokio::test]
 async fn a_body_waits_for_a_permit_at_the_other_node_and_is_complete_if_it_goes_elsewhere() {
-    let rig = two_nodes(&[]).await;
+    let mut streaming = component();
+    streaming.buffer = false;
+    let rig = Rig::with(WAY, streaming, Options::default(), &[]).await;
     let mut client = rig.connect().await;
     client
         .send("POST /echo HTTP/1.1\r\nHost: a\r\nContent-Length: 6\r\n\r\nabc")

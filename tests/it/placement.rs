@@ -202,7 +202,7 @@ fn a_request_waits_for_memory_and_is_told_why_if_its_time_is_over() {
             == 2
     });
     let patient = std::thread::spawn(move || ask(entrance, "three", "/").0);
-    let (status, text) = ask(entrance, "four", "/");
+    let (status, text) = cluster.nodes[0].ask("four.localhost", "/");
     assert!(
         status == 503 && text.contains("100MiB") && text.contains("maelctl explain"),
         "{status} {text}"
@@ -228,7 +228,7 @@ fn a_component_runs_only_where_its_constraints_are_met() {
             .collect::<Vec<_>>(),
         [0, 0, 1]
     );
-    let (status, text) = ask(cluster.nodes[0].http, "nowhere", "/");
+    let (status, text) = cluster.nodes[0].ask("nowhere.localhost", "/");
     assert!(
         status == 503 && text.contains("place=n7"),
         "{status} {text}"

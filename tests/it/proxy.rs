@@ -5,4 +5,4 @@ mod cases;
 pub(crate) mod rig;
 
 /// The instances run on the node that receives the requests.
-const IS_HOP: bool = false;
+const WAY: rig::Way = rig::Way::Local;

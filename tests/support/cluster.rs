@@ -36,6 +36,8 @@ pub struct Cluster {
     pub weather: Arc<Weather>,
     /// Additional flags for every node.
     pub flags: Vec<String>,
+    /// Additional variables for every node.
+    pub variables: Vec<(&'static str, String)>,
     pub runtime: &'static str,
     /// Must stay after `nodes`: fields are dropped in this order.
     dirs: Dirs,
@@ -118,19 +120,21 @@ impl Cluster {
         cluster.join(test, sites)
     }
 
-    fn empty() -> Self {
+    /// No node yet; [`Self::join`] starts them.
+    pub fn empty() -> Self {
         Self {
             nodes: Vec::new(),
             token: String::new(),
             relays: Vec::new(),
             weather: Arc::default(),
             flags: Vec::new(),
+            variables: Vec::new(),
             runtime: "process",
             dirs: Dirs::default(),
         }
     }
 
-    fn join(mut self, test: &str, sites: Vec<Site>) -> Self {
+    pub fn join(mut self, test: &str, sites: Vec<Site>) -> Self {
         for (index, site) in sites.into_iter().enumerate() {
             let dir = dir(&format!("{test}-{index}"));
             self.dirs.0.push(dir.clone());
@@ -178,8 +182,9 @@ impl Cluster {
                 self.token.clone(),
             ]);
         }
-        let more: Vec<&str> = more.iter().map(String::as_str).collect();
-        Daemon::spawn(dir, self.runtime, site, &more)
+        Daemon::launch(dir, self.runtime, site, |command| {
+            _ = command.args(more).envs(self.variables.clone())
+        })
     }
 
     pub fn kill_9(&mut self, index: usize) -> (PathBuf, Site) {

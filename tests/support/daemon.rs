@@ -193,7 +193,12 @@ impl Daemon {
         Self::launch(dir, runtime, site.into(), |command| _ = command.args(more))
     }
 
-    fn launch(dir: PathBuf, runtime: &str, site: Site, change: impl FnOnce(&mut Command)) -> Self {
+    pub fn launch(
+        dir: PathBuf,
+        runtime: &str,
+        site: Site,
+        change: impl FnOnce(&mut Command),
+    ) -> Self {
         std::fs::create_dir_all(&dir).expect("a data directory");
         let mut command = Self::command(&dir, runtime, site.clone());
         change(&mut command);
@@ -347,13 +352,36 @@ impl Daemon {
         get(self.http, host)
     }
 
-    /// Status and body of one request through the proxy.
+    /// Status and body of one request through the proxy. If it fails, the reason follows, as `maelctl explain`
+    /// finds it.
     pub fn ask(&self, host: &str, path: &str) -> (u16, String) {
         let request = format!("GET {path} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n");
-        exchange(
+        let (status, body) = exchange(
             TcpStream::connect(self.http).expect("the proxy accepts"),
             &request,
-        )
+        );
+        (status, self.explained(body))
+    }
+
+    /// The body of an answer, and the line of the log for its error ID, if this node still tells it.
+    pub fn explained(&self, body: String) -> String {
+        let Some(id) = body
+            .split_once("error ID ")
+            .and_then(|(_, rest)| rest.get(..16))
+        else {
+            return body;
+        };
+        for _ in 0..100 {
+            let lines = self
+                .answers()
+                .then(|| self.api("GET", &format!("/v1/logs?grep={id}"), "").1);
+            match lines {
+                Some(lines) if lines.contains(id) => return body + &lines,
+                Some(_) => std::thread::sleep(Duration::from_millis(20)),
+                None => break,
+            }
+        }
+        body
     }
 
     pub fn instances(&self) -> Vec<serde_json::Value> {

@@ -24,15 +24,17 @@ use maelstrom::model::Component;
 use maelstrom::model::source::{Http, Source, Trigger};
 use maelstrom::proxy::{self, Forwarder, Opening, PeerStream, Peers};
 use maelstrom::router::Table;
-use maelstrom::source::http::{HttpSource, Options};
+use maelstrom::source::http::{HttpSource, Keys, Options, Port, Stream, Tls};
 use maelstrom::telemetry;
 use maelstrom::time::{Mono, Wall};
 use maelstrom::transport::token::Secret;
 use maelstrom::transport::trust::Trust;
 use maelstrom::transport::{Hello, Transport};
+use rustls::sign::CertifiedKey;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
+use tokio_rustls::TlsConnector;
 use tokio_util::sync::CancellationToken;
 
 use crate::support::daemon::free_port;
@@ -202,9 +204,43 @@ impl Entry {
     }
 }
 
+/// How a request gets from a client to an instance.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Way {
+    Local,
+    /// The instances run on another node than the one that receives the requests.
+    Hop,
+    /// As `Local`, and the client speaks TLS.
+    Tls,
+}
+
+/// A server with a certificate for `a`, and a client that trusts it.
+fn tls() -> (Arc<Tls>, TlsConnector) {
+    let made = rcgen::generate_simple_self_signed(["a".to_owned()]).expect("a certificate");
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let key = rustls::pki_types::PrivatePkcs8KeyDer::from(made.signing_key.serialize_der());
+    let pair = CertifiedKey::from_der(vec![made.cert.der().clone()], key.into(), &provider);
+    let server = Tls::new(443).expect("TLS");
+    server.set_keys(Keys {
+        certificates: [("a".to_owned(), Arc::new(pair.expect("a pair")))].into(),
+        ..Keys::default()
+    });
+    let mut roots = rustls::RootCertStore::empty();
+    roots.add(made.cert.der().clone()).expect("a root");
+    let client =
+        rustls::ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
+    let client = client
+        .expect("TLS")
+        .with_root_certificates(roots)
+        .with_no_client_auth();
+    (server, Arc::new(client).into())
+}
+
 /// An HTTP listener with its proxy and instances.
 pub(crate) struct Rig {
+    /// Of the port without TLS.
     pub(crate) address: SocketAddr,
+    tls: Option<(SocketAddr, TlsConnector)>,
     pub(crate) core: Arc<Fixed>,
     pub(crate) endpoints: Arc<EndpointSet>,
     pub(crate) slots: Mutex<Vec<Arc<Endpoint>>>,
@@ -272,15 +308,14 @@ pub(crate) fn quic(node: u64) -> Transport {
 }
 
 impl Rig {
-    /// With `is_hop`, the instances run on another node than the one that receives the requests.
-    pub(crate) async fn new(is_hop: bool, instances: &[SocketAddr]) -> Self {
-        Self::with(is_hop, component(), Options::default(), instances).await
+    pub(crate) async fn new(way: Way, instances: &[SocketAddr]) -> Self {
+        Self::with(way, component(), Options::default(), instances).await
     }
 
     pub(crate) async fn with(
-        is_hop: bool,
+        way: Way,
         component: Component,
-        options: Options,
+        mut options: Options,
         instances: &[SocketAddr],
     ) -> Self {
         let core = Fixed::new();
@@ -290,6 +325,7 @@ impl Rig {
             component: component.name.clone(),
             enabled: true,
             trigger: Trigger::Http(Http {
+                guards: Default::default(),
                 port: None,
                 host: None,
                 path: "/".into(),
@@ -299,6 +335,7 @@ impl Rig {
         let cut = Source {
             name: "cut".parse().expect("a name"),
             trigger: Trigger::Http(Http {
+                guards: Default::default(),
                 port: None,
                 host: Some("cut.example".into()),
                 path: "/cut".into(),
@@ -308,7 +345,7 @@ impl Rig {
         };
         let component = Arc::new(component);
         let far = core.forwarder(NoPeers);
-        let entry = is_hop.then(|| Entry::before(&component, &far, &endpoints));
+        let entry = (way == Way::Hop).then(|| Entry::before(&component, &far, &endpoints));
         let forwarder = Arc::clone(entry.as_ref().map_or(&far, |entry| &entry.forwarder));
         let shown = entry.as_ref().map_or(&endpoints, |entry| &entry.endpoints);
         let live = Some((Arc::clone(&component), Arc::clone(shown)));
@@ -317,8 +354,16 @@ impl Rig {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("an address");
         let shutdown = CancellationToken::new();
+        let (mut listeners, mut secure) = (vec![(Port::Http, listener)], None);
+        if way == Way::Tls {
+            let (server, client) = tls();
+            let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+            secure = Some((listener.local_addr().expect("an address"), client));
+            listeners.push((Port::Https, listener));
+            options.tls = Some(server);
+        }
         let source = HttpSource::serve(
-            listener,
+            listeners,
             Arc::clone(&table),
             Arc::clone(&forwarder),
             options,
@@ -326,6 +371,7 @@ impl Rig {
         );
         let rig = Self {
             address,
+            tls: secure,
             core,
             endpoints,
             slots: Mutex::default(),
@@ -403,16 +449,37 @@ impl Rig {
         eventually("all slots are released", || self.in_flight() == 0).await;
     }
 
-    pub(crate) async fn connect(&self) -> Client {
-        let stream = TcpStream::connect(self.address)
+    /// The address to which clients connect.
+    pub(crate) fn way_in(&self) -> SocketAddr {
+        self.tls
+            .as_ref()
+            .map_or(self.address, |(address, _)| *address)
+    }
+
+    pub(crate) async fn stream(&self) -> Box<dyn Stream> {
+        self.stream_after(&[]).await
+    }
+
+    /// A connection that begins with a header of the PROXY protocol.
+    pub(crate) async fn stream_after(&self, header: &[u8]) -> Box<dyn Stream> {
+        let mut stream = TcpStream::connect(self.way_in())
             .await
             .expect("a connection");
         // As Node.js and browsers do.
         stream.set_nodelay(true).expect("an option");
-        Client {
-            stream,
-            read: Vec::new(),
+        // Byte by byte, because a network may split the header anywhere.
+        for byte in header {
+            stream.write_all(&[*byte]).await.expect("room");
         }
+        let Some((_, client)) = &self.tls else {
+            return Box::new(stream);
+        };
+        let handshake = client.connect("a".try_into().expect("a name"), stream);
+        Box::new(handshake.await.expect("a handshake"))
+    }
+
+    pub(crate) async fn connect(&self) -> Client {
+        Client::of(self.stream().await)
     }
 
     /// Sends one request over a new connection and returns the complete answer.
@@ -429,9 +496,7 @@ impl Rig {
         B::Data: Send,
         B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
     {
-        let stream = TcpStream::connect(self.address)
-            .await
-            .expect("a connection");
+        let stream = self.stream().await;
         let (sender, connection) =
             hyper::client::conn::http2::handshake(TokioExecutor::new(), TokioIo::new(stream))
                 .await
@@ -455,14 +520,14 @@ pub(crate) async fn eventually(what: &str, mut is: impl FnMut() -> bool) {
 
 /// A client that sends arbitrary bytes.
 pub(crate) struct Client {
-    pub(crate) stream: TcpStream,
+    pub(crate) stream: Box<dyn Stream>,
     read: Vec<u8>,
 }
 
 impl Client {
-    pub(crate) fn of(stream: TcpStream) -> Self {
+    pub(crate) fn of(stream: impl Stream) -> Self {
         Self {
-            stream,
+            stream: Box::new(stream),
             read: Vec::new(),
         }
     }
@@ -472,6 +537,7 @@ impl Client {
             .write_all(bytes.as_ref())
             .await
             .expect("the connection takes bytes");
+        self.stream.flush().await.expect("they are sent");
     }
 
     /// Reads until the buffer contains `text`. Returns everything up to its end.
@@ -583,16 +649,7 @@ where
     telemetry::spawn("test instance", async move {
         let mut count = 0;
         while let Ok((stream, _)) = listener.accept().await {
-            telemetry::spawn(
-                "test script",
-                script(
-                    count,
-                    Client {
-                        stream,
-                        read: Vec::new(),
-                    },
-                ),
-            );
+            telemetry::spawn("test script", script(count, Client::of(stream)));
             count += 1;
         }
     });

@@ -5,7 +5,7 @@ use super::*;
 #[tokio::test]
 async fn the_body_of_a_get_reaches_the_instance_whether_or_not_its_length_was_said() {
     let (instance, _) = honest().await;
-    let rig = Rig::new(IS_HOP, &[instance]).await;
+    let rig = Rig::new(WAY, &[instance]).await;
     for body in [
         "Content-Length: 3\r\n\r\nabc",
         "Transfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n0\r\n\r\n",
@@ -21,7 +21,7 @@ async fn the_body_of_a_get_reaches_the_instance_whether_or_not_its_length_was_sa
 #[tokio::test]
 async fn bodies_of_any_size_pass_in_both_directions() {
     let (instance, _) = honest().await;
-    let rig = Rig::new(IS_HOP, &[instance]).await;
+    let rig = Rig::new(WAY, &[instance]).await;
     for size in [0_usize, 1, 8191, 65_536, 1_000_003] {
         let mut client = rig.connect().await;
         client
@@ -48,7 +48,7 @@ async fn fifty_megabytes_pass_both_ways_over_http2_and_chunked() {
     let mut patient = component();
     // This tests correctness, not speed, and the machine may be slow.
     patient.request_timeout = Duration::from_secs(300);
-    let rig = Rig::with(IS_HOP, patient, Options::default(), &[instance]).await;
+    let rig = Rig::with(WAY, patient, Options::default(), &[instance]).await;
     let mut sender = rig.http2::<Full<Bytes>>().await;
     let body = Full::new(Bytes::from(vec![b'z'; SIZE]));
     let request = Request::post("http://a/count")
@@ -80,14 +80,15 @@ async fn fifty_megabytes_pass_both_ways_over_http2_and_chunked() {
 }
 
 #[tokio::test]
-async fn the_slower_side_sets_the_pace() {
+async fn without_buffers_the_slower_side_sets_the_pace() {
     // More than all socket buffers on the path can hold together.
     const SIZE: u64 = 200_000_000;
     const HELD: u64 = 60_000_000;
     let (instance, seen) = honest().await;
     let mut hasty = component();
     hasty.request_timeout = Duration::from_secs(5);
-    let rig = Rig::with(IS_HOP, hasty, Options::default(), &[instance]).await;
+    hasty.buffer = false;
+    let rig = Rig::with(WAY, hasty, Options::default(), &[instance]).await;
     let mut client = rig.connect().await;
     client
         .send(format!("GET /big?{SIZE} HTTP/1.1\r\nHost: a\r\n\r\n"))
@@ -132,9 +133,9 @@ async fn the_slower_side_sets_the_pace() {
 }
 
 #[tokio::test]
-async fn a_client_may_send_and_receive_at_the_same_time() {
+async fn without_buffers_a_client_may_send_and_receive_at_the_same_time() {
     let (instance, _) = honest().await;
-    let rig = Rig::new(IS_HOP, &[instance]).await;
+    let rig = unbuffered(instance).await;
     let mut client = rig.connect().await;
     client
         .send("POST /echo HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n")
@@ -151,7 +152,7 @@ async fn a_client_may_send_and_receive_at_the_same_time() {
 #[tokio::test]
 async fn trailers_pass_in_both_directions_over_http_1() {
     let (instance, _) = honest().await;
-    let rig = Rig::new(IS_HOP, &[instance]).await;
+    let rig = Rig::new(WAY, &[instance]).await;
     let answer = {
         let mut client = rig.connect().await;
         client
@@ -174,7 +175,7 @@ async fn trailers_pass_in_both_directions_over_http_1() {
 #[tokio::test]
 async fn a_grpc_call_goes_over_http2_with_its_trailers() {
     let (instance, _) = honest().await;
-    let rig = Rig::new(IS_HOP, &[instance]).await;
+    let rig = Rig::new(WAY, &[instance]).await;
     let mut sender = rig.http2::<AnyBody>().await;
     let mut trailers = HeaderMap::new();
     trailers.insert("x-sum", "7".parse().expect("a value"));
@@ -236,7 +237,7 @@ async fn a_grpc_call_goes_over_http2_with_its_trailers() {
 #[tokio::test]
 async fn a_plain_http2_request_goes_over_http_1_with_host_and_forwarding_headers() {
     let (instance, _) = honest().await;
-    let rig = Rig::new(IS_HOP, &[instance]).await;
+    let rig = Rig::new(WAY, &[instance]).await;
     let mut sender = rig.http2::<Empty<Bytes>>().await;
     for _ in 0..3 {
         let request = Request::get("http://shop.example/head")
@@ -263,7 +264,7 @@ async fn a_body_over_the_limit_is_413_whether_or_not_its_length_was_said() {
     let (instance, _) = honest().await;
     let mut limited = component();
     limited.max_body = Some(1000);
-    let rig = Rig::with(IS_HOP, limited, Options::default(), &[instance]).await;
+    let rig = Rig::with(WAY, limited, Options::default(), &[instance]).await;
     let mut client = rig.connect().await;
     client.send("POST /count HTTP/1.1\r\nHost: a\r\nExpect: 100-continue\r\nContent-Length: 1001\r\n\r\n").await;
     let answer = client.until("\r\n\r\n").await;
@@ -293,7 +294,7 @@ async fn a_client_that_sends_all_of_a_body_that_is_too_long_before_it_reads_stil
     let (instance, _) = honest().await;
     let mut limited = component();
     limited.max_body = Some(1000);
-    let rig = Rig::with(IS_HOP, limited, Options::default(), &[instance]).await;
+    let rig = Rig::with(WAY, limited, Options::default(), &[instance]).await;
     // More than all socket buffers on the path can hold together.
     let body = vec![b'y'; 50_000_000];
     let mut client = rig.connect().await;

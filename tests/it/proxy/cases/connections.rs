@@ -16,7 +16,7 @@ async fn a_connection_that_was_idle_for_so_long_that_the_instance_may_close_it_i
         }
     })
     .await;
-    let rig = Rig::new(IS_HOP, &[instance]).await;
+    let rig = Rig::new(WAY, &[instance]).await;
     let mut clients = Vec::new();
     for _ in 0..32 {
         clients.push(rig.connect().await);
@@ -49,7 +49,7 @@ async fn a_server_that_serves_one_connection_after_the_other_answers_all() {
             }
         }
     });
-    let rig = Rig::new(IS_HOP, &[instance]).await;
+    let rig = Rig::new(WAY, &[instance]).await;
     let mut tasks = tokio::task::JoinSet::new();
     for _ in 0..3 {
         let mut client = rig.connect().await;
@@ -75,7 +75,7 @@ async fn an_idle_connection_that_the_instance_closed_is_invisible_to_the_client(
         client.send(OK).await;
     })
     .await;
-    let rig = Rig::new(IS_HOP, &[instance]).await;
+    let rig = Rig::new(WAY, &[instance]).await;
     let mut client = rig.connect().await;
     for _ in 0..10 {
         client
@@ -100,7 +100,7 @@ async fn connections_to_instances_are_reused_and_dropped_when_the_instance_is_fo
         }
     })
     .await;
-    let rig = Rig::new(IS_HOP, &[instance]).await;
+    let rig = Rig::new(WAY, &[instance]).await;
     let rests = || rig.forwarder.pool().idle() == 1;
     let connections = || CONNECTIONS.load(Ordering::SeqCst);
     // What has rested for a second is not used again, so a busy machine may need several attempts.
@@ -140,7 +140,7 @@ async fn a_client_that_sends_its_head_too_slowly_or_nothing_is_disconnected() {
         idle_timeout: Duration::from_millis(800),
         ..Options::default()
     };
-    let rig = Rig::with(IS_HOP, component(), options, &[instance]).await;
+    let rig = Rig::with(WAY, component(), options, &[instance]).await;
     let mut slow = rig.connect().await;
     let head = format!(
         "GET /x HTTP/1.1\r\nHost: a\r\nX: {}\r\n\r\n",
@@ -182,7 +182,7 @@ async fn a_connection_without_a_first_request_may_wait_longer_than_the_head_time
         head_timeout: Duration::from_millis(100),
         ..Options::default()
     };
-    let rig = Rig::with(IS_HOP, component(), options, &[instance]).await;
+    let rig = Rig::with(WAY, component(), options, &[instance]).await;
     let mut early = rig.connect().await;
     tokio::time::sleep(Duration::from_millis(400)).await;
     early.send(GET).await;
@@ -191,22 +191,19 @@ async fn a_connection_without_a_first_request_may_wait_longer_than_the_head_time
 }
 
 #[tokio::test]
-async fn a_connection_beyond_the_limit_waits_for_another_to_end() {
+async fn a_connection_beyond_the_limit_takes_the_place_of_an_idle_one() {
     let (instance, _) = honest().await;
     let options = Options {
         connections: 1,
         ..Options::default()
     };
-    let rig = Rig::with(IS_HOP, component(), options, &[instance]).await;
+    let rig = Rig::with(WAY, component(), options, &[instance]).await;
     let mut first = rig.connect().await;
     first.send(GET).await;
     has(&first.answer().await, "HTTP/1.1 200");
     let mut second = rig.connect().await;
     second.send(GET).await;
-    tokio::time::timeout(Duration::from_millis(100), second.stream.readable())
-        .await
-        .expect_err("it waits");
-    drop(first);
+    assert_eq!(first.rest().await, "");
     has(&second.answer().await, "HTTP/1.1 200");
 }
 
@@ -214,7 +211,7 @@ async fn a_connection_beyond_the_limit_waits_for_another_to_end() {
 async fn thousands_of_requests_from_many_connections_leak_no_permit() {
     let (one, _) = honest().await;
     let (two, _) = honest().await;
-    let rig = Rig::new(IS_HOP, &[one, two]).await;
+    let rig = Rig::new(WAY, &[one, two]).await;
     let mut tasks = tokio::task::JoinSet::new();
     for n in 0..32 {
         let mut client = rig.connect().await;

@@ -18,7 +18,7 @@ async fn an_answer_that_breaks_off_never_looks_complete() {
             }
         })
         .await;
-        let rig = Rig::new(IS_HOP, &[instance]).await;
+        let rig = Rig::new(WAY, &[instance]).await;
         let mut client = rig.connect().await;
         client.send(GET).await;
         has(&client.until("hello").await, "HTTP/1.1 200");
@@ -44,7 +44,7 @@ async fn an_answer_that_breaks_off_never_looks_complete() {
 async fn a_request_that_an_instance_refuses_is_answered_by_another() {
     let (instance, _) = honest().await;
     let refusing = refusing();
-    let rig = Rig::new(IS_HOP, &[refusing, instance]).await;
+    let rig = Rig::new(WAY, &[refusing, instance]).await;
     for _ in 0..20 {
         has(
             &rig.ask("POST /count HTTP/1.1\r\nHost: a\r\nContent-Length: 3\r\n\r\nabc")
@@ -70,7 +70,7 @@ async fn when_an_instance_dies_with_a_request_a_post_gets_502_and_a_get_is_retri
         client.until("\r\n\r\n").await;
     })
     .await;
-    let rig = Rig::new(IS_HOP, &[instance]).await;
+    let rig = Rig::new(WAY, &[instance]).await;
     let post = rig
         .ask("POST /x HTTP/1.1\r\nHost: a\r\nContent-Length: 3\r\n\r\nabc")
         .await;
@@ -88,7 +88,7 @@ async fn a_passed_deadline_is_504_and_says_in_which_phase() {
     let (instance, _) = honest().await;
     let mut hasty = component();
     hasty.request_timeout = Duration::from_secs(2);
-    let rig = Rig::with(IS_HOP, hasty, Options::default(), &[instance]).await;
+    let rig = Rig::with(WAY, hasty, Options::default(), &[instance]).await;
     let answer = rig.ask("GET /hang HTTP/1.1\r\nHost: a\r\n\r\n").await;
     has(&answer, "HTTP/1.1 504");
     has(&answer, "\"phase\":\"handler\"");
@@ -130,7 +130,7 @@ async fn a_get_does_not_wait_for_an_instance_that_is_given_up_and_a_post_does() 
     })
     .await;
     let (instance, _) = honest().await;
-    let rig = Rig::new(IS_HOP, &[stuck]).await;
+    let rig = Rig::new(WAY, &[stuck]).await;
     let post = async {
         let mut client = rig.connect().await;
         client

@@ -8,14 +8,15 @@ async fn a_request_reaches_the_instance_with_our_headers_and_its_host() {
     let mut patient = component();
     // Some seconds may pass before the instance gets the request.
     patient.request_timeout = Duration::from_secs(20_000);
-    let rig = Rig::with(IS_HOP, patient, Options::default(), &[instance]).await;
+    let rig = Rig::with(WAY, patient, Options::default(), &[instance]).await;
     let answer = rig
         .ask("GET /head?q=1 HTTP/1.1\r\nHost: Example.com:81\r\nAccept: */*\r\n\r\n")
         .await;
     has(&answer, "GET /head?q=1 HTTP/1.1");
     has(&answer, "host: Example.com:81\n");
     has(&answer, "x-forwarded-for: 127.0.0.1\n");
-    has(&answer, "x-forwarded-proto: http\n");
+    let scheme = if WAY == Way::Tls { "https" } else { "http" };
+    has(&answer, &format!("x-forwarded-proto: {scheme}\n"));
     has(&answer, "x-forwarded-host: Example.com:81\n");
     has(&answer, "x-forwarded-port: 81\n");
     has(&answer, "maelstrom-component: api\n");
@@ -31,7 +32,7 @@ async fn hop_by_hop_and_internal_headers_pass_in_neither_direction() {
         trusted_proxies: "none".parse().expect("a list"),
         ..Options::default()
     };
-    let rig = Rig::with(IS_HOP, component(), options, &[instance]).await;
+    let rig = Rig::with(WAY, component(), options, &[instance]).await;
     let answer = rig
         .ask(
             "GET /head HTTP/1.1\r\nHost: a\r\nConnection: x-mine, keep-alive\r\nX-Mine: 1\r\nKeep-Alive: 5\r\n\
@@ -65,7 +66,7 @@ async fn hop_by_hop_and_internal_headers_pass_in_neither_direction() {
 #[tokio::test]
 async fn forwarding_headers_from_a_proxy_on_this_machine_reach_the_instance() {
     let (instance, _) = honest().await;
-    let rig = Rig::new(IS_HOP, &[instance]).await;
+    let rig = Rig::new(WAY, &[instance]).await;
     let answer = rig
         .ask(
             "GET /head HTTP/1.1\r\nHost: shop.example\r\nX-Forwarded-For: 198.51.100.1\r\nX-Forwarded-Proto: https\r\n\
@@ -86,7 +87,7 @@ async fn the_proxy_protocol_names_the_client_and_is_optional_and_only_for_truste
         proxy_protocol: true,
         ..Options::default()
     };
-    let rig = Rig::with(IS_HOP, component(), options.clone(), &[instance]).await;
+    let rig = Rig::with(WAY, component(), options.clone(), &[instance]).await;
     let mut second = b"\r\n\r\n\0\r\nQUIT\n\x21\x11\0\x0c".to_vec();
     second.extend([198, 51, 100, 7, 192, 0, 2, 1, 0x10, 0, 0, 80]);
     // The health check of the proxy itself.
@@ -105,11 +106,7 @@ async fn the_proxy_protocol_names_the_client_and_is_optional_and_only_for_truste
         (local, "127.0.0.1"),
         (Vec::new(), "127.0.0.1"),
     ] {
-        let mut client_of_proxy = rig.connect().await;
-        // Byte by byte, because a network may split the header anywhere.
-        for byte in &header {
-            client_of_proxy.send([*byte]).await;
-        }
+        let mut client_of_proxy = Client::of(rig.stream_after(&header).await);
         client_of_proxy
             .send("GET /head HTTP/1.1\r\nHost: a\r\nX-Forwarded-For: 6.6.6.6\r\n\r\n")
             .await;
@@ -125,7 +122,7 @@ async fn the_proxy_protocol_names_the_client_and_is_optional_and_only_for_truste
         trusted_proxies: "none".parse().expect("a list"),
         ..options
     };
-    let rig = Rig::with(IS_HOP, component(), options, &[instance]).await;
+    let rig = Rig::with(WAY, component(), options, &[instance]).await;
     let mut stranger = rig.connect().await;
     stranger
         .send("PROXY TCP4 198.51.100.7 192.0.2.1 4096 80\r\nGET /head HTTP/1.1\r\nHost: a\r\n\r\n")
@@ -136,7 +133,7 @@ async fn the_proxy_protocol_names_the_client_and_is_optional_and_only_for_truste
 #[tokio::test]
 async fn a_prefix_is_cut_off_and_the_query_stays() {
     let (instance, _) = honest().await;
-    let rig = Rig::new(IS_HOP, &[instance]).await;
+    let rig = Rig::new(WAY, &[instance]).await;
     has(
         &rig.ask("GET /cut/head?a=%2F HTTP/1.1\r\nHost: cut.example\r\n\r\n")
             .await,
@@ -157,7 +154,7 @@ async fn a_prefix_is_cut_off_and_the_query_stays() {
 #[tokio::test]
 async fn a_head_of_more_than_64_kib_is_431_and_one_of_60_kib_passes() {
     let (instance, _) = honest().await;
-    let rig = Rig::new(IS_HOP, &[instance]).await;
+    let rig = Rig::new(WAY, &[instance]).await;
     let with = |size: usize| {
         format!(
             "GET /x HTTP/1.1\r\nHost: a\r\nX-Big: {}\r\n\r\n",
@@ -172,7 +169,7 @@ async fn a_head_of_more_than_64_kib_is_431_and_one_of_60_kib_passes() {
 #[tokio::test]
 async fn requests_whose_end_or_host_is_ambiguous_are_refused_and_the_connection_is_closed() {
     let (instance, seen) = honest().await;
-    let rig = Rig::new(IS_HOP, &[instance]).await;
+    let rig = Rig::new(WAY, &[instance]).await;
     for request in [
         "POST /x HTTP/1.1\r\nHost: a\r\nContent-Length: 6\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\nG",
         "POST /x HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\nContent-Length: 6\r\n\r\n0\r\n\r\nG",
@@ -199,7 +196,7 @@ async fn requests_whose_end_or_host_is_ambiguous_are_refused_and_the_connection_
 #[tokio::test]
 async fn an_ambiguous_request_behind_another_one_on_the_connection_is_refused_too() {
     let (instance, _) = honest().await;
-    let rig = Rig::new(IS_HOP, &[instance]).await;
+    let rig = Rig::new(WAY, &[instance]).await;
     let mut client = rig.connect().await;
     client
         .send("POST /count HTTP/1.1\r\nHost: a\r\nContent-Length: 3\r\n\r\nabc")
@@ -214,7 +211,7 @@ async fn an_ambiguous_request_behind_another_one_on_the_connection_is_refused_to
 #[tokio::test]
 async fn an_http_1_0_client_is_answered_without_chunks_and_its_connection_closed() {
     let (instance, _) = honest().await;
-    let rig = Rig::new(IS_HOP, &[instance]).await;
+    let rig = Rig::new(WAY, &[instance]).await;
     let mut client = rig.connect().await;
     client.send("GET /big?100000 HTTP/1.0\r\n\r\n").await;
     let answer = client.rest().await;
@@ -227,7 +224,7 @@ async fn an_http_1_0_client_is_answered_without_chunks_and_its_connection_closed
 #[tokio::test]
 async fn answers_without_body_keep_the_connection_in_step() {
     let (instance, _) = honest().await;
-    let rig = Rig::new(IS_HOP, &[instance]).await;
+    let rig = Rig::new(WAY, &[instance]).await;
     let mut client = rig.connect().await;
     for (request, status) in [
         ("HEAD /x", "200"),
@@ -266,11 +263,11 @@ async fn informational_answers_are_not_taken_for_the_answer() {
         }
     })
     .await;
-    let rig = Rig::new(IS_HOP, &[instance]).await;
+    let rig = Rig::new(WAY, &[instance]).await;
     let mut client = rig.connect().await;
     client.send(GET).await;
     // Hints that arrive together with the answer are useless and therefore dropped.
-    if IS_HOP {
+    if WAY == Way::Hop {
         // They end at the other node, so the client cannot wait for them.
         tokio::time::sleep(Duration::from_millis(100)).await;
     } else {
@@ -285,10 +282,10 @@ async fn informational_answers_are_not_taken_for_the_answer() {
 #[tokio::test]
 async fn a_request_without_host_reaches_the_instance_with_the_address_that_it_was_sent_to() {
     let (instance, _) = honest().await;
-    let rig = Rig::new(IS_HOP, &[instance]).await;
+    let rig = Rig::new(WAY, &[instance]).await;
     let mut client = rig.connect().await;
     client.send("GET /head HTTP/1.0\r\n\r\n").await;
-    has(&client.rest().await, &format!("host: {}\n", rig.address));
+    has(&client.rest().await, &format!("host: {}\n", rig.way_in()));
 }
 
 #[tokio::test]
@@ -304,7 +301,7 @@ async fn header_names_keep_their_case_and_hundreds_of_them_pass() {
         client.rest().await;
     })
     .await;
-    let rig = Rig::new(IS_HOP, &[instance]).await;
+    let rig = Rig::new(WAY, &[instance]).await;
     let more = (0..300)
         .map(|number| format!("X-N{number}: 1\r\n"))
         .collect::<String>();
@@ -319,7 +316,7 @@ async fn header_names_keep_their_case_and_hundreds_of_them_pass() {
     );
     assert_eq!(answer.to_lowercase().matches("\r\nx-n").count(), 300);
     // Header names between nodes are lower case, so their case is lost there.
-    if !IS_HOP {
+    if WAY != Way::Hop {
         assert!(
             answer.contains("X-API-Version: 3") && answer.contains("X-API-Key: 1"),
             "{answer:.300}"
@@ -329,7 +326,7 @@ async fn header_names_keep_their_case_and_hundreds_of_them_pass() {
 
 #[tokio::test]
 async fn the_health_path_wakes_nothing_and_unknown_hosts_are_404_in_the_form_asked_for() {
-    let rig = Rig::new(IS_HOP, &[]).await;
+    let rig = Rig::new(WAY, &[]).await;
     has(
         &rig.ask("GET /.well-known/maelstrom/health HTTP/1.1\r\nHost: b\r\n\r\n")
             .await,
@@ -353,7 +350,7 @@ async fn the_health_path_wakes_nothing_and_unknown_hosts_are_404_in_the_form_ask
 #[tokio::test]
 async fn a_stream_that_is_not_tcp_is_served_and_the_instance_learns_its_scheme() {
     let (instance, _) = honest().await;
-    let rig = Rig::new(IS_HOP, &[instance]).await;
+    let rig = Rig::new(WAY, &[instance]).await;
     let (mut client, stream) = tokio::io::duplex(4096);
     let ends = Ends {
         client: ([192, 0, 2, 7], 50_000).into(),

@@ -5,7 +5,7 @@ use super::*;
 #[tokio::test]
 async fn a_websocket_waits_for_a_cold_instance_and_requests_are_answered_beside_it() {
     let (instance, _) = honest().await;
-    let rig = Rig::new(IS_HOP, &[]).await;
+    let rig = Rig::new(WAY, &[]).await;
     let mut client = rig.connect().await;
     client
         .send("GET /ws HTTP/1.1\r\nHost: a\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n")
@@ -33,7 +33,7 @@ async fn a_websocket_waits_for_a_cold_instance_and_requests_are_answered_beside_
 #[tokio::test]
 async fn a_websocket_does_not_keep_an_instance_whose_successor_waits() {
     let (instance, _) = honest().await;
-    let rig = Rig::new(IS_HOP, &[instance]).await;
+    let rig = Rig::new(WAY, &[instance]).await;
     let mut client = rig.connect().await;
     client
         .send("GET /ws HTTP/1.1\r\nHost: a\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n")
@@ -49,7 +49,7 @@ async fn a_websocket_does_not_keep_an_instance_whose_successor_waits() {
 #[tokio::test]
 async fn an_upgrade_that_the_instance_declines_is_an_ordinary_answer() {
     let (instance, _) = honest().await;
-    let rig = Rig::new(IS_HOP, &[instance]).await;
+    let rig = Rig::new(WAY, &[instance]).await;
     let mut client = rig.connect().await;
     for _ in 0..2 {
         client
@@ -64,7 +64,7 @@ async fn an_upgrade_that_the_instance_declines_is_an_ordinary_answer() {
 #[tokio::test]
 async fn an_internal_call_reports_its_timing() {
     let (instance, _) = honest().await;
-    let rig = Rig::new(IS_HOP, &[instance]).await;
+    let rig = Rig::new(WAY, &[instance]).await;
     let target = Arc::clone(rig.table.load().lookup("a", "/").expect("a target"));
     let request = Request::post("/head")
         .body(Payload::from(Bytes::from_static(b"abc")))
@@ -109,7 +109,7 @@ async fn a_shutdown_lets_requests_finish_and_closes_idle_connections() {
         }
     })
     .await;
-    let mut rig = Rig::new(IS_HOP, &[slow]).await;
+    let mut rig = Rig::new(WAY, &[slow]).await;
     let mut resting = rig.connect().await;
     resting
         .send("GET /.well-known/maelstrom/health HTTP/1.1\r\nHost: a\r\n\r\n")
@@ -151,7 +151,7 @@ async fn a_request_that_is_in_transit_when_the_node_stops_is_answered_as_the_las
         linger: PATIENCE,
         ..Options::default()
     };
-    let mut rig = Rig::with(IS_HOP, component(), options, &[instance]).await;
+    let mut rig = Rig::with(WAY, component(), options, &[instance]).await;
     let mut resting = rig.connect().await;
     resting.send(GET).await;
     has(&resting.answer().await, "HTTP/1.1 200");
@@ -183,7 +183,7 @@ async fn connections_without_a_first_request_do_not_delay_a_drain() {
         drain: hour,
         ..Options::default()
     };
-    let mut rig = Rig::with(IS_HOP, component(), options, &[]).await;
+    let mut rig = Rig::with(WAY, component(), options, &[]).await;
     let mut silent = [rig.connect().await, rig.connect().await];
     let mut source = rig.source.take().expect("a listener");
     // Connections are accepted in order, so the silent ones are open once this one is answered.
@@ -208,7 +208,7 @@ async fn requests_that_do_not_end_within_the_drain_are_closed() {
         drain: Duration::from_millis(200),
         ..Options::default()
     };
-    let mut rig = Rig::with(IS_HOP, component(), options, &[instance]).await;
+    let mut rig = Rig::with(WAY, component(), options, &[instance]).await;
     let mut hanging = rig.connect().await;
     hanging.send("GET /hang HTTP/1.1\r\nHost: a\r\n\r\n").await;
     let mut socket = rig.connect().await;

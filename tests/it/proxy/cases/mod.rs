@@ -1,8 +1,9 @@
-//! What must hold between a client and an instance, whether both are on the same node or not.
+//! What must hold between a client and an instance, on one node, over two, and over TLS.
 //!
-//! `hop.rs` includes this folder by its path, which needs a `mod.rs`.
+//! `hop.rs` and `https.rs` include this folder by its path, which needs a `mod.rs`.
 
 mod bodies;
+mod buffers;
 mod connections;
 mod failures;
 mod heads;
@@ -24,13 +25,20 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::Semaphore;
 use tokio::sync::mpsc::UnboundedReceiver;
 
-use super::IS_HOP;
+use super::WAY;
 use crate::proxy::rig::{
-    AnyBody, Client, PATIENCE, Rig, component, eventually, honest, refusing, scripted,
+    AnyBody, Client, PATIENCE, Rig, Way, component, eventually, honest, refusing, scripted,
 };
 
 const GET: &str = "GET /x HTTP/1.1\r\nHost: a\r\n\r\n";
 const OK: &str = "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok";
+
+/// One node or two with `buffer: off`.
+async fn unbuffered(instance: SocketAddr) -> Rig {
+    let mut streaming = component();
+    streaming.buffer = false;
+    Rig::with(WAY, streaming, Options::default(), &[instance]).await
+}
 
 fn has(answer: &str, part: &str) {
     assert!(

@@ -16,11 +16,9 @@ async fn refusing() -> SocketAddr {
 
 #[tokio::test]
 async fn an_early_answer_over_http2_does_not_cut_the_upload_off() {
-    let rig = Rig::new(IS_HOP, &[refusing().await]).await;
+    let rig = unbuffered(refusing().await).await;
     for _ in 0..5 {
-        let stream = tokio::net::TcpStream::connect(rig.address)
-            .await
-            .expect("a connection");
+        let stream = rig.stream().await;
         let (sender, connection) = h2::client::handshake(stream).await.expect("HTTP/2");
         telemetry::spawn("test client", connection);
         let mut sender = sender.ready().await.expect("room for a stream");
@@ -54,18 +52,23 @@ async fn an_answer_to_an_upload_that_the_instance_did_not_read_reaches_the_clien
         client.send(format!("{head}7\r\ntoo big\r\n0\r\n\r\n")).await;
     })
     .await;
-    let rig = Rig::new(IS_HOP, &[instance]).await;
-    for _ in 0..20 {
-        let answer = upload(&rig, "POST /upload HTTP/1.1\r\nHost: a\r\n").await;
-        has(&answer, "HTTP/1.1 413");
-        has(&answer, "too big");
+    for rig in [unbuffered(instance).await, Rig::new(WAY, &[instance]).await] {
+        for _ in 0..10 {
+            let answer = upload(
+                &rig,
+                "POST /upload HTTP/1.1\r\nHost: a\r\nConnection: close\r\n",
+            )
+            .await;
+            has(&answer, "HTTP/1.1 413");
+            has(&answer, "too big");
+        }
+        assert!(rig.core.suspects.lock().expect("no panic").is_empty());
     }
-    assert!(rig.core.suspects.lock().expect("no panic").is_empty());
 }
 
 #[tokio::test]
 async fn an_answer_before_the_body_has_come_keeps_the_connection_or_says_that_it_ends() {
-    let rig = Rig::new(IS_HOP, &[refusing().await]).await;
+    let rig = unbuffered(refusing().await).await;
     let head =
         |length: u32| format!("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: {length}\r\n\r\n");
     let mut client = rig.connect().await;
@@ -83,7 +86,7 @@ async fn an_answer_before_the_body_has_come_keeps_the_connection_or_says_that_it
 
 #[tokio::test]
 async fn a_refused_upload_is_answered_with_the_reason() {
-    let rig = Rig::new(IS_HOP, &[]).await;
+    let rig = Rig::new(WAY, &[]).await;
     for _ in 0..20 {
         has(
             &upload(&rig, "POST /a/../b HTTP/1.1\r\nHost: a\r\n").await,
@@ -94,10 +97,8 @@ async fn a_refused_upload_is_answered_with_the_reason() {
 
 /// Sends five megabytes, whatever the server answers meanwhile.
 async fn upload(rig: &Rig, head: &str) -> String {
-    let mut stream = tokio::net::TcpStream::connect(rig.address)
-        .await
-        .expect("a connection");
-    let (mut read, mut write) = stream.split();
+    let stream = rig.stream().await;
+    let (mut read, mut write) = tokio::io::split(stream);
     let send = async {
         let body = vec![b'a'; 5_000_000];
         write
@@ -108,6 +109,7 @@ async fn upload(rig: &Rig, head: &str) -> String {
             .write_all(&body)
             .await
             .expect("nobody resets the client");
+        write.flush().await.expect("nobody resets the client");
     };
     let mut answer = String::new();
     let (read, ()) = tokio::join!(read.read_to_string(&mut answer), send);
@@ -118,7 +120,7 @@ async fn upload(rig: &Rig, head: &str) -> String {
 #[tokio::test]
 async fn a_body_that_is_not_valid_is_400_and_no_fault_of_the_instance() {
     let (instance, _) = honest().await;
-    let rig = Rig::new(IS_HOP, &[instance]).await;
+    let rig = Rig::new(WAY, &[instance]).await;
     let answer = rig
         .ask("POST /count HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\nzz\r\nabc")
         .await;
@@ -134,7 +136,7 @@ async fn a_body_that_is_not_valid_is_400_and_no_fault_of_the_instance() {
 #[tokio::test]
 async fn a_client_that_expects_100_gets_it_before_it_sends_its_body() {
     let (instance, _) = honest().await;
-    let rig = Rig::new(IS_HOP, &[instance]).await;
+    let rig = Rig::new(WAY, &[instance]).await;
     let mut client = rig.connect().await;
     client
         .send(
@@ -149,7 +151,7 @@ async fn a_client_that_expects_100_gets_it_before_it_sends_its_body() {
 #[tokio::test]
 async fn a_client_that_leaves_cancels_its_request_at_the_instance() {
     let (instance, seen) = honest().await;
-    let rig = Rig::new(IS_HOP, &[instance]).await;
+    let rig = Rig::new(WAY, &[instance]).await;
     let mut client = rig.connect().await;
     client.send("GET /hang HTTP/1.1\r\nHost: a\r\n\r\n").await;
     eventually("it arrives", || seen.requests.load(Ordering::SeqCst) == 1).await;
@@ -191,16 +193,14 @@ async fn reporting(part: &'static str) -> (SocketAddr, UnboundedReceiver<String>
 #[tokio::test]
 async fn an_upload_that_is_cancelled_over_http2_never_looks_complete() {
     let (instance, mut received) = reporting("aaaa").await;
-    let rig = Rig::new(IS_HOP, &[instance]).await;
+    let rig = unbuffered(instance).await;
     for reason in [
         h2::Reason::NO_ERROR,
         h2::Reason::CANCEL,
         h2::Reason::INTERNAL_ERROR,
     ] {
         for length in [None, Some("100000")] {
-            let stream = tokio::net::TcpStream::connect(rig.address)
-                .await
-                .expect("a connection");
+            let stream = rig.stream().await;
             let (sender, connection) = h2::client::handshake(stream).await.expect("HTTP/2");
             telemetry::spawn("test client", connection);
             let mut request = Request::post("http://a/upload");
@@ -236,7 +236,7 @@ async fn an_upload_that_is_cancelled_over_http2_never_looks_complete() {
 #[tokio::test]
 async fn an_upload_that_nodejs_closes_over_http2_never_looks_complete() {
     let (instance, mut received) = reporting("half of it").await;
-    let rig = Rig::new(IS_HOP, &[instance]).await;
+    let rig = unbuffered(instance).await;
     // `Http2Stream.close()` ends the body, and resets the stream right after.
     let frame = |kind: u8, flags: u8, stream: u8, payload: &[u8]| {
         let length = u8::try_from(payload.len()).expect("a short frame");

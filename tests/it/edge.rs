@@ -1,0 +1,242 @@
+//! What a real node lets clients and other local users do: guards, limits, error IDs, and ports that a stranger
+//! has taken.
+
+#![allow(clippy::print_stderr, reason = "a test says if it cannot run")]
+
+use std::net::TcpStream;
+use std::os::unix::process::CommandExt as _;
+use std::process::{Child, Command};
+
+use serde_json::json;
+
+use crate::support::daemon::{Daemon, exchange, free_port};
+use crate::support::maelctl::{code_and_text, maelctl_at};
+use crate::support::sample;
+
+fn maelctl(node: &Daemon, line: &str) -> String {
+    let (code, text) = code_and_text(node, &Vec::from_iter(line.split(' ')));
+    assert_eq!(code, 0, "{line}: {text}");
+    text
+}
+
+fn node_with_app() -> Daemon {
+    let node = Daemon::start("process");
+    node.put(
+        "components",
+        "app",
+        &json!({"command": [sample::testapp()]}).to_string(),
+    );
+    node
+}
+
+/// A request as a trusted proxy on this machine passes it on for a client.
+fn ask(node: &Daemon, client: &str, path: &str, login: &str) -> (u16, String) {
+    let request = format!(
+        "GET {path} HTTP/1.1\r\nHost: app.localhost\r\nX-Forwarded-For: {client}\r\nAuthorization: {login}\r\n\
+         Connection: close\r\n\r\n"
+    );
+    exchange(TcpStream::connect(node.http).expect("it accepts"), &request)
+}
+
+#[test]
+fn a_guarded_path_needs_its_network_and_its_login_however_it_is_spelled() {
+    let node = node_with_app();
+    let put = "es put admin -c app --http-host app.localhost --http-path /count --allow 10.0.0.0/8 --basic-auth USERS \
+               --bearer-auth TOKENS";
+    let (code, text) = code_and_text(&node, &Vec::from_iter(put.split_whitespace()));
+    assert!(
+        code != 0 && text.contains("setting USERS does not exist"),
+        "{text}"
+    );
+    maelctl(&node, "cfg put USERS=ann:hush --secret");
+    maelctl(&node, "cfg put TOKENS=t0ken --secret");
+    maelctl(&node, &Vec::from_iter(put.split_whitespace()).join(" "));
+    maelctl(&node, "es put open -c app --http-host app.localhost");
+    maelctl(
+        &node,
+        "es put cafe -c app --http-host app.localhost --http-path /Status/caf%C3%A9 --allow ::1",
+    );
+    let (ann, wrong) = ("Basic YW5uOmh1c2g=", "Basic YW5uOg==");
+    for (client, path, login, status) in [
+        ("192.0.2.7", "/", "", 200),
+        ("10.0.0.1", "/count", ann, 200),
+        ("10.0.0.1", "/count", "Bearer t0ken", 200),
+        ("10.0.0.1", "/count", wrong, 401),
+        ("10.0.0.1", "/count", "Bearer ann:hush", 401),
+        ("192.0.2.7", "/count", ann, 403),
+        ("10.0.0.1, 192.0.2.7", "/count", ann, 403),
+        ("10.0.0.1", "//count", "", 401),
+        ("10.0.0.1", "/./%63ount;x/", "", 401),
+        ("10.0.0.1", "/%2fCOUNT", "", 401),
+        ("10.0.0.1", "/;%2fx/count", "", 401),
+        ("192.0.2.7", "/status/caf%c3%a9", "", 403),
+    ] {
+        assert_eq!(
+            ask(&node, client, path, login).0,
+            status,
+            "{client} {path} {login}"
+        );
+    }
+    maelctl(&node, "cfg rm USERS");
+    assert_eq!(ask(&node, "10.0.0.1", "/count", ann).0, 401);
+}
+
+#[test]
+fn a_client_over_its_rate_gets_429_and_is_named_while_others_are_answered() {
+    let node = node_with_app();
+    maelctl(
+        &node,
+        "es put app -c app --http-host app.localhost --rate 2/h",
+    );
+    let clients = ["2001:db8::1", "2001:db8::2", "2001:db8::3", "192.0.2.7"];
+    assert_eq!(
+        clients.map(|client| ask(&node, client, "/", "").0),
+        [200, 200, 429, 200]
+    );
+    let events = maelctl(&node, "events -o wide");
+    assert!(
+        events.contains("client 2001:db8::/64 sends more requests"),
+        "{events}"
+    );
+}
+
+#[test]
+fn the_requests_of_a_source_on_hold_wait_until_it_is_resumed() {
+    let node = node_with_app();
+    maelctl(&node, "es put app -c app --http-host app.localhost");
+    maelctl(&node, "es hold app");
+    assert!(maelctl(&node, "es ls").contains("held"));
+    std::thread::scope(|scope| {
+        let request = scope.spawn(|| node.get("app.localhost"));
+        std::thread::sleep(std::time::Duration::from_millis(500));
+        assert!(node.instances().is_empty() && !request.is_finished());
+        maelctl(&node, "es resume app");
+        assert_eq!(request.join().expect("a thread"), 200);
+
+        maelctl(&node, "es hold app");
+        let request = scope.spawn(|| node.get("app.localhost"));
+        std::thread::sleep(std::time::Duration::from_millis(500));
+        maelctl(
+            &node,
+            "es put app -c app --http-host app.localhost --allow 10.0.0.0/8",
+        );
+        assert_eq!(
+            request.join().expect("a thread"),
+            403,
+            "the new guard applies"
+        );
+    });
+}
+
+#[test]
+fn a_client_gets_an_error_id_and_only_an_operator_the_reason() {
+    let node = Daemon::start("process");
+    node.put("components", "app", r#"{"command": ["/srv/secret/run"]}"#);
+    maelctl(&node, "es put app -c app --http-host app.localhost");
+    let (status, body) = ask(&node, "192.0.2.7", "/", "");
+    assert!(
+        status == 503 && !body.contains("secret") && !body.contains("maelctl"),
+        "{body}"
+    );
+    let answer: serde_json::Value = serde_json::from_str(&body).expect("JSON");
+    let id = answer["id"].as_str().expect("an ID");
+    node.until("the ID is explained", || {
+        code_and_text(&node, &["explain", id])
+            .1
+            .contains("/srv/secret/run")
+    });
+    assert_eq!(code_and_text(&node, &["explain", "0123456789abcdef"]).0, 5);
+}
+
+#[test]
+fn silent_connections_lock_nobody_out_of_the_admin_api() {
+    let node = Daemon::start("process");
+    let silent =
+        Vec::from_iter((0..200).map(|_| TcpStream::connect(node.api).expect("a connection")));
+    maelctl(&node, "node ls");
+    let socket = format!("unix:{}", node.dir.join("maelstrom.sock").display());
+    assert_eq!(maelctl_at(&socket, &["node", "ls"]).0, 0);
+    // The last ones have not reached their timeout, so the commands did not just wait for that.
+    let last = silent.last().expect("a connection");
+    last.set_nonblocking(true).expect("an option");
+    assert!(last.peek(&mut [0]).is_err(), "it is still open");
+}
+
+/// A server of the user `nobody`, until it is dropped.
+struct Stranger(Child);
+
+impl Stranger {
+    fn at(port: u16) -> Self {
+        let mut command = Command::new("busybox");
+        command.args([
+            "httpd",
+            "-f",
+            "-h",
+            "/usr/share",
+            "-p",
+            &format!("127.0.0.1:{port}"),
+        ]);
+        Self(
+            command
+                .uid(65534)
+                .gid(65534)
+                .current_dir("/")
+                .spawn()
+                .expect("it starts"),
+        )
+    }
+}
+
+fn is_root() -> bool {
+    let is_root = rustix::process::geteuid().is_root();
+    if !is_root {
+        eprintln!("!!!! NOT RUN: it needs root");
+    }
+    is_root
+}
+
+impl Drop for Stranger {
+    fn drop(&mut self) {
+        let _ = (self.0.kill(), self.0.wait());
+    }
+}
+
+#[test]
+fn maelctl_sends_nothing_to_a_port_of_another_user() {
+    if !is_root() {
+        return;
+    }
+    let (node, port) = (Daemon::start("process"), free_port());
+    let _stranger = Stranger::at(port);
+    node.until("it listens", || {
+        TcpStream::connect(("127.0.0.1", port)).is_ok()
+    });
+    let (code, _, error) = maelctl_at(&format!("http://127.0.0.1:{port}"), &["node", "ls"]);
+    assert!(
+        code != 0 && error.contains("a program of user 65534"),
+        "{error}"
+    );
+}
+
+#[test]
+fn an_instance_is_not_ready_while_a_stranger_has_its_port() {
+    if !is_root() {
+        return;
+    }
+    let node = Daemon::start("process");
+    let (port, started) = (free_port(), node.dir.join("started"));
+    let script = format!("touch {}; exec sleep 100", started.display());
+    let component = json!({"command": ["sh", "-c", script], "port": port, "start_timeout": "5s"});
+    node.put("components", "app", &component.to_string());
+    maelctl(&node, "es put app -c app --http-host app.localhost");
+    std::thread::scope(|scope| {
+        let request = scope.spawn(|| node.ask("app.localhost", "/login"));
+        node.until("the program has started", || started.exists());
+        let _stranger = Stranger::at(port);
+        let (status, body) = request.join().expect("a thread");
+        assert!(
+            status == 503 && body.contains("a program of user 65534"),
+            "{status} {body}"
+        );
+    });
+}

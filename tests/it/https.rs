@@ -1,0 +1,407 @@
+//! https on real nodes: certificates of Debian's test CA `pebble` and of one's own, as curl and OpenSSL see them.
+//! And everything that holds for HTTP, over TLS.
+
+#![allow(clippy::print_stderr, reason = "a test says if it cannot run")]
+
+use std::fs;
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::process::{Child, Command, Stdio};
+
+use serde_json::{Value, json};
+
+use crate::proxy::rig::Way;
+use crate::support::cluster::Cluster;
+use crate::support::daemon::{Daemon, Ports, Site, free_port};
+use crate::support::maelctl::code_and_text;
+use crate::support::sample;
+use crate::support::successor::Successor;
+
+#[expect(clippy::duplicate_mod, reason = "the same must hold over TLS")]
+#[path = "proxy/cases/mod.rs"]
+mod cases;
+
+const WAY: Way = Way::Tls;
+
+/// Nodes at 127.0.0.10 and the following addresses, with the same ports, and a CA that is not started yet.
+struct Lab {
+    cluster: Cluster,
+    programs: Vec<Child>,
+    /// Of the nodes: https, redirects. Of pebble: ACME, management, DNS, management of DNS.
+    ports: [u16; 6],
+    folder: tempfile::TempDir,
+}
+
+impl Drop for Lab {
+    fn drop(&mut self) {
+        for program in &mut self.programs {
+            let _ = (program.kill(), program.wait());
+        }
+    }
+}
+
+fn output(command: &mut Command) -> String {
+    let output = command.stdin(Stdio::null()).output().expect("it runs");
+    String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned()
+}
+
+impl Lab {
+    fn start(test: &str, nodes: u8) -> Option<Self> {
+        if std::env::var_os("MAELSTROM_TEST_APPLICATIONS").is_none() {
+            eprintln!(
+                "!!!! NOT RUN: it needs pebble and libnss-wrapper; ./scripts/test installs them"
+            );
+            return None;
+        }
+        let mut lab = Self {
+            cluster: Cluster::empty(),
+            programs: Vec::new(),
+            ports: std::array::from_fn(|_| free_port()),
+            folder: tempfile::tempdir().expect("a folder"),
+        };
+        lab.self_signed("ca", "IP:127.0.0.1");
+        lab.set_dns(&[]);
+        let [https, redirect, acme, ..] = lab.ports;
+        let flags = format!(
+            "--https 127.0.0.1{{index}}:{https} --redirect-port {redirect} --acme-ca https://127.0.0.1:{acme}/dir \
+             --acme-root {}",
+            lab.file("ca.pem")
+        );
+        let mut cluster = Cluster::empty();
+        cluster.flags = flags.split_whitespace().map(str::to_owned).collect();
+        cluster.variables = vec![
+            ("LD_PRELOAD", "libnss_wrapper.so".into()),
+            ("NSS_WRAPPER_HOSTS", lab.file("hosts")),
+        ];
+        let site = |index| Site {
+            host: IpAddr::from([127, 0, 0, 10 + index]),
+            ..Ports::free().into()
+        };
+        lab.cluster = cluster.join(test, (0..nodes).map(site).collect());
+        let component = json!({"command": [sample::testapp()], "concurrency": 100});
+        lab.cluster.nodes[0].put("components", "shop", &component.to_string());
+        lab.cluster.everywhere("/v1/components/shop", 200);
+        Some(lab)
+    }
+
+    fn file(&self, name: &str) -> String {
+        PathBuf::from(self.folder.path())
+            .join(name)
+            .display()
+            .to_string()
+    }
+
+    fn self_signed(&self, file: &str, names: &str) {
+        let words = format!(
+            "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN={file} -keyout {file}.key \
+             -out {file}.pem -addext subjectAltName={names} -addext basicConstraints=critical,CA:false"
+        );
+        output(
+            Command::new("openssl")
+                .args(words.split_whitespace())
+                .current_dir(&self.folder),
+        );
+    }
+
+    /// What DNS tells the nodes. The CA has a DNS server of its own, in which every name leads to the first node.
+    fn set_dns(&self, names: &[&str]) {
+        let lines = names
+            .iter()
+            .flat_map(|name| (10..13).map(move |last| format!("127.0.0.{last} {name}\n")));
+        let text = String::from_iter(lines) + "127.0.0.1 localhost\n";
+        // Replaced whole, because a node may read it at any time. The library looks at the file's identity.
+        fs::write(self.file("hosts.new"), text).expect("written");
+        fs::rename(self.file("hosts.new"), self.file("hosts")).expect("renamed");
+    }
+
+    /// The CA issues for so many seconds, and refuses some nonces on purpose.
+    fn start_ca(&mut self, seconds: u32) {
+        let [https, redirect, acme, management, dns, dns_management] =
+            self.ports.map(|port| format!("127.0.0.1:{port}"));
+        let port = |address: &str| address[10..].parse::<u16>().expect("a port");
+        let config = json!({"pebble": {
+            "listenAddress": acme, "managementListenAddress": management, "certificate": "ca.pem",
+            "privateKey": "ca.key", "httpPort": port(&redirect), "tlsPort": port(&https),
+            "certificateValidityPeriod": seconds,
+        }});
+        fs::write(self.file("pebble.json"), config.to_string()).expect("written");
+        let log = fs::File::create(self.file("pebble.log")).expect("a file");
+        let mut server = Command::new("pebble-challtestsrv");
+        server.args([
+            "-management",
+            &dns_management,
+            "-dns01",
+            &dns,
+            "-defaultIPv4",
+            "127.0.0.10",
+        ]);
+        server
+            .args(["-http01=", "-https01=", "-tlsalpn01=", "-defaultIPv6="])
+            .stdout(Stdio::null());
+        self.programs.push(server.spawn().expect("it starts"));
+        self.cluster
+            .until("DNS answers", || std::net::TcpStream::connect(&dns).is_ok());
+        let mut pebble = Command::new("pebble");
+        pebble
+            .args(["-config", "pebble.json", "-dnsserver", &dns])
+            .current_dir(&self.folder);
+        pebble
+            .env("PEBBLE_VA_NOSLEEP", "1")
+            .env("PEBBLE_AUTHZREUSE", "0")
+            .stdout(log);
+        self.programs.push(pebble.spawn().expect("it starts"));
+        let (root, url) = (
+            self.file("root.pem"),
+            format!("https://{management}/roots/0"),
+        );
+        self.cluster.until("the CA answers", || {
+            output(Command::new("curl").args(["-sk", "-o", &root, "-w", "%{http_code}", &url]))
+                == "200"
+        });
+    }
+
+    /// Lets the CA find a name at another address.
+    fn point(&self, name: &str, address: IpAddr) {
+        let body = json!({"host": name, "addresses": [address]}).to_string();
+        self.cluster.until("DNS has the name", || {
+            let url = format!("http://127.0.0.1:{}/add-a", self.ports[5]);
+            output(Command::new("curl").args(["-s", "-w", "%{http_code}", "-d", &body, &url]))
+                == "200"
+        });
+    }
+
+    fn ca_said(&self, text: &str) -> usize {
+        fs::read_to_string(self.file("pebble.log"))
+            .expect("a log")
+            .matches(text)
+            .count()
+    }
+
+    /// What curl prints of the head and body that a node answers for a URL, where `PORT` is its port for https.
+    fn curl(&self, node: &Daemon, url: &str, root: &str) -> String {
+        let target = format!("::{}:", node.http.ip());
+        let words = [
+            "-sSi",
+            "-m",
+            "60",
+            "--noproxy",
+            "*",
+            "--connect-to",
+            &target,
+            "--cacert",
+            &self.file(root),
+        ];
+        output(
+            Command::new("curl")
+                .args(words)
+                .arg(url.replace("PORT", &self.ports[0].to_string())),
+        )
+    }
+
+    fn until_served(&self, name: &str, root: &str) {
+        for node in &self.cluster.nodes {
+            self.cluster
+                .until(&format!("{name} has https at {}", node.http), || {
+                    let answer = self.curl(node, &format!("https://{name}:PORT/"), root);
+                    answer.starts_with("HTTP/2 200")
+                        && answer.to_lowercase().contains("x-forwarded-proto: https")
+                });
+        }
+    }
+
+    fn view(&self, name: &str) -> Value {
+        let list = self.cluster.nodes[0].get_json("/v1/certificates");
+        let mut items = list["items"].as_array().into_iter().flatten();
+        items
+            .find(|one| one["name"] == name)
+            .cloned()
+            .unwrap_or_default()
+    }
+
+    fn until_error(&self, name: &str, part: &str) {
+        let has = || {
+            self.view(name)["error"]
+                .as_str()
+                .is_some_and(|error| error.contains(part))
+        };
+        self.cluster
+            .until(&format!("the error of {name} has {part:?}"), has);
+    }
+
+    fn maelctl(&self, line: &str, code: i32) -> String {
+        let (found, text) = code_and_text(&self.cluster.nodes[0], &Vec::from_iter(line.split(' ')));
+        assert_eq!(found, code, "{line}: {text}");
+        text
+    }
+
+    fn route(&self, name: &str) {
+        self.maelctl(
+            &format!(
+                "es put {} -c shop --http-host {name}",
+                name.replace('.', "-")
+            ),
+            0,
+        );
+    }
+}
+
+#[test]
+fn all_nodes_serve_one_certificate_although_the_ca_was_away_and_the_orderer_dies_at_each_step() {
+    let Some(mut lab) = Lab::start("acme", 3) else {
+        return;
+    };
+    lab.route("shop.test");
+    lab.until_error("shop.test", "DNS has no address");
+    let steps = ["POST /order-plz", "POST /chalZ/", "POST /finalize-order/"];
+    let names = ["shop.test", "order.test", "check.test", "issue.test"];
+    lab.set_dns(&names);
+    lab.until_error("shop.test", "cannot talk to the CA");
+    let plain = format!("http://shop.test:{}/?a=1", lab.ports[1]);
+    let answer = lab.curl(&lab.cluster.nodes[0], &plain, "ca.pem");
+    assert!(
+        answer.starts_with("HTTP/1.1 200"),
+        "without a certificate http stays: {answer}"
+    );
+
+    lab.start_ca(86_400);
+    lab.until_served("shop.test", "root.pem");
+    let answer = lab.curl(&lab.cluster.nodes[1], &plain, "root.pem");
+    let location = format!("location: https://shop.test:{}/?a=1", lab.ports[0]);
+    assert!(
+        answer.starts_with("HTTP/1.1 308") && answer.contains(&location),
+        "{answer}"
+    );
+
+    for (name, step) in names[1..].iter().zip(steps) {
+        let orderer = lab.view("shop.test")["node"]
+            .as_str()
+            .and_then(|name| name[1..].parse().ok());
+        let orderer: usize = orderer.expect("a node");
+        lab.point(name, lab.cluster.nodes[(orderer + 1) % 3].http.ip());
+        let before = lab.ca_said(step);
+        lab.route(name);
+        lab.cluster.until(step, || lab.ca_said(step) > before);
+        let killed = lab.cluster.kill_9(orderer);
+        // The source may have died with the node.
+        lab.route(name);
+        lab.until_served(name, "root.pem");
+        lab.cluster.start_again(orderer, killed);
+        lab.cluster.all_alive();
+        lab.until_served(name, "root.pem");
+    }
+    // On an overloaded machine a live node may be taken for dead, and then two nodes order.
+    let deaths: usize = lab
+        .cluster
+        .nodes
+        .iter()
+        .map(|node| node.log().matches("node is down").count())
+        .sum();
+    let issued = lab.ca_said("Issued certificate");
+    assert!(
+        issued == names.len() || deaths > 2 * steps.len(),
+        "{issued} were issued"
+    );
+
+    lab.maelctl("es rm issue-test", 0);
+    assert_eq!(lab.view("issue.test")["state"], "unused");
+    let node = &lab.cluster.nodes[2];
+    node.signal("USR2");
+    let _successor = Successor::of(node);
+    lab.until_served("shop.test", "root.pem");
+}
+
+#[test]
+fn a_certificate_is_renewed_and_a_refusal_is_shown_in_the_words_of_the_ca() {
+    let Some(mut lab) = Lab::start("renewal", 1) else {
+        return;
+    };
+    lab.set_dns(&["short.test", "elsewhere.test"]);
+    lab.start_ca(12);
+    lab.route("short.test");
+    lab.cluster.until("it is issued", || {
+        lab.view("short.test")["expires_at"].is_string()
+    });
+    let first = lab.view("short.test")["expires_at"].clone();
+    lab.cluster.until("it is renewed", || {
+        lab.view("short.test")["expires_at"] != first
+    });
+    lab.until_served("short.test", "root.pem");
+
+    lab.point("elsewhere.test", [127, 0, 0, 99].into());
+    lab.route("elsewhere.test");
+    lab.until_error("elsewhere.test", "127.0.0.99");
+    let table = lab.maelctl("cert ls -o wide", 0);
+    assert!(
+        table.contains("failing") && table.contains("the CA says"),
+        "{table}"
+    );
+    lab.cluster.until("it is a problem", || {
+        lab.cluster.nodes[0]
+            .api("GET", "/v1/overview", "")
+            .1
+            .contains("certificate/elsewhere.test")
+    });
+}
+
+#[test]
+fn a_certificate_of_ones_own_serves_its_names_and_another_node_resumes_its_sessions() {
+    let Some(lab) = Lab::start("own-certificate", 2) else {
+        return;
+    };
+    lab.self_signed("own", "DNS:*.own.test");
+    let (cert, key) = (lab.file("own.pem"), lab.file("own.key"));
+    for (line, error) in [
+        (
+            format!("other.test --cert {cert} --key {key}"),
+            "is not for other.test",
+        ),
+        (
+            format!("a.own.test --cert {cert} --key {}", lab.file("ca.key")),
+            "does not fit",
+        ),
+        (format!("a.own.test --cert {cert}"), "no private key"),
+    ] {
+        let text = lab.maelctl(&format!("cert put {line}"), 1);
+        assert!(text.contains(error), "{text}");
+    }
+    lab.maelctl(&format!("cert put *.own.test --cert {cert} --key {key}"), 0);
+    lab.maelctl("es put own -c shop --http-host a.own.test --hsts 1d", 0);
+    lab.until_served("a.own.test", "own.pem");
+    let [one, other] = &lab.cluster.nodes[..] else {
+        panic!("two nodes")
+    };
+    let answer = lab.curl(one, "https://a.own.test:PORT/", "own.pem");
+    assert!(
+        answer.contains("strict-transport-security: max-age=86400"),
+        "{answer}"
+    );
+    assert!(
+        lab.view("a.own.test").is_null(),
+        "nothing is ordered for it"
+    );
+    let answer = lab.curl(one, "https://unknown.test:PORT/", "own.pem");
+    assert!(answer.contains("alert"), "the handshake ends: {answer}");
+
+    let connect = |node: &Daemon, flag: &str| {
+        let address = format!("{}:{}", node.http.ip(), lab.ports[0]);
+        let words = [
+            "s_client",
+            "-tls1_2",
+            "-servername",
+            "a.own.test",
+            "-connect",
+            &address,
+            flag,
+        ];
+        output(Command::new("openssl").args(words).arg(lab.file("session")))
+    };
+    lab.cluster.until("the other node resumes the session", || {
+        connect(one, "-sess_out").contains("New, TLSv1.2")
+            && connect(other, "-sess_in").contains("Reused, TLSv1.2")
+    });
+    lab.maelctl("cert rm *.own.test", 0);
+    lab.cluster.until("it is gone", || {
+        lab.curl(other, "https://a.own.test:PORT/", "own.pem")
+            .contains("alert")
+    });
+}

@@ -1,0 +1,108 @@
+//! Slow clients, which must keep no instance busy.
+
+use super::*;
+
+/// Bytes in which a piece that is lost or out of order shows.
+fn pattern(length: usize) -> String {
+    let mut text = String::from_iter((0..length / 8 + 1).map(|at| format!("{at:07x} ")));
+    text.truncate(length);
+    text
+}
+
+#[tokio::test]
+async fn no_instance_is_asked_before_the_whole_body_is_there() {
+    let (instance, seen) = honest().await;
+    let rig = Rig::new(WAY, &[instance]).await;
+    for (count, body) in [(0, pattern(100)), (2, pattern(1_000_000))] {
+        let mut slow = rig.connect().await;
+        let (first, last) = body.split_at(body.len() - 1);
+        let head = format!(
+            "POST /count HTTP/1.1\r\nHost: a\r\nContent-Length: {}\r\n\r\n",
+            body.len()
+        );
+        slow.send(head + first).await;
+        has(&rig.ask(GET).await, "HTTP/1.1 200");
+        assert_eq!(seen.requests.load(Ordering::SeqCst), count + 1);
+        slow.send(last).await;
+        has(&slow.answer().await, &format!("{} {{}}", body.len()));
+    }
+    rig.all_released().await;
+}
+
+#[tokio::test]
+async fn a_chunked_body_reaches_the_instance_with_its_length() {
+    let (instance, _) = honest().await;
+    let rig = Rig::new(WAY, &[instance]).await;
+    let request = "POST /head HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nab\r\n1\r\nc\r\n0\r\n\r\n";
+    let answer = rig.ask(request).await;
+    has(&answer, "content-length: 3\n");
+    lacks(&answer, "transfer-encoding");
+}
+
+#[tokio::test]
+async fn a_body_that_stands_still_is_408() {
+    let options = Options {
+        body_timeout: Duration::from_millis(100),
+        ..Options::default()
+    };
+    let rig = Rig::with(WAY, component(), options, &[]).await;
+    let answer = rig
+        .ask("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 2\r\n\r\na")
+        .await;
+    has(&answer, "HTTP/1.1 408");
+    has(&answer, "connection: close");
+}
+
+#[tokio::test]
+async fn a_client_that_reads_nothing_leaves_the_instance_free_and_later_gets_every_byte() {
+    // More than the socket buffers on the path hold.
+    let body = Arc::new(pattern(24_000_000));
+    let sent = Arc::clone(&body);
+    let instance = scripted(move |_, mut client: Client| {
+        let body = Arc::clone(&sent);
+        async move {
+            client.until("\r\n\r\n").await;
+            client
+                .send(format!(
+                    "HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{body}",
+                    body.len()
+                ))
+                .await;
+        }
+    })
+    .await;
+    let rig = Rig::new(WAY, &[instance]).await;
+    let mut slow = rig.connect().await;
+    slow.send(GET).await;
+    slow.until("\r\n\r\n").await;
+    rig.all_released().await;
+    assert!(slow.bytes(body.len()).await == *body, "the body differs");
+}
+
+#[tokio::test]
+async fn bodies_pass_whole_when_the_disk_has_little_room_or_none() {
+    let (instance, _) = honest().await;
+    let body = pattern(1_500_000);
+    for (buffer_max, folder) in [
+        (600_000, std::env::temp_dir()),
+        (1 << 30, "/nonexistent".into()),
+    ] {
+        let options = Options {
+            buffer_max,
+            buffer_folder: Some(folder.into()),
+            ..Options::default()
+        };
+        let rig = Rig::with(WAY, component(), options, &[instance]).await;
+        let request = Request::post("http://a/echo").body(Full::new(Bytes::from(body.clone())));
+        let answer = rig
+            .http2()
+            .await
+            .send_request(request.expect("a request"))
+            .await;
+        let answer = answer.expect("an answer").into_body().collect().await;
+        assert!(
+            answer.expect("a body").to_bytes() == body,
+            "the body differs"
+        );
+    }
+}
