@@ -53,6 +53,10 @@ pub(crate) async fn dial(address: SocketAddr, limit: Duration) -> Result<TcpStre
     }
 }
 
+/// The most bytes that are read from an instance at once, and so the longest head of a response. With hyper's
+/// 400 KiB, each slow client would keep several pieces of that size in memory.
+const BUFFER_MAX: usize = 64 * 1024;
+
 type Driver = http1::Connection<TokioIo<InstanceStream>, Payload>;
 
 /// A connection that carries one request at a time.
@@ -83,6 +87,7 @@ impl Upstream {
         // The same settings as for the client's connection.
         let mut builder = http1::Builder::new();
         builder.max_headers(FIELDS_MAX).preserve_header_case(true);
+        builder.max_buf_size(BUFFER_MAX);
         let opened = builder
             .handshake(TokioIo::new(InstanceStream::new(stream)))
             .await;
