@@ -344,7 +344,8 @@ pub async fn children_end_when_the_instance_ends_by_itself(bench: impl Bench) {
         .stop(&spec.id, "SIGTERM", PATIENCE)
         .await
         .expect("nothing to stop");
-    node.nothing_remains(&spec.id).await;
+    // The removal has begun before the stop, and Docker lists a container a moment longer than it finds it.
+    node.nothing_remains_soon(&spec.id).await;
 }
 
 pub async fn an_exit_is_reported_exactly_once(bench: impl Bench) {
@@ -384,7 +385,7 @@ pub async fn an_instance_that_fails_at_once_reports_its_exit_code_and_last_lines
         .stop(&spec.id, "SIGTERM", PATIENCE)
         .await
         .expect("cleared away");
-    node.nothing_remains(&spec.id).await;
+    node.nothing_remains_soon(&spec.id).await;
 }
 
 pub async fn a_restarted_daemon_adopts_running_instances(bench: impl Bench) {
