@@ -310,6 +310,8 @@ impl World {
             Effect::Note(id, _, text) => {
                 if text.contains("needs its memory") {
                     self.seen.note("evicted for its memory");
+                    // Memory is scarce after all: jobs take an instance for each probe.
+                    self.cold.clear();
                 }
                 if text.contains("needs the votes") {
                     self.seen.note("a consent ran out");
