@@ -113,6 +113,7 @@ impl World {
                 bytes: 0,
                 must_not_forward: false,
                 waits_for_memory: false,
+                is_internal: false,
                 instance: None,
             };
             self.fact(Fact::Wait(waiter));

@@ -30,6 +30,8 @@ pub struct PermitRequest {
     pub must_not_forward: bool,
     /// No node had memory for another instance, so it waits until this one has.
     pub waits_for_memory: bool,
+    /// The event comes from a schedule, a queue or an invocation, and not from a client.
+    pub is_internal: bool,
     /// The instance that the client had before, on this node.
     pub instance: Option<InstanceId>,
 }

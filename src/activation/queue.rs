@@ -1,6 +1,9 @@
 //! Events that wait for a permit: first in, first out, bounded by count, bytes and age (each
 //! event's deadline). A full queue refuses new events. An event that belongs to a certain instance
 //! waits for that one.
+//!
+//! The events of schedules and queues take turns with the requests of clients, and are counted apart. So
+//! neither can keep the other from the instances.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -31,6 +34,8 @@ pub struct Waiter {
     pub must_not_forward: bool,
     /// No node had memory for another instance, so it waits until this one has.
     pub waits_for_memory: bool,
+    /// The event comes from a schedule, a queue or an invocation, and not from a client.
+    pub is_internal: bool,
     /// The instance that its client had before.
     pub instance: Option<InstanceId>,
 }
@@ -52,6 +57,10 @@ pub struct Queue {
     movable: BTreeSet<u64>,
     /// The events that wait for a certain instance.
     bound: BTreeMap<u64, InstanceId>,
+    /// How many of the events are internal.
+    internal: usize,
+    /// Whether the last event that got a permit was internal.
+    was_internal: bool,
     next: u64,
     bytes: u64,
 }
@@ -62,7 +71,11 @@ impl Queue {
     /// # Errors
     /// Says which bound was reached.
     pub fn push(&mut self, waiter: Waiter, limit: u32) -> Result<(), Full> {
-        if self.order.len() >= limit as usize {
+        let alike = match waiter.is_internal {
+            true => self.internal,
+            false => self.order.len() - self.internal,
+        };
+        if alike >= limit as usize {
             return Err(Full(format!("{limit} requests are waiting")));
         }
         if self.bytes.saturating_add(waiter.bytes) > MAX_BYTES {
@@ -74,6 +87,7 @@ impl Queue {
         let arrival = self.next;
         self.next += 1;
         self.bytes += waiter.bytes;
+        self.internal += usize::from(waiter.is_internal);
         self.arrivals.insert(waiter.ticket, arrival);
         self.deadlines.insert((waiter.deadline, arrival));
         if let Some(instance) = &waiter.instance {
@@ -118,10 +132,15 @@ impl Queue {
         }
     }
 
-    /// Removes the event that has waited longest among those that take any instance.
+    /// Removes the event that gets the next permit of any instance: the oldest one of the kind whose turn it is.
     pub fn pop_unbound(&mut self) -> Option<Waiter> {
-        let mut arrivals = self.order.keys();
-        let arrival = *arrivals.find(|arrival| !self.bound.contains_key(arrival))?;
+        let all = self.order.iter();
+        let mut unbound = all.filter(|(arrival, _)| !self.bound.contains_key(arrival));
+        let has_both = (1..self.order.len()).contains(&self.internal);
+        let in_turn =
+            |(_, waiter): &(_, &Waiter)| !has_both || waiter.is_internal != self.was_internal;
+        let (&arrival, waiter) = unbound.clone().find(in_turn).or_else(|| unbound.next())?;
+        self.was_internal = waiter.is_internal;
         self.take(arrival)
     }
 
@@ -184,6 +203,7 @@ impl Queue {
         self.movable.remove(&arrival);
         self.bound.remove(&arrival);
         self.bytes -= waiter.bytes;
+        self.internal -= usize::from(waiter.is_internal);
         Some(waiter)
     }
 }
@@ -200,6 +220,7 @@ mod tests {
             bytes,
             must_not_forward: ticket.is_multiple_of(2),
             waits_for_memory: false,
+            is_internal: false,
             instance: None,
         }
     }
@@ -216,6 +237,21 @@ mod tests {
         assert_eq!(queue.pop().map(|w| w.ticket), Some(5));
         assert_eq!(queue.pop().map(|w| w.ticket), Some(9));
         assert!(queue.is_empty() && queue.next_deadline().is_none() && queue.bytes == 0);
+    }
+
+    #[test]
+    fn a_queue_full_of_requests_leaves_schedules_every_other_permit() {
+        let mut queue = Queue::default();
+        for ticket in 1..=6 {
+            let waiter = Waiter {
+                is_internal: ticket > 3,
+                ..waiter(ticket, 9, 1)
+            };
+            queue.push(waiter, 3).expect("each kind has room for three");
+        }
+        assert!(queue.push(waiter(7, 9, 1), 3).is_err());
+        let order = std::iter::from_fn(|| queue.pop_unbound().map(|waiter| waiter.ticket));
+        assert_eq!(Vec::from_iter(order), [4, 1, 5, 2, 6, 3]);
     }
 
     #[test]

@@ -102,6 +102,7 @@ impl World {
             bytes: 100,
             must_not_forward: false,
             waits_for_memory: false,
+            is_internal: false,
             instance: None,
         }));
     }
@@ -115,6 +116,7 @@ impl World {
             bytes: 100,
             must_not_forward: false,
             waits_for_memory: false,
+            is_internal: false,
             instance: Some(instance.clone()),
         }));
     }

@@ -427,6 +427,7 @@ mod tests {
             bytes: 1,
             must_not_forward: false,
             waits_for_memory: false,
+            is_internal: false,
             instance: None,
         };
         node.handle(name.clone(), Fact::Wait(waiter), now);
@@ -579,6 +580,7 @@ mod tests {
             bytes: 1,
             must_not_forward: false,
             waits_for_memory: true,
+            is_internal: false,
             instance: None,
         };
         node.handle(other, Fact::Wait(waiter), now);

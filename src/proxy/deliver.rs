@@ -76,6 +76,8 @@ pub(super) struct Delivery<'a> {
     pub(super) held: u64,
     /// The event opens a long-lived connection, which needs no permit.
     pub(super) is_connection: bool,
+    /// The event comes from a schedule, a queue or an invocation.
+    pub(super) is_internal: bool,
     /// Held while the event waits for a permit. TCP connections wait one after the other: a thousand of them
     /// need one instance, and a thousand waiting events would start many.
     pub(super) turn: Option<Arc<Mutex<()>>>,
@@ -103,6 +105,7 @@ impl<'a> Delivery<'a> {
             deadline: admission.now().after(limit),
             held: 0,
             is_connection: false,
+            is_internal: false,
             turn: None,
             failed: Vec::new(),
             not_taken: None,
@@ -238,6 +241,7 @@ impl<'a> Delivery<'a> {
             bytes: self.held,
             must_not_forward,
             waits_for_memory,
+            is_internal: self.is_internal,
             instance,
         };
         let work = async {

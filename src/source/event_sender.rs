@@ -203,6 +203,7 @@ impl EventSender {
             bytes: 0,
             must_not_forward: true,
             waits_for_memory: false,
+            is_internal: true,
             instance: None,
         };
         Permit::acquire(self.forwarder.admission(), permit_request)

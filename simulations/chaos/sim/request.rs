@@ -564,6 +564,7 @@ impl World {
         self.count += 1;
         let (ticket, name, deadline) = (self.count, request.component.clone(), request.deadline);
         let instance = request.dispatch.instance().cloned();
+        let is_internal = !matches!(request.kind, Kind::Client { .. });
         self.machines[host].waiting.insert(ticket, request);
         let waiter = Waiter {
             ticket,
@@ -572,6 +573,7 @@ impl World {
             bytes: 1,
             must_not_forward,
             waits_for_memory,
+            is_internal,
             instance,
         };
         if let Some(process) = self.process(host) {

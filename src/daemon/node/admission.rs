@@ -152,6 +152,7 @@ impl Admission for AdmissionHandle {
                 bytes,
                 must_not_forward,
                 waits_for_memory,
+                is_internal,
                 instance,
                 ..
             } = request;
@@ -162,6 +163,7 @@ impl Admission for AdmissionHandle {
                 bytes,
                 must_not_forward,
                 waits_for_memory,
+                is_internal,
                 instance,
             };
             let (reply, answer) = oneshot::channel();

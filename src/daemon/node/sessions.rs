@@ -193,6 +193,7 @@ impl Sessions {
             bytes: 0,
             must_not_forward: true,
             waits_for_memory: false,
+            is_internal: true,
             instance: instance.cloned(),
         };
         match Permit::acquire(&self.admission, request).await {

@@ -64,6 +64,8 @@ impl Forwarder {
         let kind = live.0.kind;
         let mut delivery = Delivery::new(&self.admission, live, limit, self.options.backoff);
         delivery.held = REQUEST_MEMORY + request.body().held();
+        // Clients cannot send this header.
+        delivery.is_internal = request.headers().contains_key(headers::EVENT);
         // An event stream needs a permit until its response shows what it is.
         delivery.is_connection =
             kind == Kind::Service && headers::opens_websocket(request.method(), request.headers());
