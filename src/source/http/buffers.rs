@@ -4,11 +4,13 @@
 //! when its client falls behind does a task take the rest from the instance.
 
 use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::task::AtomicWaker;
 use http::{HeaderValue, Request, header};
 use http_body::{Body as HttpBody, Frame, SizeHint};
 use http_body_util::BodyExt as _;
@@ -30,6 +32,11 @@ const FEW: u64 = 256;
 /// The most requests that wait for their body, or for the end of a hold. Each may have a file.
 const WAITING_MAX: u64 = 8192;
 
+/// While more than so many responses are under way, a connection gets a large piece only when it has sent the
+/// one before. That costs some speed, but hyper would keep three pieces for each client that is stuck.
+const FEW_RESPONSES: usize = 16;
+const LARGE: usize = 8 << 10;
+
 /// How often responses are checked. One that waits for its client at two checks in a row is buffered.
 const CHECK: Duration = Duration::from_millis(50);
 
@@ -44,6 +51,8 @@ pub(super) struct Buffers {
     body_timeout: Duration,
     responses: Mutex<Vec<Weak<Mutex<Sending>>>>,
     has_responses: Notify,
+    /// Each response under way has a clone.
+    under_way: Arc<()>,
 }
 
 /// A response on its way.
@@ -74,6 +83,7 @@ impl Buffers {
             body_timeout: options.body_timeout,
             responses: Mutex::default(),
             has_responses: Notify::new(),
+            under_way: Arc::default(),
         }
     }
 
@@ -162,7 +172,11 @@ impl Buffers {
             self.has_responses.notify_one();
         }
         all.push(Arc::downgrade(&sending));
-        *body = Body::of(Watched(sending));
+        *body = Body::of(Watched {
+            sending,
+            under_way: Arc::clone(&self.under_way),
+            loan: None,
+        });
     }
 
     /// Checks the responses while there are any. Never returns.
@@ -200,28 +214,69 @@ impl Buffers {
 }
 
 /// The connection's end of a [`Sending`].
-struct Watched(Arc<Mutex<Sending>>);
+struct Watched {
+    sending: Arc<Mutex<Sending>>,
+    under_way: Arc<()>,
+    /// Of the last piece, if the next one waits for it.
+    loan: Option<Arc<Loan>>,
+}
+
+#[derive(Default)]
+struct Loan {
+    is_returned: AtomicBool,
+    waker: AtomicWaker,
+}
+
+/// A piece that tells when the connection has sent it.
+struct Lent(Bytes, Arc<Loan>);
+
+impl AsRef<[u8]> for Lent {
+    fn as_ref(&self) -> &[u8] {
+        &self.0
+    }
+}
+
+impl Drop for Lent {
+    fn drop(&mut self) {
+        self.1.is_returned.store(true, Ordering::Release);
+        self.1.waker.wake();
+    }
+}
 
 impl HttpBody for Watched {
     type Data = Bytes;
     type Error = BodyError;
 
     fn poll_frame(
-        self: Pin<&mut Self>,
+        mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
-        let mut sending = lock(&self.0);
+        if let Some(loan) = &self.loan {
+            loan.waker.register(cx.waker());
+            if !loan.is_returned.load(Ordering::Acquire) {
+                return Poll::Pending;
+            }
+            self.loan = None;
+        }
+        let mut sending = lock(&self.sending);
         let frame = Pin::new(&mut sending.body).poll_frame(cx);
         // The body is replaced only while this is false, so no waker is left with the old one.
         sending.waits_for_instance = frame.is_pending();
-        frame
+        drop(sending);
+        let lend = |data: Bytes| {
+            if data.len() < LARGE || Arc::strong_count(&self.under_way) <= FEW_RESPONSES {
+                return data;
+            }
+            Bytes::from_owner(Lent(data, Arc::clone(self.loan.insert(Arc::default()))))
+        };
+        frame.map_ok(|frame| frame.map_data(lend))
     }
 
     fn is_end_stream(&self) -> bool {
-        lock(&self.0).body.is_end_stream()
+        lock(&self.sending).body.is_end_stream()
     }
 
     fn size_hint(&self) -> SizeHint {
-        lock(&self.0).body.size_hint()
+        lock(&self.sending).body.size_hint()
     }
 }

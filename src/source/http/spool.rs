@@ -24,7 +24,7 @@ use crate::source::log_sink::LogSink;
 const FILE_MAX: u64 = 128 << 20;
 
 /// How many bytes are read from the file at once.
-const PIECE: u64 = 32 << 10;
+const PIECE: u64 = 16 << 10;
 
 /// Where the files are, and how many bytes all of them may have.
 #[derive(Debug)]
@@ -41,6 +41,8 @@ pub(super) struct Spool {
     client: Client,
     memory_max: usize,
     memory: BytesMut,
+    /// In place of `memory`, if the bytes are more than `memory_max`. A large frame is not copied.
+    excess: Bytes,
     stored: Option<Stored>,
     trailers: Option<HeaderMap>,
     /// A write has failed, so no other one is tried.
@@ -63,23 +65,38 @@ impl Spool {
             client,
             memory_max,
             memory: BytesMut::new(),
+            excess: Bytes::new(),
             stored: None,
             trailers: None,
             lacks_disk: false,
         }
     }
 
+    /// Appends a frame. [`Self::make_room`] must have allowed that.
     pub(super) fn push(&mut self, frame: Frame<Bytes>) {
         match frame.into_data() {
+            Ok(data) if self.memory.is_empty() && data.len() > self.memory_max => {
+                self.excess = data
+            }
             Ok(data) => self.memory.extend_from_slice(&data),
             Err(frame) => self.trailers = frame.into_trailers().ok(),
+        }
+        if self.memory.len() > self.memory_max {
+            self.excess = std::mem::take(&mut self.memory).freeze();
+        }
+    }
+
+    fn take_memory(&mut self) -> Bytes {
+        match self.excess.is_empty() {
+            true => std::mem::take(&mut self.memory).freeze(),
+            false => std::mem::take(&mut self.excess),
         }
     }
 
     /// All bytes, if they are in memory and no trailers follow.
     pub(super) fn whole(&mut self) -> Option<Bytes> {
         let is_whole = self.stored.is_none() && self.trailers.is_none();
-        is_whole.then(|| std::mem::take(&mut self.memory).freeze())
+        is_whole.then(|| self.take_memory())
     }
 
     pub(super) fn has_trailers(&self) -> bool {
@@ -88,11 +105,11 @@ impl Spool {
 
     /// Moves the bytes in memory to the file, if they are too many. Returns whether more may be pushed.
     pub(super) async fn make_room(&mut self) -> bool {
-        if self.memory.len() <= self.memory_max {
+        if self.excess.is_empty() {
             return true;
         }
         let (length, at) = (
-            self.memory.len() as u64,
+            self.excess.len() as u64,
             self.stored.as_ref().map_or(0, |one| one.written),
         );
         if self.lacks_disk || at + length > FILE_MAX {
@@ -109,17 +126,17 @@ impl Spool {
             }
             return false;
         }
-        let bytes = std::mem::take(&mut self.memory).freeze();
         let file = self.stored.as_ref().map(|one| Arc::clone(&one.file));
-        let (folder, data) = (Arc::clone(&self.disk.folder), bytes.clone());
+        let (folder, data) = (Arc::clone(&self.disk.folder), self.excess.clone());
         let write = move || {
             let file = file.map_or_else(|| tempfile::tempfile_in(folder).map(Arc::new), Ok)?;
             file.write_all_at(&data, at).map(|()| file)
         };
         let Some(Ok(file)) = on_disk(write).await else {
-            (self.memory, self.lacks_disk) = (bytes.into(), true);
+            self.lacks_disk = true;
             return false;
         };
+        self.excess = Bytes::new();
         let stored = self.stored.get_or_insert(Stored {
             file,
             read: 0,
@@ -131,12 +148,12 @@ impl Spool {
     }
 
     fn is_empty(&self) -> bool {
-        self.stored.is_none() && self.memory.is_empty()
+        self.stored.is_none() && self.memory.is_empty() && self.excess.is_empty()
     }
 
     async fn pop(&mut self) -> io::Result<Bytes> {
         let Some(stored) = &mut self.stored else {
-            return Ok(std::mem::take(&mut self.memory).freeze());
+            return Ok(self.take_memory());
         };
         let (file, at) = (Arc::clone(&stored.file), stored.read);
         let mut piece = vec![0; PIECE.min(stored.written - at) as usize];
@@ -160,10 +177,11 @@ impl Spool {
         B: Body<Data = Bytes> + Unpin,
         B::Error: Send,
     {
-        let mut is_broken = false;
+        let (mut is_broken, mut has_sent) = (false, false);
         while rest.is_some() || !self.is_empty() {
-            // What the reader takes at once need not be written first.
-            let is_taken_now = self.stored.is_none() && !self.is_empty() && to.capacity() > 0;
+            // What the reader takes at once need not be written first. At first the channel has room for any reader.
+            let is_taken_now =
+                has_sent && self.stored.is_none() && !self.is_empty() && to.capacity() > 0;
             let has_room = !is_taken_now && self.make_room().await;
             let next = async {
                 match rest.as_mut().filter(|_| has_room) {
@@ -175,7 +193,10 @@ impl Spool {
                 biased;
                 () = to.closed() => return,
                 Ok(place) = to.reserve(), if !self.is_empty() => match self.pop().await {
-                    Ok(piece) => place.send(Piece::Frame(Frame::data(piece))),
+                    Ok(piece) => {
+                        has_sent = true;
+                        place.send(Piece::Frame(Frame::data(piece)));
+                    }
                     Err(error) => return tracing::warn!(%error, "cannot read a buffered body"),
                 },
                 frame = next => match frame {
