@@ -197,7 +197,9 @@ impl ApiContext {
                 (false, _) if name.starts_with("*.") && certificate.is_none() => {
                     Some("a wildcard needs a certificate of your own: `maelctl cert put`")
                 }
-                (true, None) => Some("no node orders certificates: start the nodes with --https"),
+                (true, None) => Some(
+                    "no node orders certificates: start the nodes with --https, and without --acme-ca none",
+                ),
                 (false, _) | (true, Some(_)) => None,
             };
             let state = match certificate {
