@@ -86,7 +86,8 @@ class Browser:
         await self.playwright.stop()
 
     async def tab(self, number):
-        context = await self.chromium.new_context(viewport={'width': 1100, 'height': 800}, locale='en-US')
+        context = await self.chromium.new_context(viewport={'width': 1100, 'height': 800}, locale='en-US',
+                                                  ignore_https_errors=True)
         context.set_default_timeout(3_000)
         tab = Tab(number, context, await context.new_page())
         await tab.watch()

@@ -105,7 +105,7 @@ class Crowd:
     """All clients of one application."""
 
     def __init__(self, count, cookies, hold):
-        self.connector = aiohttp.TCPConnector(limit=0, resolver=Loopback())
+        self.connector = aiohttp.TCPConnector(limit=0, resolver=Loopback(), ssl=False)
         self.awake = asyncio.Event()
         self.awake.set()
         self.clients = [Client(n, self.connector, cookies, hold, self.awake) for n in range(count)]

@@ -1,4 +1,7 @@
-"""Nodes of Maelstrom on loopback ports, and nginx in front of three of them as an ordinary balancer."""
+"""Nodes of Maelstrom on loopback ports, and nginx in front of three of them as an ordinary balancer.
+
+With HTTPS=1 the nodes serve https themselves, and HAProxy only passes on the TCP connections.
+"""
 import json
 import os
 import shutil
@@ -43,6 +46,19 @@ http {{
 }}
 """
 
+HAPROXY = """
+listen nodes
+    bind 127.0.0.1:{port}
+    mode tcp
+    balance roundrobin
+    option redispatch 1
+    timeout connect 2s
+    timeout client 1h
+    timeout server 1h
+{servers}
+"""
+HAS_TLS = bool(os.environ.get('HTTPS'))
+
 
 class Cluster:
     """Three nodes that are members from the beginning; further ones join with `start_node`."""
@@ -51,7 +67,7 @@ class Cluster:
         self.processes = processes
         self.folder = processes.folder
         self.bin = Path(os.environ['MAEL_BIN'])
-        self.first = free_ports(13)
+        self.first = free_ports(21)
         self.port = self.first + 12
         self.api = None
 
@@ -64,6 +80,28 @@ class Cluster:
                 shutil.copy2(self.bin / program, self.folder / program)
         for n in range(3):
             await self.start_node(n)
+        await (self.start_haproxy() if HAS_TLS else self.start_nginx())
+
+    async def start_haproxy(self):
+        servers = '\n'.join(f'    server node{n} 127.0.0.1:{self.port + 1 + 2 * n}' for n in range(3))
+        config = self.folder / 'haproxy.cfg'
+        config.write_text(HAPROXY.format(port=self.port, servers=servers))
+        await self.processes.start('haproxy', shutil.which('haproxy') or '/usr/sbin/haproxy', '-db', '-f', config)
+
+    def url(self, component):
+        return f'{"https" if HAS_TLS else "http"}://{component}.localhost:{self.port}'
+
+    async def publish(self, component):
+        """Makes a component answer at its URL."""
+        host = f'{component}.localhost'
+        await self.ctl('es', 'put', component, '--component', component, '--http-host', host)
+        if HAS_TLS:
+            cert, key = self.folder / 'cert.pem', self.folder / 'key.pem'
+            await run('openssl', 'req', '-x509', '-newkey', 'ec', '-pkeyopt', 'ec_paramgen_curve:P-256', '-nodes', '-subj',
+                      f'/CN={host}', '-addext', f'subjectAltName=DNS:{host}', '-keyout', key, '-out', cert)
+            await self.ctl('cert', 'put', host, '--cert', cert, '--key', key)
+
+    async def start_nginx(self):
         servers = '\n'.join(f'        server 127.0.0.1:{self.first + 3 * n};' for n in range(3))
         (self.folder / 'nginx').mkdir()
         config = self.folder / 'nginx' / 'nginx.conf'
@@ -75,10 +113,12 @@ class Cluster:
         """Starts a node and waits until it and all earlier ones see each other."""
         data, port = self.folder / f'node{n}', self.first + 3 * n
         join = ['--join', f'127.0.0.1:{self.first + 2}', '--token-file', self.folder / 'token'] if n else []
+        https = self.port + 1 + 2 * n
+        tls = ['--https', f'127.0.0.1:{https}', '--redirect-port', str(https + 1), '--acme-ca', 'none'] if HAS_TLS else []
         await self.processes.start(
             f'node{n}', self.folder / 'maelstromd', 'serve', '--runtime', 'process', '--data-dir', data,
             '--name', f'node{n}', '--http', f'127.0.0.1:{port}', '--api', f'127.0.0.1:{port + 1}',
-            '--peer', f'127.0.0.1:{port + 2}', '--drain-timeout', '2s', *join)
+            '--peer', f'127.0.0.1:{port + 2}', '--drain-timeout', '2s', *join, *tls)
         if n == 0:
             self.api = port + 1
             await until(lambda: (data / 'token').exists(), 120, 'the first node starts')

@@ -55,11 +55,10 @@ class Play:
         application, cluster = self.application, self.cluster
         await application.prepare()
         await cluster.start()
-        self.say(f'three nodes, and nginx at port {cluster.port}')
-        application.url = f'http://{application.name}.localhost:{cluster.port}'
+        self.say(f'three nodes, and a balancer at port {cluster.port}')
+        application.url = cluster.url(application.name)
         await self.put(1)
-        await cluster.ctl('es', 'put', application.name, '--component', application.name,
-                          '--http-host', f'{application.name}.localhost')
+        await cluster.publish(application.name)
         async with Browser() as browser:
             self.tabs = [await browser.tab(n) for n in range(TABS)]
             try:
