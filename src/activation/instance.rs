@@ -34,6 +34,8 @@ pub(super) enum State {
         since: Mono,
         /// When the instance is stopped even if events are open.
         until: Mono,
+        /// It was frozen, or on its way to or from that. Nobody thaws it, so it may not answer.
+        may_be_frozen: bool,
     },
     /// Asked to stop.
     Stopping,

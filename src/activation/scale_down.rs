@@ -336,7 +336,16 @@ impl Activation {
                 false => until,
             };
             let until = drains_until.map_or(until, |before| until.min(before));
-            instance.state = State::Draining { since: now, until };
+            let may_be_frozen = match instance.state {
+                State::Freezing { .. } | State::Frozen | State::Thawing => true,
+                State::Draining { may_be_frozen, .. } => may_be_frozen,
+                State::Starting(_) | State::Ready | State::Stopping => false,
+            };
+            instance.state = State::Draining {
+                since: now,
+                until,
+                may_be_frozen,
+            };
         }
     }
 }

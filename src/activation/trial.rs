@@ -186,7 +186,7 @@ impl Activation {
             endpoint.meter.has_visitors() && tally.good >= tally.failed
         };
         let is_fit = |one: &&Instance| {
-            matches!(one.state, State::Draining { since, .. } if since == now)
+            matches!(one.state, State::Draining { since, may_be_frozen: false, .. } if since == now)
                 && is_replaced(one)
                 && !(self.is_current(one) || one.is_unhealthy() || one.connections() > 0)
                 && one.endpoint.as_ref().is_some_and(is_good)

@@ -233,3 +233,25 @@ fn an_exclusive_instance_is_not_started_while_another_still_stops_whatever_the_p
     world.fact(Fact::Stopped(old, Ok(())));
     assert_eq!(world.starts().len(), 1);
 }
+
+#[test]
+fn an_old_instance_becomes_the_standby_unless_it_is_frozen() {
+    for is_frozen in [false, true] {
+        let (mut world, old) = World::warm(|_| {});
+        world.activation.endpoints().meter("v1").note_visitor();
+        if is_frozen {
+            world.pass(Duration::from_secs(31));
+            assert!(world.freezes());
+        }
+        world.fact(Fact::Define(component(|_| {}), "v2".into()));
+        world.wait(1);
+        let new = world.starts().pop().expect("a start");
+        world.up(&new);
+        assert_eq!(
+            world.activation.trial.is_standby(&old),
+            !is_frozen,
+            "{:?}",
+            world.notes
+        );
+    }
+}
