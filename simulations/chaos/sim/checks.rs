@@ -337,6 +337,9 @@ impl World {
             if process.stops {
                 return Err(format!("host {host} is stopping"));
             }
+            if !process.sending.is_empty() {
+                return Err(format!("host {host} still sends a volume"));
+            }
             if machine.hangs.is_some() {
                 return Err(format!("the disk of host {host} hangs"));
             }

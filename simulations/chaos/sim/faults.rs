@@ -646,9 +646,15 @@ impl World {
         // A daemon also knows the names of nodes that are down.
         let machines = self.machines.iter();
         let names = machines.map(|one| (one.id, host_name(one.named))).collect();
+        let may_have_forgotten = self.puts_back && self.volumes.contains_key(name);
         let process = self.process(host)?;
         if process.homes.contains_key(name) {
             return Some(None);
+        }
+        // A node whose disk was set back may have lost the home. While it is cut off, it takes the component
+        // for a new one, and no node can know better.
+        if may_have_forgotten {
+            return None;
         }
         let component = Component::parse(name, doc).expect("a component");
         let view = process.node.view();

@@ -320,10 +320,21 @@ impl World {
             return;
         };
         let Some(away) = process.away.get_mut(&id).filter(|away| away.to == from) else {
-            return;
+            return self.stream(host, from, Message::Reset(flight));
         };
         away.is_sent = true;
         self.stream(host, from, Message::Body(flight));
+    }
+
+    /// Releases a permit that is held for a body that will not come.
+    pub fn no_body(&mut self, host: Host, id: u64) {
+        if self.machines[host]
+            .flights
+            .get(&id)
+            .is_some_and(|flight| !flight.runs)
+        {
+            self.end(host, id, End::Refused);
+        }
     }
 
     /// An instance starts to handle the request.

@@ -53,6 +53,8 @@ pub enum Message {
     /// flight.
     Go(u64, u64),
     Body(u64),
+    /// The entrance has given the request up and reset its stream. Contains the id of the flight.
+    Reset(u64),
     Done(u64, Result<End, NotTaken>),
     /// A task for the process with this start, or for the host itself.
     Todo(Option<u64>, Box<Todo>),
@@ -168,7 +170,11 @@ impl World {
     fn relay(&mut self, host: Host, to: Host, message: &Message) -> Option<Host> {
         let is_on_open_stream = matches!(
             message,
-            Message::Go(..) | Message::Body(_) | Message::Done(..) | Message::Answer(..)
+            Message::Go(..)
+                | Message::Body(_)
+                | Message::Reset(_)
+                | Message::Done(..)
+                | Message::Answer(..)
         );
         if is_on_open_stream {
             return self.find_relay(host, to);
@@ -418,6 +424,7 @@ impl World {
             }
             Message::Go(id, flight) => self.go(host, from, id, flight),
             Message::Body(id) => self.run(host, id),
+            Message::Reset(id) => self.no_body(host, id),
             Message::Done(id, end) => self.done(host, from, id, end),
             // `meet` has handled the greeting. The others never come on a stream.
             Message::Hello

@@ -171,7 +171,7 @@ pub struct World {
     /// For how many seconds each connection has been broken.
     pub silent: BTreeMap<(Host, NodeId), u64>,
     /// Whether a disk is restored from an old copy in this world.
-    puts_back: bool,
+    pub puts_back: bool,
     /// When processes said goodbye, by node and start.
     pub farewells: BTreeMap<(NodeId, u64), Mono>,
     /// The peers that some node has declared down.
@@ -436,6 +436,7 @@ impl World {
             | Message::Hop(_)
             | Message::Go(..)
             | Message::Body(_)
+            | Message::Reset(_)
             | Message::Done(..) => {}
         }
     }
@@ -490,15 +491,7 @@ impl World {
             }
             Todo::Deploys(id) => self.ask_for_turn(host, &id),
             Todo::Arrives(request) => self.arrive(host, request),
-            Todo::NoBody(id) => {
-                if self.machines[host]
-                    .flights
-                    .get(&id)
-                    .is_some_and(|flight| !flight.runs)
-                {
-                    self.end(host, id, End::Refused);
-                }
-            }
+            Todo::NoBody(id) => self.no_body(host, id),
             Todo::Overdue(id) => self.overdue(host, id),
             Todo::Records(source, old, new) => self.record_runs(host, &source, old, new),
             Todo::Looks(source) => self.work_schedule(host, &source, Input::Tick),
