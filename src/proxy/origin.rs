@@ -25,13 +25,17 @@ const FORWARDED_PORT: HeaderName = HeaderName::from_static("x-forwarded-port");
 
 /// Headers besides `Forwarded` and `X-Forwarded-*` in which proxies name the client. Frameworks and
 /// log formats read them.
-const CLIENT_ADDRESS: [&str; 9] = [
+const CLIENT_ADDRESS: [&str; 13] = [
     "cf-connecting-ip",
     "client-ip",
     "fastly-client-ip",
+    "fly-client-ip",
     "true-client-ip",
+    "x-appengine-user-ip",
+    "x-azure-clientip",
     "x-client-ip",
     "x-cluster-client-ip",
+    "x-envoy-external-address",
     "x-original-forwarded-for",
     "x-original-host",
     "x-real-ip",
@@ -566,6 +570,8 @@ mod tests {
             ("x-forwarded-for", HeaderKind::Forwarding),
             ("x-real-ip", HeaderKind::Forwarding),
             ("true-client-ip", HeaderKind::Forwarding),
+            ("fly-client-ip", HeaderKind::Forwarding),
+            ("x-envoy-external-address", HeaderKind::Forwarding),
             ("forwarded", HeaderKind::Forwarding),
             ("x_forwarded_for", HeaderKind::Lookalike),
             ("x.forwarded.for", HeaderKind::Lookalike),
