@@ -15,6 +15,7 @@ mod assignments;
 mod certificates;
 #[path = "chaos/tests.rs"]
 mod chaos;
+mod keyring;
 mod membership;
 mod net;
 mod projects;
@@ -63,4 +64,15 @@ fn every_name_gets_its_certificates_and_none_is_issued_twice_although_the_ordere
         !deaths.contains(&0),
         "the orderer did not die at each step: {deaths:?}"
     );
+}
+
+#[test]
+fn a_rotation_locks_out_the_old_secret_and_no_node_that_returns_in_time() {
+    let play = |seed| {
+        let late = keyring::play(seed)?;
+        Ok((late, late))
+    };
+    let add = |all: &mut u64, one: &u64| *all += one;
+    let late = worlds::play(worlds::count("KEYRING_SEEDS", 100, 3000), play, add).hold();
+    assert!(late > 0, "no node came too late");
 }

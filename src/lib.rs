@@ -17,6 +17,7 @@ pub mod failure;
 pub mod gossip;
 pub mod hash;
 pub mod id;
+pub mod keyring;
 pub mod metrics;
 pub mod model;
 pub mod node;

@@ -269,6 +269,8 @@ bugs! {
 
     /// No certificate is issued twice. Shows when the answer of the certificate authority is lost.
     OrderForgotten = "order-forgotten", "an order is given up when the certificate authority does not answer";
+    /// A node that returns before the deadline of a rotation is let in. Shows when it is down during the rotation.
+    AbsentNodeLockedOut = "absent-node-locked-out", "an earlier secret ends as soon as the live nodes have the new one";
 
     // ---- queues: `consumer` ----
 

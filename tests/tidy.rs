@@ -34,7 +34,7 @@ const TABLE: &[Row] = &[
           why: "numbers are values, and know nothing of who counts them" },
     Row { floor: 1, modules: &["endpoints"], floors: &[], also: &["id", "time", "planted", "metrics"],
           why: "endpoints are what a core and the data plane share: permits and meters" },
-    Row { floor: 2, modules: &["crdt", "detour", "gossip", "router", "activation", "placement", "rollout", "schedule", "consumer", "timeline", "alerts", "certificates"], floors: &[1], also: &[],
+    Row { floor: 2, modules: &["crdt", "detour", "gossip", "router", "activation", "placement", "rollout", "schedule", "consumer", "timeline", "alerts", "certificates", "keyring"], floors: &[1], also: &[],
           why: "a core imports words, never a sibling: what two cores share goes through the node" },
     Row { floor: 3, modules: &["node"], floors: &[1, 2], also: &[],
           why: "the node joins the cores and does no IO" },

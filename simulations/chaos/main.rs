@@ -18,6 +18,9 @@ mod alerts;
 mod certificates;
 mod churn;
 mod hunt;
+#[cfg(feature = "planted")]
+#[path = "../keyring.rs"]
+mod keyring;
 mod minimize;
 #[cfg(feature = "planted")]
 mod mutants;

@@ -114,6 +114,9 @@ fn fails(bug: Bug, seed: u64) -> Option<&'static str> {
     if bug == Bug::ToldBeforeSent {
         return crate::alerts::play(seed).err();
     }
+    if bug == Bug::AbsentNodeLockedOut {
+        return crate::keyring::play(seed).err();
+    }
     if bug == Bug::OrderForgotten {
         return crate::certificates::play(seed).err();
     }

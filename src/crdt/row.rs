@@ -76,6 +76,8 @@ impl Kind {
     pub const CERTIFICATE: Self = Self(20);
     /// The key of the ACME account, or the keys of session tickets.
     pub const TLS_KEY: Self = Self(21);
+    /// The secrets of the cluster.
+    pub const KEYRING: Self = Self(22);
 }
 
 impl fmt::Display for Kind {
@@ -100,6 +102,7 @@ impl fmt::Display for Kind {
             Self::ALERT_LEDGER => f.pad("alert ledger"),
             Self::CERTIFICATE => f.pad("certificate"),
             Self::TLS_KEY => f.pad("TLS key"),
+            Self::KEYRING => f.pad("keyring"),
             Self(other) => write!(f, "kind-{other}"),
         }
     }

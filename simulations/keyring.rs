@@ -1,0 +1,145 @@
+//! Rotations of the cluster's secret, also several at once, while nodes are down or cut off. Each node has a real
+//! `crdt::Registry`, and `keyring` decides as in the daemon.
+//!
+//! A tick is a second. In each, a node takes the row of one other node, if the two accept each other.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use maelstrom::crdt::{Expect, Hlc, Key, Kind, Registry, Row, Write};
+use maelstrom::id::NodeId;
+use maelstrom::keyring::{Generation, Keyring, ROW};
+use maelstrom::rng::Rng;
+use maelstrom::time::Wall;
+
+/// Rotations and faults begin in the first ticks. A short fault ends well before the deadline of any rotation.
+const FAULTY_TICKS: u64 = 60;
+const SHORT_FAULT: u64 = 100;
+const GRACE: u64 = 300;
+const TICKS: u64 = 600;
+
+const FIRST_SECRET: [u8; 32] = [0; 32];
+
+/// The property that was violated.
+type Violation = &'static str;
+
+struct Node {
+    /// The secret with which it has joined.
+    own: [u8; 32],
+    registry: Registry,
+    keyring: Keyring,
+    /// While it reaches no other node. It may still rotate.
+    away: Range<u64>,
+}
+
+fn key() -> Key {
+    Key::new(Kind::KEYRING, ROW).expect("a key")
+}
+
+impl Node {
+    fn read(&mut self) {
+        let register = self.registry.register(&key());
+        let rows = register
+            .iter()
+            .flat_map(|one| one.siblings())
+            .filter_map(|one| one.row.as_ref());
+        let copies = rows
+            .flat_map(|row| serde_json::from_slice::<Vec<Generation>>(&row.bytes).expect("JSON"));
+        self.keyring = Keyring::new(self.own, copies);
+    }
+
+    fn write(&mut self, keyring: &Keyring, now: Wall) {
+        let bytes = serde_json::to_vec(keyring).expect("JSON").into();
+        let (row, expect) = (Some(Row { format: 1, bytes }), Expect::Any);
+        self.registry
+            .write(
+                vec![Write {
+                    key: key(),
+                    row,
+                    expect,
+                }],
+                now,
+            )
+            .expect("written");
+        self.read();
+    }
+
+    /// A certificate is signed by all live secrets of its node, and one that the other node trusts is enough.
+    fn accepts(&self, other: &Self) -> bool {
+        let is_trusted = |one: &Generation| {
+            self.keyring
+                .live()
+                .iter()
+                .any(|own| own.secret == one.secret)
+        };
+        other.keyring.live().iter().any(is_trusted)
+    }
+}
+
+/// Plays one world. Returns 1 if a node came too late and was let in again.
+pub fn play(seed: u64) -> Result<u64, Violation> {
+    let mut rng = Rng::from_seed(seed);
+    let count = 3 + rng.below(4);
+    let has_late_node = rng.below(3) == 0;
+    let mut nodes = Vec::from_iter((0..count).map(|index| {
+        let from = rng.below(FAULTY_TICKS);
+        Node {
+            own: FIRST_SECRET,
+            registry: Registry::restore(NodeId(index), Hlc::default(), []),
+            keyring: Keyring::new(FIRST_SECRET, []),
+            away: match index {
+                0 if has_late_node => 0..FAULTY_TICKS + GRACE + SHORT_FAULT,
+                _ => from..from + rng.below(2) * rng.below(SHORT_FAULT),
+            },
+        }
+    }));
+    let mut late = 0;
+    for tick in 1..TICKS {
+        let now = Wall(tick * 1000);
+        if tick == FAULTY_TICKS || (tick < FAULTY_TICKS && rng.below(30) == 0) {
+            let node = &mut nodes[1 + rng.below(count - 1) as usize];
+            let secret = std::array::from_fn(|_| rng.below(256) as u8);
+            let rotated = node
+                .keyring
+                .clone()
+                .rotated(secret, now, Duration::from_secs(GRACE));
+            node.write(&rotated, now);
+        }
+        if has_late_node && tick == nodes[0].away.end {
+            if nodes[1..].iter().any(|node| node.accepts(&nodes[0])) {
+                return Err("after the deadline the old secret lets nobody in");
+            }
+            // `maelstromd join`.
+            (nodes[0].own, late) = (nodes[1].keyring.newest().secret, 1);
+            nodes[0].read();
+        }
+        for at in 0..nodes.len() {
+            let reaches = |other: &Node| {
+                let is_there = |node: &Node| !node.away.contains(&tick);
+                std::ptr::eq(other, &nodes[at])
+                    || (is_there(other) && is_there(&nodes[at]) && other.accepts(&nodes[at]))
+            };
+            let holders = Vec::from_iter(
+                nodes
+                    .iter()
+                    .map(|one| reaches(one).then(|| one.keyring.newest().id())),
+            );
+            let peer = Some(&nodes[rng.below(count) as usize]).filter(|peer| reaches(peer));
+            let copy = peer.and_then(|peer| peer.registry.register(&key()).cloned());
+            let node = &mut nodes[at];
+            if let Some(completed) = node.keyring.completed(&holders, now) {
+                node.write(&completed, now);
+            }
+            if let Some(copy) = copy {
+                node.registry.merge(key(), copy);
+                node.read();
+            }
+        }
+    }
+    let newest = nodes[1].keyring.newest().secret;
+    let has_only_it = |node: &Node| matches!(node.keyring.live(), [one] if one.secret == newest);
+    match newest != FIRST_SECRET && nodes.iter().all(has_only_it) {
+        true => Ok(late),
+        false => Err("all nodes end with the same new secret, and with no other live one"),
+    }
+}

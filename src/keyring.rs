@@ -1,0 +1,163 @@
+//! The secrets of a cluster over time, and when an earlier one ends.
+//!
+//! A rotation adds a secret. Nodes accept each other while they share a *live* secret, so the earlier one stays live
+//! until all nodes have the new one, or until a deadline. Ended secrets are kept, because they decrypt what was
+//! stored in their time. All are in one row of the registry, whose copies merge in any order.
+
+use std::fmt;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::planted::{self, Bug};
+use crate::time::Wall;
+
+/// The name of the row.
+pub const ROW: &str = "keyring";
+
+/// How long an earlier secret waits for a node that is away, unless a rotation says otherwise.
+pub const GRACE: Duration = Duration::from_hours(24);
+
+/// One secret of the cluster.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Generation {
+    /// Counts rotations. Two that are made at the same time have the same number.
+    pub number: u32,
+    pub secret: [u8; 32],
+    pub created: Wall,
+    /// When all earlier secrets end at the latest.
+    pub deadline: Wall,
+    /// Whether they have ended.
+    pub is_complete: bool,
+}
+
+impl Generation {
+    /// Names it without telling anything about the secret.
+    pub fn id(&self) -> String {
+        format!("{}-{:x}", self.number, self.created.0)
+    }
+}
+
+impl fmt::Debug for Generation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "Generation({}, complete: {})",
+            self.id(),
+            self.is_complete
+        )
+    }
+}
+
+/// The secrets that one node knows. Invariant: there is at least one, and the oldest comes first.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct Keyring(Vec<Generation>);
+
+impl Keyring {
+    /// Merges the generations of all copies of the row. `own` is the secret with which the node has joined. If the row
+    /// lacks it, the row is of before the join, or there was no rotation yet.
+    pub fn new(own: [u8; 32], stored: impl IntoIterator<Item = Generation>) -> Self {
+        let mut all = Vec::from_iter(stored);
+        // Of the copies of one secret, the first one stays.
+        all.sort_by_key(|one| (one.secret, !one.is_complete, u32::MAX - one.number));
+        all.dedup_by_key(|one| one.secret);
+        all.sort_by_key(|one| (one.number, one.secret));
+        if all.iter().all(|one| one.secret != own) {
+            all.push(Generation {
+                number: all.last().map_or(0, |last| last.number.saturating_add(1)),
+                secret: own,
+                created: Wall(0),
+                deadline: Wall(0),
+                is_complete: true,
+            });
+        }
+        Self(all)
+    }
+
+    /// All secrets, the oldest first.
+    pub fn all(&self) -> &[Generation] {
+        &self.0
+    }
+
+    /// The secrets that let a node in, the oldest first. Never empty. Every member has the first one.
+    pub fn live(&self) -> &[Generation] {
+        let first = self.0.iter().rposition(|one| one.is_complete);
+        &self.0[first.unwrap_or(0)..]
+    }
+
+    /// The secret that signs the certificates of nodes, and join tokens.
+    pub fn newest(&self) -> &Generation {
+        &self.0[self.0.len() - 1]
+    }
+
+    /// When the oldest live secret ends at the latest. `None` if no rotation is under way.
+    pub fn deadline(&self) -> Option<Wall> {
+        self.live()[1..].iter().map(|one| one.deadline).min()
+    }
+
+    /// Begins a rotation to `secret`.
+    #[must_use]
+    pub fn rotated(mut self, secret: [u8; 32], now: Wall, grace: Duration) -> Self {
+        self.0.push(Generation {
+            number: self.newest().number.saturating_add(1),
+            secret,
+            created: now,
+            deadline: now.after(grace),
+            is_complete: false,
+        });
+        self
+    }
+
+    /// The keyring after earlier secrets have ended, if they must now. `holders` has an item for each node of the
+    /// cluster: the [`Generation::id`] of its newest secret, or `None` if it is away.
+    pub fn completed(&self, holders: &[Option<String>], now: Wall) -> Option<Self> {
+        let newest = self.newest().id();
+        let has_it = |holder: &Option<String>| match holder {
+            Some(id) => *id == newest,
+            None => planted::is(Bug::AbsentNodeLockedOut),
+        };
+        let first = self.0.len() - self.live().len();
+        let last = match holders.iter().all(has_it) {
+            true => self.0.len() - 1,
+            false => self.0.iter().rposition(|one| one.deadline <= now)?,
+        };
+        (last > first).then(|| {
+            let mut completed = self.clone();
+            completed.0[last].is_complete = true;
+            completed
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn live(keyring: &Keyring) -> Vec<u8> {
+        keyring.live().iter().map(|one| one.secret[0]).collect()
+    }
+
+    #[test]
+    fn each_rotation_has_its_own_deadline_and_all_end_when_every_node_has_the_newest() {
+        let second = Duration::from_secs(1);
+        let keyring = Keyring::new([0; 32], []).rotated([1; 32], Wall(0), second);
+        let keyring = keyring.rotated([2; 32], Wall(500), second);
+        assert_eq!(keyring.completed(&[None], Wall(999)), None);
+        let later = keyring
+            .completed(&[None], Wall(1000))
+            .expect("the first one ends");
+        assert_eq!(
+            (live(&later), later.deadline()),
+            (vec![1, 2], Some(Wall(1500)))
+        );
+        let done = keyring.completed(&[Some(keyring.newest().id())], Wall(501));
+        assert_eq!(done.as_ref().map(live), Some(vec![2]));
+    }
+
+    #[test]
+    fn a_node_that_was_let_in_again_trusts_no_secret_of_its_old_row() {
+        let old = Keyring::new([0; 32], []).rotated([1; 32], Wall(0), GRACE);
+        let keyring = Keyring::new([5; 32], old.all().to_vec());
+        assert_eq!((live(&keyring), keyring.all().len()), (vec![5], 3));
+    }
+}
