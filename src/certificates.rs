@@ -148,6 +148,15 @@ impl Record {
         self.certificate.as_ref().is_some_and(|one| one.is_own)
     }
 
+    /// Whether a new certificate can be ordered now, although this one may not be due: its key may be known to others.
+    pub fn may_replace(&self, now: Wall) -> bool {
+        let without = Self {
+            certificate: None,
+            ..self.clone()
+        };
+        !self.is_own() && without.step(true, now) == Some(Step::Order)
+    }
+
     fn step(&self, is_wanted: bool, now: Wall) -> Option<Step> {
         if self.is_own() {
             return None;

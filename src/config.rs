@@ -16,12 +16,13 @@ use clap::{ArgAction, ArgMatches, Args, Command, FromArgMatches, ValueEnum};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 
+pub use crate::admin::default_dir;
 use crate::id::NodeName;
 use crate::model::constraint::is_word;
 use crate::model::{Refusal, suggest, units};
 use crate::proxy::TrustedProxies;
 use crate::telemetry::Format;
-use crate::transport::token::Token;
+use crate::transport::join::AnyToken;
 
 /// Which runtime runs components.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -30,6 +31,14 @@ pub enum RuntimeChoice {
     Auto,
     Docker,
     Process,
+}
+
+/// As whom a daemon that is root runs the programs that name no user.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum RunAs {
+    /// The owner of the working directory, or else a user for that component alone.
+    Auto,
+    Root,
 }
 
 /// What happens to instances when the daemon stops.
@@ -91,9 +100,10 @@ pub struct Config {
     #[arg(long, env = "MAEL_ACME_ROOT", value_name = "FILE")]
     #[arg(value_parser = read_roots)]
     acme_root: Option<Roots>,
-    /// Loopback address of the admin API, or `none` to use only --socket
+    /// TCP address of the admin API, beside --socket. On loopback it answers root, the user of this node
+    /// and tokens. On any other address it has TLS and answers only tokens
     #[arg(long, env = "MAEL_API", value_name = "ADDR")]
-    #[arg(default_value = "127.0.0.1:8374", value_parser = loopback)]
+    #[arg(default_value = "none", value_parser = address_or_none)]
     pub api: AddressOrNone,
     /// Unix socket of the admin API [default: maelstrom.sock in the data directory]
     #[arg(long, env = "MAEL_SOCKET", value_name = "PATH")]
@@ -140,12 +150,12 @@ pub struct Config {
     /// other users can see flags
     #[arg(long, env = "MAEL_JOIN_TOKEN", value_name = "TOKEN")]
     #[arg(hide_env_values = true)]
-    token: Option<Token>,
+    token: Option<AnyToken>,
     /// File with the join token
     // It is not read if `token` is set.
     #[arg(long, env = "MAEL_TOKEN_FILE", value_name = "FILE")]
     #[arg(default_value_if("token", ArgPredicate::IsPresent, None), value_parser = read_token)]
-    token_file: Option<Token>,
+    token_file: Option<AnyToken>,
     /// If this data directory is a copy of one that is in use, take a new node ID and join the
     /// cluster, instead of refusing to start
     #[arg(long, env = "MAEL_NEW_ID", value_name = "BOOL")]
@@ -166,10 +176,16 @@ pub struct Config {
     #[arg(long, env = "MAEL_RUNTIME")]
     #[arg(default_value = "auto")]
     pub runtime: RuntimeChoice,
+    /// The user of programs that name none, if this node is root. `auto`: the owner of their working
+    /// directory, or else a user for each component. `root`: every program can do everything
+    #[arg(long, env = "MAEL_RUN_AS", value_name = "WHO")]
+    #[arg(default_value = "auto")]
+    pub run_as: RunAs,
     /// Address of Docker [default: $DOCKER_HOST, or the usual socket]
     #[arg(long, env = docker_variable(), value_name = "HOST")]
     pub docker_host: Option<String>,
-    /// Memory that all instances on this node may reserve together [default: 4/5 of the machine]
+    /// Memory that all instances on this node may reserve together. If it is set, they also cannot use
+    /// more [default: 4/5 of the machine]
     #[arg(long, env = "MAEL_MEMORY", value_name = "SIZE")]
     #[arg(value_parser = memory)]
     pub memory: Option<u64>,
@@ -239,8 +255,13 @@ impl Config {
         }
     }
 
+    /// Whether programs that name no user run as other users than this node.
+    pub fn has_users(&self) -> bool {
+        self.run_as == RunAs::Auto && rustix::process::geteuid().is_root()
+    }
+
     /// The token of the cluster to join.
-    pub fn token(&self) -> Option<&Token> {
+    pub fn token(&self) -> Option<&AnyToken> {
         self.token.as_ref().or(self.token_file.as_ref())
     }
 }
@@ -407,18 +428,8 @@ fn read_roots(path: &str) -> Result<Roots, Refusal> {
     }
 }
 
-fn loopback(text: &str) -> Result<AddressOrNone, Refusal> {
-    if text == "none" {
-        return Ok(None);
-    }
-    let api = address(text)?;
-    if !api.ip().is_loopback() {
-        return Err(Refusal::new(
-            "would open the admin API to the network, but it does not support TLS and tokens yet",
-            "a loopback address, such as 127.0.0.1:8374 or [::1]:8374, or none",
-        ));
-    }
-    Ok(Some(api))
+fn address_or_none(text: &str) -> Result<AddressOrNone, Refusal> {
+    (text != "none").then(|| address(text)).transpose()
 }
 
 /// Checks an address whose host may be a name.
@@ -466,7 +477,11 @@ fn log_max_size(text: &str) -> Result<u64, Refusal> {
     }
 }
 
-fn label(text: &str) -> Result<(String, String), Refusal> {
+/// Parses `KEY=VALUE`.
+///
+/// # Errors
+/// It has another form, or other characters.
+pub(crate) fn label(text: &str) -> Result<(String, String), Refusal> {
     let pair = text.split_once('=');
     let (key, value) = pair
         .filter(|(key, value)| is_word(key) && is_word(value))
@@ -498,11 +513,11 @@ fn group_number(group: &str, groups: &str) -> Option<u32> {
 }
 
 /// Reads the join token from a file.
-fn read_token(path: &str) -> Result<Token, Refusal> {
+fn read_token(path: &str) -> Result<AnyToken, Refusal> {
     let refuse = |problem| Refusal::new(problem, "a file with what `maelstromd token` prints");
     let text = std::fs::read_to_string(path)
         .map_err(|error| refuse(format!("cannot be read: {error}")))?;
-    text.parse::<Token>()
+    text.parse::<AnyToken>()
         .map_err(|error| refuse(error.to_string()))
 }
 
@@ -513,18 +528,6 @@ fn docker_variable() -> &'static str {
         true => "DOCKER_HOST",
         false => "MAEL_DOCKER_HOST",
     }
-}
-
-/// The data directory if none is set.
-pub fn default_dir() -> PathBuf {
-    if rustix::process::geteuid().is_root() {
-        return PathBuf::from("/var/lib/maelstrom");
-    }
-    let home = || std::env::var_os("HOME").map(|home| PathBuf::from(home).join(".local/share"));
-    let base = std::env::var_os("XDG_DATA_HOME")
-        .map(PathBuf::from)
-        .or_else(home);
-    base.unwrap_or_else(|| PathBuf::from(".")).join("maelstrom")
 }
 
 fn host_name() -> String {
@@ -556,7 +559,7 @@ fn default_name(host_name: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::transport::token::Secret;
+    use crate::transport::token::{Secret, Token};
 
     /// The settings that follow from flags and the text of a file.
     fn resolve(flags: &[&str], file: &str) -> Result<Config, Error> {
@@ -613,7 +616,10 @@ mod tests {
             seeds: Vec::new(),
         };
         let config = resolve(&["--token-file=/none"], &format!("token = '{token}'"));
-        assert_eq!(config.expect("valid").token(), Some(&token));
+        assert_eq!(
+            config.expect("valid").token(),
+            Some(&AnyToken::Secret(token))
+        );
         assert_refused(&["--token=mael1-x"], "", &["'(hidden)' for '--token"]);
         let both = ["--token=a", "--token-file=b"];
         assert_refused(&both, "", &["cannot be used with"]);
@@ -628,9 +634,8 @@ mod tests {
     }
 
     #[test]
-    fn the_admin_api_is_not_offered_to_the_network() {
-        assert_refused(&["--api=0.0.0.0:8374"], "", &["loopback"]);
-        assert_eq!(resolve(&["--api=none"], "").expect("valid").api, None);
+    fn the_admin_api_has_no_tcp_port_unless_it_is_told_to() {
+        assert_eq!(resolve(&[], "").expect("valid").api, None);
     }
 
     #[test]

@@ -29,7 +29,9 @@ use crate::rng::Rng;
 use crate::runtime::Owner;
 use crate::runtime::disk::on_disk;
 
+pub use crate::transport::join::AnyToken;
 pub use cluster::identity::IdentityError;
+pub use cluster::join::join;
 pub use cluster::join_token::{new_token, token};
 pub use error::DaemonError;
 pub use node::guard;
@@ -80,6 +82,7 @@ impl Daemon {
         let seed = clock::seed().map_err(DaemonError::io("read randomness from the system"))?;
         let (mut rng, clock, shutdown) = (Rng::from_seed(seed), Clock::new(), Shutdown::default());
         let mut saved = SavedState::open(&config, &mut rng).await?;
+        let config = registry::rows::node_labels::applied(config, &saved.registry, saved.node);
         // Before anything else is touched: the instances on this machine may be those of the original.
         let (cluster, joining) = cluster::start(
             &config,
@@ -100,7 +103,7 @@ impl Daemon {
             cluster: saved.cluster,
         };
         let runtime = node::open_runtime(&config, owner, sockets.has_predecessor()).await?;
-        let registry = registry::start(&config, saved, &cluster, clock, rng.child("replica"))?;
+        let registry = registry::start(saved, &cluster, clock, rng.child("replica"));
         let is_newcomer = joining.is_newcomer;
         let (mut node, peer_calls) = node::start(
             &config,
@@ -126,7 +129,7 @@ impl Daemon {
             admin_listener,
             Some(admin_socket),
             routers.admin,
-            admin::Options::LOCAL,
+            admin::Options::admin(routers.admin_tls),
             shutdown.api.clone(),
         );
 

@@ -5,6 +5,7 @@
 
 pub mod address;
 pub mod alert;
+pub mod authority;
 pub mod blob;
 pub mod cfg;
 pub mod component;

@@ -148,6 +148,15 @@ pub struct Owner {
     pub cluster: ClusterId,
 }
 
+/// What a node imposes on all its instances.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Confinement {
+    /// Whether programs that name no user run as other users than the daemon.
+    pub has_users: bool,
+    /// The bytes of memory that all instances may use together.
+    pub memory: Option<u64>,
+}
+
 /// A running instance, which is not necessarily ready.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Started {
@@ -286,6 +295,17 @@ pub trait Blobs: fmt::Debug + Send + Sync + 'static {
 pub trait Runtime: fmt::Debug + Send + Sync + 'static {
     /// `process` or `docker`.
     fn name(&self) -> &'static str;
+
+    /// Applies to the instances that start from now on. Only the first call counts.
+    fn confine(&self, confinement: Confinement) {
+        let _ = confinement;
+    }
+
+    /// For whoever puts a program: its user on this node, and what that user cannot read. Blocks.
+    fn notes(&self, component: &Component) -> Vec<String> {
+        let _ = component;
+        Vec::new()
+    }
 
     /// The processor that images must be made for, such as `amd64`. Empty if unknown.
     fn processor(&self) -> &'static str {

@@ -161,6 +161,13 @@ impl Store {
         lock(dir)
     }
 
+    /// The ID of the process that has the directory open.
+    pub fn holder(dir: &Path) -> Option<u32> {
+        let lock = dir.join("lock");
+        let is_locked = File::open(&lock).ok()?.try_lock_shared().is_err();
+        holder(&lock).filter(|_| is_locked)
+    }
+
     /// Checks that this version could take over the database of the process that has it open.
     ///
     /// # Errors

@@ -13,10 +13,12 @@ mod job;
 pub mod keeper;
 mod log;
 mod mounts;
+pub mod peer;
 mod process;
 mod server;
 mod settings;
 mod tail;
+pub mod user;
 
 use std::error::Error;
 use std::ffi::OsString;
@@ -83,7 +85,11 @@ fn supervise(command: Vec<OsString>) -> Result<u8, SupervisorError> {
         prepare_calls(calls, settings.kind)?;
     }
     if settings.kind == Kind::Exec {
-        return Ok(exec(&command, settings.arg0.as_deref()));
+        if let Some(user) = &settings.user {
+            let entered = user.enter(command[0].as_ref());
+            entered.map_err(|error| SupervisorError::System("start", error))?;
+        }
+        return Ok(exec(&command, &settings));
     }
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -118,10 +124,13 @@ fn prepare_calls(calls: &Calls, kind: Kind) -> Result<(), SupervisorError> {
 
 /// Replaces this process by the command, which so is process 1 in a container. Returns only if the
 /// command cannot be started.
-fn exec(command: &[OsString], arg0: Option<&str>) -> u8 {
+fn exec(command: &[OsString], settings: &Settings) -> u8 {
     let mut program = Command::new(&command[0]);
     program.args(&command[1..]).env_remove(VARIABLE);
-    if let Some(arg0) = arg0 {
+    if settings.user.is_some() {
+        user::pass_variables(&mut program);
+    }
+    if let Some(arg0) = &settings.arg0 {
         program.arg0(arg0);
     }
     let error = program.exec();

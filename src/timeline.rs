@@ -39,6 +39,14 @@ pub enum Subject {
     Alert(String),
     /// By host.
     Certificate(String),
+    /// Of the admin API, by name.
+    Token(String),
+    /// Of the cluster, by number.
+    Secret(String),
+    /// By name.
+    Volume(String),
+    /// By name.
+    Queue(String),
 }
 
 impl Subject {
@@ -54,6 +62,10 @@ impl Subject {
             Self::Project(name) => ("project", name),
             Self::Alert(name) => ("alert", name),
             Self::Certificate(host) => ("certificate", host),
+            Self::Token(name) => ("token", name),
+            Self::Secret(number) => ("secret", number),
+            Self::Volume(name) => ("volume", name),
+            Self::Queue(name) => ("queue", name),
         }
     }
 }
@@ -74,6 +86,9 @@ pub struct Entry {
     /// one is shown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub once: Option<String>,
+    /// Who has asked for it, and from where.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub by: Option<String>,
 }
 
 impl Entry {
@@ -102,6 +117,7 @@ impl Entry {
             component: component.map(str::to_owned),
             text,
             once: None,
+            by: None,
         }
     }
 

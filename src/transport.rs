@@ -23,6 +23,7 @@ mod data;
 mod dial;
 mod frame;
 mod hello;
+pub mod join;
 mod link;
 mod probe;
 mod relay;
@@ -97,6 +98,10 @@ struct Inner {
     data_streams: mpsc::Sender<(NodeId, DataStream)>,
     data_arrived: tokio::sync::Mutex<mpsc::Receiver<(NodeId, DataStream)>>,
     peer_streams: TaskTracker,
+    joins: mpsc::Sender<join::JoinRequest>,
+    joins_arrived: tokio::sync::Mutex<mpsc::Receiver<join::JoinRequest>>,
+    /// A permit for each machine that asks to join.
+    joining: Semaphore,
     /// The budget for relayed questions, of all peers together.
     relayed: Arc<Semaphore>,
     /// Held while a relay is looked for.
@@ -217,6 +222,7 @@ impl Transport {
         }
         let (events, incoming) = mpsc::channel(QUEUE);
         let (data_streams, data_arrived) = mpsc::channel(settings::DATA_STREAMS);
+        let (joins, joins_arrived) = mpsc::channel(join::JOINS_MAX);
         let inner = Arc::new(Inner {
             node: hello.node,
             local,
@@ -238,6 +244,9 @@ impl Transport {
             data_streams,
             data_arrived: tokio::sync::Mutex::new(data_arrived),
             peer_streams: TaskTracker::new(),
+            joins,
+            joins_arrived: tokio::sync::Mutex::new(joins_arrived),
+            joining: Semaphore::new(join::JOINS_MAX),
             relayed: Arc::new(Semaphore::new(link::BUDGET / frame::PIECE)),
             searching: tokio::sync::Mutex::default(),
             limiter: Limiter::default(),
@@ -519,6 +528,11 @@ impl Transport {
         self.0.data_arrived.lock().await.recv().await
     }
 
+    /// The next machine that shows a join token.
+    pub async fn accept_join(&self) -> Option<join::JoinRequest> {
+        self.0.joins_arrived.lock().await.recv().await
+    }
+
     /// The tasks that serve streams of peers. The transport adds those that relay a stream, so that a
     /// node can finish them before it stops.
     #[must_use]
@@ -565,7 +579,23 @@ impl Transport {
     pub fn renew(&self, wall: Wall) -> Result<(), TrustError> {
         let mut trust = self.0.trust.lock().unwrap_or_else(PoisonError::into_inner);
         trust.renew(wall)?;
-        let configs = Configs::new(&trust, &self.0.clock)?;
+        self.configure(&trust)
+    }
+
+    /// Uses other secrets for later handshakes. Open connections stay: whoever has one can read the registry, and
+    /// so the new secret.
+    ///
+    /// # Errors
+    /// TLS cannot be set up. The earlier secrets stay in use.
+    pub fn set_trust(&self, new: Trust) -> Result<(), TrustError> {
+        let mut trust = self.0.trust.lock().unwrap_or_else(PoisonError::into_inner);
+        self.configure(&new)?;
+        *trust = new;
+        Ok(())
+    }
+
+    fn configure(&self, trust: &Trust) -> Result<(), TrustError> {
+        let configs = Configs::new(trust, &self.0.clock)?;
         self.0
             .endpoint
             .set_server_config(Some(configs.server.clone()));

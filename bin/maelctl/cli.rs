@@ -7,7 +7,7 @@ use maelstrom::admin::api::Expect;
 use maelstrom::admin::client::Target;
 
 use crate::commands::Command;
-use crate::contexts::Contexts;
+use crate::contexts::Access;
 use crate::exit::Failure;
 
 const EXAMPLES: &str = "\
@@ -41,7 +41,7 @@ pub(crate) struct Cli {
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Global options")]
 pub(crate) struct Global {
-    /// The node to connect to: ssh://USER@HOST, http://HOST:PORT or unix:/PATH. Several are separated by
+    /// The node to connect to: ssh://USER@HOST, https://HOST:PORT, http://HOST:PORT or unix:/PATH. Several are separated by
     /// commas, and the first one that answers is used [default: those of the current context]
     #[arg(
         long,
@@ -54,14 +54,8 @@ pub(crate) struct Global {
     /// Use the nodes of this context, in place of --node and the current context
     #[arg(long, global = true, value_name = "NAME")]
     pub(crate) context: Option<String>,
-    /// API token; no node asks for one yet
-    #[arg(
-        long,
-        global = true,
-        env = "MAEL_TOKEN",
-        hide = true,
-        hide_env_values = true
-    )]
+    /// A token of `maelctl token create`; it names its nodes itself. The variable is safer: other users can see flags
+    #[arg(long, global = true, env = "MAEL_TOKEN", hide_env_values = true)]
     pub(crate) token: Option<String>,
     /// Output format
     #[arg(
@@ -82,11 +76,9 @@ pub(crate) struct Global {
 }
 
 impl Global {
-    pub(crate) fn nodes(&self) -> Result<Vec<Target>, Failure> {
-        match self.node.is_empty() || self.context.is_some() {
-            true => Contexts::read()?.nodes(self.context.as_deref()),
-            false => Ok(self.node.clone()),
-        }
+    /// The nodes to ask, and the token for them.
+    pub(crate) fn access(&self) -> Result<Access, Failure> {
+        Access::choose(self.context.as_deref(), &self.node, self.token.as_deref())
     }
 }
 

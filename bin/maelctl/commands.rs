@@ -13,6 +13,7 @@ mod apply;
 mod backup;
 mod cert;
 mod cfg;
+mod cluster;
 mod comp;
 mod completions;
 mod context;
@@ -33,6 +34,7 @@ mod restart;
 mod run;
 mod scale;
 mod stop;
+mod token;
 mod top;
 mod ui;
 mod version;
@@ -81,6 +83,12 @@ pub(crate) enum Command {
     /// Alerts: get a message when something is wrong, and when it is over
     #[command(subcommand, alias = "alerts")]
     Alert(alert::Alert),
+    /// Tokens: let people and CI use the cluster from other machines
+    #[command(subcommand, alias = "tokens")]
+    Token(token::Token),
+    /// The cluster as a whole: replace its secret
+    #[command(subcommand)]
+    Cluster(cluster::Cluster),
     /// Explain why a request failed, or why a component runs where it does
     Explain(explain::Explain),
     /// Open the page: whether all is green, what is slow, and what happened
@@ -157,6 +165,8 @@ pub(crate) async fn run(command: Command, context: &Context) -> Result<(), Failu
         Command::Volume(command) => volume::run(command, context).await,
         Command::Cert(command) => cert::run(command, context).await,
         Command::Alert(command) => alert::run(command, context).await,
+        Command::Token(command) => token::run(command, context).await,
+        Command::Cluster(command) => cluster::run(command, context).await,
         Command::Explain(command) => explain::run(command, context).await,
         Command::Ui(args) => ui::run(args, context).await,
         Command::Top(args) => top::run(&args, context).await,

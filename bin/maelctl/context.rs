@@ -7,21 +7,22 @@ use std::io::{self, IsTerminal as _, Write as _};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use maelstrom::admin::api::{List, PutAnswer};
-use maelstrom::admin::client::{Client, ClientError, Target};
+use maelstrom::admin::client::{Client, ClientError};
 use maelstrom::model::terminal::sanitized;
 use maelstrom::time::Wall;
 use serde::Serialize;
 
 use crate::cli::{Format, Global};
+use crate::contexts::Access;
 use crate::exit::{Exit, Failure};
 use crate::output::{Style, Table, age};
 
 /// Data older than this gets a warning. Nodes hear from each other every second.
 const STALE_MS: u64 = 10_000;
 
-#[derive(Debug)]
 pub(crate) struct Context {
     pub(crate) client: Client,
+    pub(crate) token: Option<String>,
     pub(crate) format: Format,
     pub(crate) terminal: bool,
     pub(crate) style: Style,
@@ -34,7 +35,7 @@ impl Context {
         clippy::disallowed_methods,
         reason = "ages are shown relative to when the command was typed"
     )]
-    pub(crate) fn new(global: &Global, nodes: Vec<Target>) -> Result<Self, Failure> {
+    pub(crate) fn new(global: &Global, Access { nodes, token }: Access) -> Result<Self, Failure> {
         let now = SystemTime::now()
             .duration_since(UNIX_EPOCH)
             .unwrap_or_default();
@@ -42,13 +43,14 @@ impl Context {
         let set = |name: &str| std::env::var_os(name).is_some_and(|value| !value.is_empty());
         let dumb = crate::terminal::is_dumb();
         Ok(Self {
-            client: Client::new(nodes, global.token.as_deref())?
+            client: Client::new(nodes, token.as_deref())?
                 // Unique in a cluster, as nobody starts two commands with one number in a nanosecond.
                 .with_call(
                     format!("{}-{}", std::process::id(), now.as_nanos())
                         .parse()
                         .ok(),
                 ),
+            token,
             format: global.output,
             terminal,
             style: Style {

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::io::{ErrorKind, Write as _};
 use std::path::PathBuf;
 
+use maelstrom::admin::api::ApiToken;
 use maelstrom::admin::client::Target;
 use serde::{Deserialize, Serialize};
 
@@ -12,16 +13,65 @@ use crate::exit::{Exit, Failure};
 /// The context that is always there: the node of this machine.
 pub(crate) const DEFAULT: &str = "default";
 
-/// The socket of the installed package, or the port of a node that was started by hand.
-pub(crate) const LOCAL_NODE: &str = "unix:/run/maelstrom/maelstrom.sock,http://127.0.0.1:8374";
+/// The socket of the installed package, that of a node which was started by hand, and the port of the demo.
+pub(crate) fn local_nodes() -> Vec<String> {
+    let data_dir =
+        std::env::var_os("MAEL_DATA_DIR").map_or_else(maelstrom::admin::default_dir, PathBuf::from);
+    let own = std::path::absolute(data_dir.join("maelstrom.sock"))
+        .ok()
+        .map(|path| format!("unix:{}", path.display()));
+    let package = "unix:/run/maelstrom/maelstrom.sock".to_owned();
+    [package]
+        .into_iter()
+        .chain(own)
+        .chain(["http://127.0.0.1:8374".to_owned()])
+        .collect()
+}
 
-#[derive(Debug, Default, Serialize, Deserialize)]
+/// The nodes that a command asks, and its token.
+pub(crate) struct Access {
+    pub(crate) nodes: Vec<Target>,
+    pub(crate) token: Option<String>,
+}
+
+impl Access {
+    /// The first of these that is given names the nodes: a context, nodes, a token with addresses, the current context.
+    pub(crate) fn choose(
+        context: Option<&str>,
+        nodes: &[Target],
+        token: Option<&str>,
+    ) -> Result<Self, Failure> {
+        // CI systems leave the variable of a secret empty if that is not set.
+        let token = token.filter(|token| !token.is_empty()).map(str::to_owned);
+        let mut nodes = nodes.to_vec();
+        if let Some(token) = token.as_ref().filter(|_| nodes.is_empty()) {
+            let addresses = token.parse::<ApiToken>()?.addresses.into_iter();
+            nodes.extend(addresses.filter_map(|address| format!("https://{address}").parse().ok()));
+        }
+        if context.is_none() && !nodes.is_empty() {
+            return Ok(Self { nodes, token });
+        }
+        let all = Contexts::read()?;
+        let stored = all
+            .tokens
+            .get(context.or(all.current.as_deref()).unwrap_or(DEFAULT));
+        Ok(Self {
+            nodes: all.nodes(context)?,
+            token: token.or(stored.cloned()),
+        })
+    }
+}
+
+#[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Contexts {
     /// `None` for [`DEFAULT`].
     pub(crate) current: Option<String>,
     /// The nodes of each, in the order in which they are tried.
     pub(crate) contexts: BTreeMap<String, Vec<String>>,
+    /// The tokens of the contexts that have one. Only the owner of the file can read it.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) tokens: BTreeMap<String, String>,
 }
 
 /// The folder of Maelstrom below that of an XDG variable, or below `usual` in the home folder.
@@ -87,9 +137,9 @@ impl Contexts {
     /// The nodes of a context, by default of the current one.
     pub(crate) fn nodes(&self, name: Option<&str>) -> Result<Vec<Target>, Failure> {
         let name = name.or(self.current.as_deref()).unwrap_or(DEFAULT);
-        let texts: Vec<&str> = match self.contexts.get(name) {
-            Some(nodes) => nodes.iter().map(String::as_str).collect(),
-            None if name == DEFAULT => LOCAL_NODE.split(',').collect(),
+        let texts = match self.contexts.get(name) {
+            Some(nodes) => nodes.clone(),
+            None if name == DEFAULT => local_nodes(),
             None => {
                 let missing =
                     Failure::new(Exit::NotFound, format!("context {name} does not exist"));

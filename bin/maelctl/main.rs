@@ -47,11 +47,14 @@ fn main() -> ExitCode {
         }
     };
     let done = runtime.block_on(async {
-        let nodes = match cli.command.ignores_context() && cli.global.node.is_empty() {
-            true => contexts::Contexts::default().nodes(None)?,
-            false => cli.global.nodes()?,
+        let access = match cli.command.ignores_context() && cli.global.node.is_empty() {
+            true => contexts::Access {
+                nodes: contexts::Contexts::default().nodes(None)?,
+                token: cli.global.token.clone().filter(|token| !token.is_empty()),
+            },
+            false => cli.global.access()?,
         };
-        let context = Context::new(&cli.global, nodes)?;
+        let context = Context::new(&cli.global, access)?;
         commands::run(cli.command, &context).await
     });
     // Do not wait for a DNS lookup that still runs in the background.

@@ -7,7 +7,7 @@ use clap_complete::engine::{ArgValueCandidates, CompletionCandidate};
 use maelstrom::admin::api::List;
 use maelstrom::admin::client::{Client, ClientError, Target};
 
-use crate::contexts::Contexts;
+use crate::contexts::Access;
 
 /// The variable with which a shell requests completions.
 pub(crate) const VARIABLE: &str = "MAELCTL_COMPLETE";
@@ -71,13 +71,17 @@ fn names<T: 'static>(
 fn ask<T>(list: impl AsyncFn(&Client) -> Result<List<T>, ClientError>) -> Option<Vec<T>> {
     // The command line is not parsed during completion, so `--node` has no effect here.
     let token = std::env::var("MAEL_TOKEN").ok();
-    let targets: Option<Vec<Target>> = match std::env::var("MAEL_NODE") {
-        Ok(nodes) => nodes.split(',').map(|target| target.parse().ok()).collect(),
-        Err(_) => Contexts::read().and_then(|all| all.nodes(None)).ok(),
-    };
+    let nodes = std::env::var("MAEL_NODE").unwrap_or_default();
+    let nodes: Option<Vec<Target>> = nodes
+        .split_terminator(',')
+        .map(|target| target.parse().ok())
+        .collect();
+    let Access { nodes, token } = Access::choose(None, &nodes?, token.as_deref()).ok()?;
     // A login takes too long, and may ask for a password.
-    let targets = targets.filter(|all| !all.iter().any(|one| matches!(one, Target::Ssh { .. })));
-    let client = Client::new(targets?, token.as_deref()).ok()?;
+    if nodes.iter().any(|one| matches!(one, Target::Ssh { .. })) {
+        return None;
+    }
+    let client = Client::new(nodes, token.as_deref()).ok()?;
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use clap::{Args, Parser, Subcommand};
 use maelstrom::config::{RawConfig, default_dir, host_port};
 use maelstrom::id::{ClusterId, InstanceId, NodeId};
+use maelstrom::model::units::parse_duration;
 
 /// Lambda on your own machines: equal nodes start containers when HTTP, cron or SQS events ask for
 /// them.
@@ -19,8 +20,8 @@ Examples:
   maelstromd demo                                  try it out on this machine, without Docker
   maelstromd serve                                 run a node with the default settings
   maelstromd serve --data-dir /srv/m --runtime docker
-  maelstromd token > token                         print the token that other machines need to join
-  maelstromd serve --token-file token              join from another machine
+  maelstromd token > token                         print a token with which other machines join
+  maelstromd join < token                          join from another machine
   MAEL_HTTP=127.0.0.1:80 maelstromd serve --config /etc/maelstrom/maelstrom.toml"
 )]
 pub(crate) struct Cli {
@@ -36,8 +37,10 @@ pub(crate) enum Command {
     Demo(Demo),
     /// Make a new node from a backup that `maelctl backup` has saved
     Restore(Restore),
-    /// Print the token that other nodes need to join this cluster
+    /// Print a token with which other machines join this cluster
     Token(Token),
+    /// Join a cluster with the token on standard input, also after this node has missed a rotation
+    Join(Join),
     /// Print the version
     Version,
     /// The sample component, which answers HTTP on $PORT
@@ -100,11 +103,13 @@ pub(crate) struct Restore {
     pub(crate) data_dir: PathBuf,
 }
 
-/// The output is a secret: anyone who has it can join, and read and change everything.
+/// The output is a secret: anyone who has it can join, and read and change everything. It ends after
+/// its time, when a node is removed, and when the secret of the cluster is rotated.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
-  maelstromd token > token && chmod 600 token
+  maelstromd token --once | ssh root@node2 maelstromd join
+  maelstromd token --for 30d > token               for machines that start with --token-file
   maelstromd token --seed 203.0.113.7:8374         if other machines use another address for this node")]
 pub(crate) struct Token {
     /// Data directory of the node [default: as for serve]
@@ -113,6 +118,29 @@ pub(crate) struct Token {
     pub(crate) data_dir: PathBuf,
     /// Address of a node to store in the token, so that others need no --join; may be given several
     /// times [default: the address of this node]
+    #[arg(long = "seed", value_name = "HOST:PORT", value_parser = host_port)]
+    pub(crate) seeds: Vec<String>,
+    /// How long the token is valid
+    #[arg(long = "for", value_name = "DURATION", default_value = "24h", value_parser = parse_duration)]
+    pub(crate) life: std::time::Duration,
+    /// Let only one machine use it
+    #[arg(long)]
+    pub(crate) once: bool,
+}
+
+/// A node that runs in the data directory is reloaded. It must be of the same cluster, or have no components and
+/// no other nodes yet.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  sudo maelstromd join                             asks for the token
+  ssh node1 sudo maelstromd token --once | sudo maelstromd join")]
+pub(crate) struct Join {
+    /// Data directory of the node [default: as for serve]
+    #[arg(long, value_name = "DIR", env = "MAEL_DATA_DIR")]
+    #[arg(default_value_os_t = default_dir(), hide_default_value = true)]
+    pub(crate) data_dir: PathBuf,
+    /// Address of a node, if the one in the token cannot be reached; may be given several times
     #[arg(long = "seed", value_name = "HOST:PORT", value_parser = host_port)]
     pub(crate) seeds: Vec<String>,
 }

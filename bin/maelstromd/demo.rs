@@ -111,7 +111,12 @@ async fn serve(flags: &Demo, dir: &Path, nodes: &mut Vec<Node>) -> anyhow::Resul
         seeds.push(place(flags.api, index)?.to_string());
     }
     let token = daemon::new_token(seeds)?;
-    std::fs::write(dir.join("token"), token.to_string())?;
+    let mut file = std::fs::OpenOptions::new();
+    std::os::unix::fs::OpenOptionsExt::mode(file.write(true).create_new(true), 0o600);
+    std::io::Write::write_all(
+        &mut file.open(dir.join("token"))?,
+        token.to_string().as_bytes(),
+    )?;
     for index in 0..flags.nodes {
         let name = format!("demo{}", index + 1);
         let (http, api, dir) = (
@@ -196,7 +201,8 @@ fn start(
             "--peer",
             &api.to_string(),
         ])
-        .args(["--log", &flags.log])
+        // The sample is this program, which may be in a folder that no other user may enter.
+        .args(["--log", &flags.log, "--run-as", "root"])
         .arg("--token-file")
         .arg(token)
         .arg("--data-dir")

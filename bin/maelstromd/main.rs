@@ -10,6 +10,7 @@ mod cli;
 mod demo;
 mod hello;
 
+use std::io::IsTerminal as _;
 use std::process::ExitCode;
 
 use anyhow::Context as _;
@@ -67,6 +68,7 @@ fn main() -> ExitCode {
         Command::Demo(flags) => demo::run(&flags),
         Command::Restore(flags) => restore(&flags),
         Command::Token(flags) => token(&flags),
+        Command::Join(flags) => join(&flags),
     };
     match result {
         Ok(code) => code,
@@ -137,9 +139,28 @@ fn restore(flags: &cli::Restore) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Prints the join token.
+/// Joins a cluster with the token on standard input.
+fn join(flags: &cli::Join) -> anyhow::Result<ExitCode> {
+    if std::io::stdin().is_terminal() {
+        eprint!("Paste what `maelstromd token` prints on a node of the cluster: ");
+    }
+    let mut line = String::new();
+    std::io::stdin()
+        .read_line(&mut line)
+        .context("cannot read the token")?;
+    match daemon::join(&flags.data_dir, &line.parse()?, &flags.seeds)? {
+        true => println!("the node has joined the cluster; `maelctl node ls` shows the others"),
+        false => println!(
+            "the node joins the cluster when it starts: `maelstromd serve --data-dir {}`",
+            flags.data_dir.display()
+        ),
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Prints a join token.
 fn token(flags: &cli::Token) -> anyhow::Result<ExitCode> {
-    let mut token = match daemon::token(&flags.data_dir) {
+    let mut token = match daemon::token(&flags.data_dir, flags.life, flags.once) {
         Err(DaemonError::Io { source, .. }) if source.kind() == std::io::ErrorKind::NotFound => {
             anyhow::bail!(
                 "no node has used {} yet: start one with `maelstromd serve`, or set --data-dir to \

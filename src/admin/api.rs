@@ -6,6 +6,7 @@
 
 use crate::time::Wall;
 
+mod access;
 mod alert;
 mod certificate;
 mod error;
@@ -19,6 +20,7 @@ mod schedule;
 mod view;
 mod volume_move;
 
+pub use access::{ApiToken, NodeChange, Role, RotationSpec, RotationView, TokenSpec, TokenView};
 pub use alert::{AlertSpec, AlertTested, AlertView};
 pub use certificate::{CertificateSpec, CertificateView};
 pub use error::{ApiError, Code};

@@ -21,6 +21,7 @@ use crate::model::cfg::CfgKey;
 use crate::model::node_mode::NodeMode;
 use crate::session::Exec;
 
+mod access;
 mod alerts;
 mod certificates;
 mod connect;
@@ -520,11 +521,19 @@ mod tests {
 
     #[test]
     fn the_token_is_not_shown() {
-        let client = Client::new(
-            ["http://localhost:1".parse().expect("a target")],
-            Some("hush"),
-        )
-        .expect("a client");
-        assert!(!format!("{client:?}").contains("hush"));
+        let token = ApiToken {
+            secret: [77; 32],
+            authority: crate::model::authority::Authority([1; 32]),
+            addresses: Vec::new(),
+        };
+        let (target, token) = (
+            "http://localhost:1".parse().expect("a target"),
+            token.to_string(),
+        );
+        let shown = format!(
+            "{:?}",
+            Client::new([target], Some(&token)).expect("a client")
+        );
+        assert!(!shown.contains("77") && !shown.contains(&token), "{shown}");
     }
 }

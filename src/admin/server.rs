@@ -23,7 +23,7 @@ use hyper::service::{Service as _, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpListener, TcpStream, UnixListener};
+use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use tokio_util::sync::CancellationToken;
 
 use crate::admin::api::{ApiError, Code};
@@ -33,16 +33,19 @@ mod answer;
 mod guard;
 mod lasting;
 mod query;
+mod remote;
 mod request;
 mod upgrade;
 
 pub use answer::{Json, etag};
 pub use lasting::Lasting;
 pub use query::Query;
+pub use remote::{Origin, Remote};
 pub use request::{Content, Document, Name};
 pub use upgrade::{Pending, Upgrade};
 
 use lasting::LastingLimit;
+use remote::Cuttable;
 
 /// From the head of a request to the head of its answer, the body's arrival included.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
@@ -61,24 +64,29 @@ const CONNECTIONS_MAX: usize = 64;
 const LASTING_MAX: usize = CONNECTIONS_MAX / 4 * 3;
 
 /// How a server treats its clients.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone)]
 pub struct Options {
     limits: Limits,
     /// Whether programs of other machines may ask.
     is_public: bool,
+    /// For connections over TCP.
+    tls: Option<Arc<rustls::ServerConfig>>,
 }
 
 impl Options {
     /// For the admin API. It answers in milliseconds, and only an `invoke` may lose its answer.
-    pub const LOCAL: Self = Self {
-        limits: Limits {
-            name: "admin API",
-            connections: CONNECTIONS_MAX,
-            linger: Duration::from_millis(100),
-            drain: Duration::from_secs(5),
-        },
-        is_public: false,
-    };
+    pub const fn admin(tls: Option<Arc<rustls::ServerConfig>>) -> Self {
+        Self {
+            limits: Limits {
+                name: "admin API",
+                connections: CONNECTIONS_MAX,
+                linger: Duration::from_millis(100),
+                drain: Duration::from_secs(5),
+            },
+            is_public: false,
+            tls,
+        }
+    }
 
     /// For an API that is open to the network, where clients wait for long answers. Only for one that
     /// cannot start other programs than those that were put for this.
@@ -93,6 +101,7 @@ impl Options {
                 drain,
             },
             is_public: true,
+            tls: None,
         }
     }
 }
@@ -126,7 +135,7 @@ pub async fn serve_public(stream: TcpStream, router: Router, connections: Arc<Co
         router,
         connections,
     };
-    connection(Arc::new(shared), stream, Arc::default()).await;
+    tcp_connection(Arc::new(shared), stream, Arc::default()).await;
 }
 
 async fn run(shared: Arc<Shared>, tcp: Option<TcpListener>, unix: Option<UnixListener>) {
@@ -141,7 +150,7 @@ async fn run(shared: Arc<Shared>, tcp: Option<TcpListener>, unix: Option<UnixLis
                 // All users of this machine have one address.
                 let is_proxy = peer.ip().to_canonical().is_loopback();
                 let seat = seats.take(peer.ip().into(), is_proxy, &usage);
-                let served = connection(Arc::clone(&shared), stream, Arc::clone(&usage));
+                let served = tcp_connection(Arc::clone(&shared), stream, Arc::clone(&usage));
                 async move {
                     usage.unless_closed(pin!(served)).await;
                     drop(seat);
@@ -152,7 +161,10 @@ async fn run(shared: Arc<Shared>, tcp: Option<TcpListener>, unix: Option<UnixLis
     };
     let unix = async {
         if let Some(unix) = unix {
-            let serve = |(stream, _)| connection(Arc::clone(&shared), stream, Arc::default());
+            let serve = |(stream, _): (UnixStream, _)| {
+                let origin = Origin::Socket(stream.peer_cred().ok().map(|peer| peer.uid()));
+                connection(Arc::clone(&shared), stream, origin, Arc::default())
+            };
             shared.connections.accept(|| unix.accept(), serve).await;
         }
     };
@@ -167,13 +179,41 @@ struct Shared {
     connections: Arc<Connections>,
 }
 
-async fn connection<S>(shared: Arc<Shared>, stream: S, usage: Arc<Usage>)
+async fn tcp_connection(shared: Arc<Shared>, stream: TcpStream, usage: Arc<Usage>) {
+    let (Ok(peer), Ok(local)) = (stream.peer_addr(), stream.local_addr()) else {
+        return;
+    };
+    let Some(tls) = shared.options.tls.clone() else {
+        return connection(shared, stream, Origin::Tcp { peer, local }, usage).await;
+    };
+    let handshake = tokio::time::timeout(
+        HEAD_TIMEOUT,
+        tokio_rustls::TlsAcceptor::from(tls).accept(stream),
+    );
+    if let Some(Ok(Ok(stream))) = shared
+        .connections
+        .closing()
+        .run_until_cancelled(handshake)
+        .await
+    {
+        connection(shared, stream, Origin::Tls(peer), usage).await;
+    }
+}
+
+async fn connection<S>(shared: Arc<Shared>, stream: S, origin: Origin, usage: Arc<Usage>)
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     let router = TowerToHyperService::new(shared.router.clone());
-    let service = service_fn(|request| {
-        let answer = answer(request, router.clone(), shared.options.is_public);
+    let remote = Remote {
+        origin,
+        end: CancellationToken::new(),
+    };
+    let stream = Cuttable::new(stream, &remote.end);
+    let is_public = shared.options.is_public || matches!(origin, Origin::Tls(_));
+    let service = service_fn(|mut request: http::Request<Incoming>| {
+        request.extensions_mut().insert(remote.clone());
+        let answer = answer(request, router.clone(), is_public);
         let active = usage.begin();
         async {
             let mut response = answer.await;

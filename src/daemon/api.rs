@@ -1,7 +1,7 @@
 //! The handlers of the admin API, and the state that they share.
 //!
-//! A new endpoint is a type in `admin::api`, a handler in a module below, a line in [`routes()`] and a
-//! method of `admin::client::Client`.
+//! A new endpoint is a type in `admin::api`, a handler in a module below, a line in [`routes()`], its role
+//! in `access/endpoints.rs` and a method of `admin::client::Client`.
 
 use std::net::SocketAddr;
 use std::ops::Deref;
@@ -36,6 +36,7 @@ use crate::telemetry;
 use crate::time::Wall;
 use monitor::Monitor;
 
+mod access;
 mod alerts;
 mod backup;
 mod blobs;
@@ -61,9 +62,11 @@ mod projects;
 mod queue_service;
 mod queues;
 mod rollouts;
+mod rotation;
 mod schedules;
 mod settings;
 mod sources;
+mod tokens;
 mod volume_moves;
 mod volumes;
 
@@ -75,6 +78,12 @@ struct ApiContext {
     name: NodeName,
     /// The address of the HTTP listener.
     address: String,
+    /// Where other machines reach the admin API.
+    api: Option<String>,
+    /// These three give away the cluster. The last one is that of a container engine, if it is set.
+    data_dir: PathBuf,
+    socket: PathBuf,
+    engine: Option<PathBuf>,
     started: Wall,
     turns: Mutex<Turns>,
     /// Where a backup is written before it is sent. Only one is made at a time.
@@ -96,6 +105,8 @@ impl Deref for ApiContext {
 /// The handlers, for their servers.
 pub(crate) struct Routers {
     pub(crate) admin: Router,
+    /// For the TCP port of the admin API, unless that is on loopback.
+    pub(crate) admin_tls: Option<Arc<rustls::ServerConfig>>,
     /// AWS Lambda's Invoke API.
     pub(crate) invoke: Router,
     /// For Prometheus.
@@ -111,11 +122,23 @@ pub(crate) fn start(
     stop: CancellationToken,
 ) -> Routers {
     let (monitor, minutes) = Monitor::new(&config.data_dir);
+    let remote_api = config.api.filter(|api| !api.ip().is_loopback());
+    let absolute = |path: PathBuf| std::path::absolute(&path).unwrap_or(path);
     let context = Arc::new(ApiContext {
         services: Arc::clone(services),
         node: services.me.node,
         name: config.name.clone(),
         address: http.to_string(),
+        api: remote_api.map(|api| match api.ip().is_unspecified() {
+            true => SocketAddr::new(services.me.address.ip(), api.port()).to_string(),
+            false => api.to_string(),
+        }),
+        data_dir: absolute(config.data_dir.clone()),
+        socket: absolute(config.socket()),
+        engine: config
+            .docker_host
+            .as_ref()
+            .map(|host| host.trim_start_matches("unix://").into()),
         started: Clock::wall(),
         turns: Mutex::default(),
         backup_file: tokio::sync::Mutex::new(config.data_dir.join("backup.tmp")),
@@ -128,6 +151,12 @@ pub(crate) fn start(
     telemetry::spawn("peer calls", answer);
     let alerts = alerts::driver::run(Arc::clone(&context), stop.clone());
     telemetry::spawn("alerts", alerts);
+    let follow = rotation::follow(Arc::clone(&context));
+    telemetry::spawn("rotation", stop.clone().run_until_cancelled_owned(follow));
+    let admit = rotation::admit(Arc::clone(&context));
+    telemetry::spawn("joins", stop.clone().run_until_cancelled_owned(admit));
+    let labels = nodes::follow_labels(Arc::clone(&context));
+    telemetry::spawn("labels", stop.clone().run_until_cancelled_owned(labels));
     if config.https.is_some() {
         let orderer = certificates::orderer::run(Arc::clone(&context), config.acme());
         telemetry::spawn(
@@ -142,6 +171,7 @@ pub(crate) fn start(
     Routers {
         invoke: functions::invoke_router(Arc::clone(&context)),
         metrics: monitor::prometheus::router(Arc::clone(&context)),
+        admin_tls: remote_api.map(|_| access::server_config(Arc::clone(&context.catalog))),
         admin: router(context),
     }
 }
@@ -166,7 +196,7 @@ const STREAM_QUEUE: usize = 256;
     info(
         title = "Maelstrom admin API",
         version = "v1",
-        description = "Durations are whole milliseconds, times are RFC 3339 in UTC, memory is bytes. Names match `[a-z0-9][a-z0-9_-]*` and have at most 60 bytes. Fields are only ever added. Requests whose Host is a name other than localhost, or that come from a web page of another site, are refused.",
+        description = "Durations are whole milliseconds, times are RFC 3339 in UTC, memory is bytes. Names match `[a-z0-9][a-z0-9_-]*` and have at most 60 bytes. Fields are only ever added. Beyond loopback a request needs TLS and `Authorization: Bearer TOKEN`. Other requests whose Host is a name other than localhost are refused, as are all that come from a web page of another site.",
         license(name = "Apache-2.0")
     ),
     servers((url = "http://127.0.0.1:8374")),
@@ -224,7 +254,11 @@ fn routes() -> OpenApiRouter<Arc<ApiContext>> {
         .routes(routes!(volumes::remove_volume))
         .routes(routes!(volume_moves::get_move, volume_moves::move_volume))
         .routes(routes!(nodes::list_nodes))
-        .routes(routes!(nodes::get_node, nodes::remove_node))
+        .routes(routes!(
+            nodes::get_node,
+            nodes::change_node,
+            nodes::remove_node
+        ))
         .routes(routes!(nodes::drain_node))
         .routes(routes!(nodes::cordon_node))
         .routes(routes!(nodes::uncordon_node))
@@ -238,6 +272,9 @@ fn routes() -> OpenApiRouter<Arc<ApiContext>> {
         .routes(routes!(monitor::overview::get_rates))
         .routes(routes!(monitor::live::get_live))
         .routes(routes!(monitor::history::get_history))
+        .routes(routes!(tokens::list_tokens))
+        .routes(routes!(tokens::create_token, tokens::revoke_token))
+        .routes(routes!(rotation::get_rotation, rotation::rotate))
         .routes(routes!(backup::get_backup))
         .routes(routes!(get_version))
         .routes(routes!(get_openapi))
@@ -268,6 +305,10 @@ fn router(context: Arc<ApiContext>) -> Router {
     router
         .merge(crate::admin::page::router())
         .fallback(move |uri: Uri| std::future::ready(unknown_path(uri.path(), &paths)))
+        .layer(middleware::from_fn_with_state(
+            Arc::clone(&context),
+            access::check,
+        ))
         .with_state(context)
 }
 

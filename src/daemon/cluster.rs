@@ -19,6 +19,7 @@ mod discovery;
 pub(crate) mod event_archive;
 pub(crate) mod event_log;
 pub(crate) mod identity;
+pub(crate) mod join;
 pub(crate) mod join_token;
 pub(crate) mod peer_logs;
 pub(crate) mod peer_request;

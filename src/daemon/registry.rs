@@ -7,9 +7,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use crate::config::Config;
 use crate::crdt::replica::{Options, Replica};
-use crate::daemon::DaemonError;
 use crate::daemon::clock::Clock;
 use crate::daemon::cluster::Cluster;
 use crate::daemon::cluster::saved_state::SavedState;
@@ -21,6 +19,7 @@ pub(crate) mod backup;
 pub(crate) mod catalog;
 pub(crate) mod edit;
 pub(crate) mod image_digest;
+pub(crate) mod logins;
 pub(crate) mod removed_along;
 pub(crate) mod rollback;
 pub(crate) mod rollout_view;
@@ -51,18 +50,8 @@ pub(crate) struct Registry {
 }
 
 /// Reads the definitions and starts the registry writer.
-///
-/// # Errors
-/// The key for secrets cannot be derived.
-pub(crate) fn start(
-    config: &Config,
-    saved: SavedState,
-    cluster: &Cluster,
-    clock: Clock,
-    rng: Rng,
-) -> Result<Registry, DaemonError> {
+pub(crate) fn start(saved: SavedState, cluster: &Cluster, clock: Clock, rng: Rng) -> Registry {
     let key = ClusterKey::new(saved.cluster, &saved.secret);
-    let key = key.map_err(|error| DaemonError::peer(config.peer, error))?;
     let catalog = Arc::new(Catalog::new(Definitions::of(&saved.registry), key));
     let (options, now) = (Options::default(), clock.now());
     let mut replica = Replica::new(saved.registry, saved.node, saved.synced, options, rng, now);
@@ -74,12 +63,12 @@ pub(crate) fn start(
     let (store, cluster) = (saved.store, cluster.clone());
     let (writer, thread) =
         RegistryWriter::start(replica, store, Arc::clone(&catalog), clock, cluster, works);
-    Ok(Registry {
+    Registry {
         catalog,
         writer,
         disk,
         thread,
-    })
+    }
 }
 
 impl Registry {

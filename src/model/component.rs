@@ -22,6 +22,7 @@ mod document;
 mod fields;
 mod home;
 mod notes;
+mod privileges;
 mod rules;
 mod settings;
 #[cfg(test)]
@@ -36,6 +37,7 @@ pub use document::merge;
 pub(in crate::model) use fields::REQUEST_TIMEOUTS;
 pub use fields::{PORT, PORT_VARIABLE, START_TIMEOUT, STOP_SIGNAL};
 pub use home::Home;
+pub use privileges::User;
 pub(in crate::model) use values::component_name;
 pub(in crate::model) use volumes::absolute_path;
 
@@ -300,6 +302,8 @@ pub struct Command {
     pub argv: Vec<String>,
     /// Working directory; `None` for the instance's own scratch directory.
     pub cwd: Option<String>,
+    /// `None`, in a definition of an earlier release, is the user of the daemon.
+    pub user: Option<User>,
 }
 
 /// How an instance is checked for readiness and health.

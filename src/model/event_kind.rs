@@ -71,6 +71,8 @@ pub enum EventKind {
     Exposed,
     /// A user runs a command in an instance.
     Exec,
+    /// A user has done something that changes no definition, such as purging a queue.
+    Action,
     /// A kind that only a later release knows.
     #[serde(other)]
     Unknown,
@@ -108,6 +110,7 @@ impl fmt::Display for EventKind {
             Self::Pruned => "pruned",
             Self::Exposed => "exposed",
             Self::Exec => "exec",
+            Self::Action => "action",
             Self::Unknown => "unknown",
         })
     }

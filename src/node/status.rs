@@ -83,6 +83,9 @@ pub struct NodeInfo {
     /// The node has https and a certificate authority.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub orders_certificates: bool,
+    /// Programs that name no user run as the user of this node.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub shares_user: bool,
     /// The last run of each global job here.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub ran: BTreeMap<ComponentName, GlobalRun>,
@@ -783,6 +786,7 @@ mod tests {
     fn status(nodes: std::ops::RangeInclusive<u64>) -> StatusView {
         let node_info = |n: u64| NodeInfo {
             orders_certificates: false,
+            shares_user: false,
             exposed: BTreeSet::new(),
             ran: BTreeMap::new(),
             problems: Vec::new(),

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use bollard::models::SystemInfoCgroupDriverEnum;
 use bollard::query_parameters::RemoveImageOptions;
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
@@ -42,6 +43,7 @@ mod instance;
 mod login;
 mod network;
 mod own_image;
+mod parent;
 mod pull;
 mod retry;
 mod signals;
@@ -60,6 +62,8 @@ use instance::{Frozen, Table};
 use network::PrivateNetwork;
 use pull::Pulls;
 
+use super::process::tree;
+
 /// Runs components as Docker containers. Dropping it ends its tasks; the containers keep running.
 #[derive(Debug)]
 pub struct DockerRuntime(Arc<Shared>);
@@ -76,6 +80,9 @@ struct Shared {
     images: Images,
     files: Files,
     network: PrivateNetwork,
+    parent: parent::Parent,
+    /// The bytes of memory for all containers together.
+    memory: std::sync::OnceLock<u64>,
     /// The engine's default log driver.
     log_driver: String,
     /// The processor of the engine's machine, in the words of images. Empty if unknown.
@@ -122,6 +129,11 @@ impl DockerRuntime {
             images: Images::default(),
             files: Files::new(&owner),
             network: PrivateNetwork::default(),
+            parent: parent::Parent::new(
+                owner.node,
+                info.cgroup_driver == Some(SystemInfoCgroupDriverEnum::SYSTEMD),
+            ),
+            memory: std::sync::OnceLock::new(),
             log_driver: info.logging_driver.unwrap_or_default(),
             processor: match info.architecture.as_deref() {
                 Some("x86_64") => "amd64",
@@ -181,8 +193,17 @@ impl Runtime for DockerRuntime {
         })
     }
 
+    fn confine(&self, confinement: super::Confinement) {
+        if let Some(bytes) = confinement.memory.filter(|_| self.0.client.is_local()) {
+            _ = self.0.memory.set(bytes);
+        }
+    }
+
     fn detach(&self) {
         self.0.closed.cancel();
+        if self.0.memory.get().is_some() {
+            self.0.parent.remove();
+        }
     }
 
     fn digest<'a>(&'a self, image: &'a Image) -> BoxFuture<'a, Result<ImageDigest, String>> {
@@ -286,6 +307,36 @@ impl Runtime for DockerRuntime {
             let pid = Some(instance.pid()).filter(|pid| *pid != 0 && !instance.is_on_host())?;
             let list_sockets = move || listening::of_network(pid);
             tokio::task::spawn_blocking(list_sockets).await.ok()?
+        })
+    }
+
+    fn check_port<'a>(
+        &'a self,
+        id: &'a InstanceId,
+        address: SocketAddr,
+    ) -> BoxFuture<'a, Result<(), String>> {
+        Box::pin(async move {
+            let instance = self
+                .0
+                .table
+                .get(id)
+                .filter(|one| one.is_on_host() && self.0.client.is_local());
+            // Only root sees the sockets of a container, and only if the engine counts processes as we do.
+            let pid = instance.and_then(|one| i32::try_from(one.pid()).ok());
+            let Some(pid) =
+                pid.filter(|pid| tree::instance_env(*pid).is_some_and(|(found, _)| found == *id))
+            else {
+                return Ok(());
+            };
+            let pids = move || {
+                tree::with_descendants(pid)
+                    .into_iter()
+                    .filter_map(rustix::process::Pid::from_raw)
+                    .collect()
+            };
+            let checked =
+                tokio::task::spawn_blocking(move || listening::check_owner(address, pids)).await;
+            checked.map_err(|error| error.to_string())?
         })
     }
 

@@ -1,5 +1,5 @@
 //! Settings that instances get as files, and the names that they may call. The files are kept in memory and never on a disk, in a
-//! directory that only the daemon's user may enter. They are removed with their instance; the next
+//! directory that only the user of the instance may enter. They are removed with their instance; the next
 //! daemon removes those that a killed one left.
 //!
 //! Knows nothing of how an instance is started. Blocks the calling thread, because the files are
@@ -7,7 +7,9 @@
 
 use std::fs;
 use std::io::{self, Write as _};
-use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::{
+    DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _,
+};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
@@ -36,6 +38,8 @@ const CALLS: &str = "calls";
 pub(super) enum Reader {
     /// The user of the daemon.
     Us,
+    /// Another user of this machine: its ID and that of its group.
+    User(u32, u32),
     /// Any user, because an image may run as any. The parent directory keeps the other users of
     /// this machine out; a container does not pass through it, because the files are mounted
     /// directly.
@@ -156,13 +160,24 @@ impl Files {
     fn write(&self, root: &Path, spec: &InstanceSpec, reader: Reader) -> io::Result<SettingsFiles> {
         let (dir_mode, file_mode) = match reader {
             Reader::Us => (0o700, 0o400),
+            Reader::User(..) => (0o710, 0o400),
             Reader::Anyone => (0o755, 0o444),
+        };
+        let (uid, gid) = match reader {
+            Reader::User(uid, gid) => (Some(uid), Some(gid)),
+            Reader::Us | Reader::Anyone => (None, None),
         };
         let instance_dir = root.join(spec.id.as_str());
         let (named, placed) = (instance_dir.join(NAMED), instance_dir.join("placed"));
         {
             let _changing = self.changing.lock().unwrap_or_else(PoisonError::into_inner);
             create_root(root)?;
+            if reader != Reader::Us {
+                fs::set_permissions(
+                    root,
+                    fs::Permissions::from_mode(if uid.is_some() { 0o711 } else { 0o700 }),
+                )?;
+            }
             match fs::remove_dir_all(&instance_dir) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
                 _ => {}
@@ -170,7 +185,14 @@ impl Files {
             for dir in [&instance_dir, &named, &placed, &instance_dir.join(CALLS)] {
                 fs::create_dir(dir)?;
                 // The umask of the daemon must not apply.
-                fs::set_permissions(dir, std::os::unix::fs::PermissionsExt::from_mode(dir_mode))?;
+                let listing = if uid.is_some() && *dir == named {
+                    0o040
+                } else {
+                    0
+                };
+                fs::set_permissions(dir, fs::Permissions::from_mode(dir_mode | listing))?;
+                // The directories stay ours: the record of its names must be out of the reach of the instance.
+                std::os::unix::fs::chown(dir, None, gid)?;
             }
         }
         let mut all = SettingsFiles::default();
@@ -192,7 +214,8 @@ impl Files {
                 .mode(0o600)
                 .open(&file)?;
             open.write_all(&given.value)?;
-            open.set_permissions(std::os::unix::fs::PermissionsExt::from_mode(file_mode))?;
+            open.set_permissions(fs::Permissions::from_mode(file_mode))?;
+            std::os::unix::fs::fchown(&open, uid, gid)?;
             all.variables.extend(
                 variable
                     .iter()
@@ -262,8 +285,13 @@ fn may_write(dir: &str) -> bool {
 }
 
 /// Creates the root for the daemon's user alone. In a directory that everybody may write to,
-/// another user may have created it first; that is an error.
+/// another user may have created it first; that is an error, unless the daemon may remove it.
 fn create_root(root: &Path) -> io::Result<()> {
+    if fs::symlink_metadata(root)
+        .is_ok_and(|found| found.uid() != rustix::process::geteuid().as_raw())
+    {
+        _ = fs::remove_dir_all(root).or_else(|_| fs::remove_file(root));
+    }
     match fs::DirBuilder::new().mode(0o700).create(root) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
         _ => {}
@@ -275,7 +303,7 @@ fn check_root(root: &Path) -> io::Result<()> {
     let found = fs::symlink_metadata(root)?;
     let is_ours = found.is_dir()
         && found.uid() == rustix::process::geteuid().as_raw()
-        && found.mode() & 0o077 == 0;
+        && found.mode() & 0o066 == 0;
     is_ours.then_some(()).ok_or_else(|| {
         io::Error::new(
             io::ErrorKind::PermissionDenied,

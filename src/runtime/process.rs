@@ -5,6 +5,7 @@
 //! process is ours only if record, start time and environment agree; no other is ever signalled.
 //! Knows nothing of requests.
 
+mod account;
 mod capture;
 mod cgroup;
 mod command;
@@ -22,7 +23,7 @@ use std::os::fd::{AsFd as _, AsRawFd as _, BorrowedFd, OwnedFd};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, WaitIdStatus};
@@ -36,8 +37,8 @@ use super::files::{Files, Reader, SettingsFiles};
 use super::logs::LogBook;
 use super::reserve::Reserve;
 use super::{
-    BoxFuture, Exit, Found, InstanceSpec, OnProgress, Owner, Progress, Runtime, RuntimeError,
-    RuntimeEvent, Started, listening, supervisor,
+    BoxFuture, Confinement, Exit, Found, InstanceSpec, OnProgress, Owner, Progress, Runtime,
+    RuntimeError, RuntimeEvent, Started, listening, supervisor,
 };
 use crate::failure::Phase;
 use crate::id::InstanceId;
@@ -47,6 +48,7 @@ use crate::model::instance::Usage;
 use crate::session::Exec;
 use crate::telemetry;
 
+use account::Login;
 use capture::Capture;
 use cgroup::{Group, Hierarchies, Limits};
 use command::Role;
@@ -91,6 +93,7 @@ struct Inner {
     logs: Arc<LogBook>,
     events: mpsc::Sender<RuntimeEvent>,
     cgroups: Hierarchies,
+    confinement: OnceLock<Confinement>,
     /// How many processes of this machine the kernel had killed for lack of memory when an instance
     /// last ended.
     out_of_memory_kills: AtomicU64,
@@ -184,6 +187,7 @@ impl ProcessRuntime {
             logs,
             events,
             cgroups,
+            confinement: OnceLock::new(),
             out_of_memory_kills: AtomicU64::new(tree::out_of_memory_kills()),
             files: Files::new(&owner),
             running: Mutex::default(),
@@ -235,9 +239,20 @@ impl Inner {
         self.logs.system(LogBook::stamp(), id, text);
     }
 
+    fn confinement(&self) -> Confinement {
+        self.confinement.get().copied().unwrap_or_default()
+    }
+
+    /// The user of a program; `None` for that of the daemon.
+    fn login(&self, component: &Component) -> Result<Option<Login>, RuntimeError> {
+        let wanted = command::command_of(component)?;
+        account::choose(&component.name, wanted, self.confinement().has_users, true).map_err(failed)
+    }
+
     fn start(self: &Arc<Self>, spec: &InstanceSpec) -> Result<Started, RuntimeError> {
         let component = &spec.component;
-        let wanted = command::command_of(component)?;
+        let (wanted, login) = (command::command_of(component)?, self.login(component)?);
+        let user = login.as_ref().map(|login| &login.account);
         let used_ports = self
             .running()
             .values()
@@ -250,15 +265,27 @@ impl Inner {
         let io = |error: io::Error| failed(format!("cannot prepare {}: {error}", home.0.display()));
         home.remove().map_err(io)?;
         self.reserve.give_up_if_full();
-        home.create(wanted.cwd.is_none()).map_err(io)?;
+        home.create(wanted.cwd.is_none(), user).map_err(io)?;
         let limits = Limits {
             memory: component.memory_limit,
             cpu: component.cpu.map(std::num::NonZeroU32::get),
+            memory_of_all: self.confinement().memory,
         };
         let group = self.cgroups.create(&spec.id, limits);
-        let placed = self.files.write_files(spec, Reader::Us, &[]);
-        let started =
-            placed.and_then(|placed| self.spawn(spec, (address, listener), &home, &group, &placed));
+        let placed = self.files.write_files(
+            spec,
+            user.map_or(Reader::Us, |user| Reader::User(user.uid, user.gid)),
+            &[],
+        );
+        let started = placed.and_then(|placed| {
+            self.spawn(
+                spec,
+                (address, listener),
+                (&home, login.as_ref()),
+                &group,
+                &placed,
+            )
+        });
         if started.is_err() {
             group.remove();
             self.files.remove(&spec.id);
@@ -303,16 +330,28 @@ impl Inner {
         self: &Arc<Self>,
         spec: &InstanceSpec,
         (address, listener): (SocketAddr, Option<TcpListener>),
-        home: &InstanceDir,
+        (home, login): (&InstanceDir, Option<&Login>),
         group: &Group,
         placed: &SettingsFiles,
     ) -> Result<Started, RuntimeError> {
-        let mut command = command::build(spec, &self.owner, address, home, placed, Role::Instance)?;
+        let mut command = command::build(
+            spec,
+            &self.owner,
+            address,
+            (home, login),
+            placed,
+            Role::Instance,
+        )?;
         if let Some(listener) = listener {
             command.stdin(OwnedFd::from(listener));
         }
         let io = |error: io::Error| failed(format!("cannot prepare {}: {error}", home.0.display()));
         let (out, err) = capture::create(home).map_err(io)?;
+        for file in [&out, &err].into_iter().filter(|_| login.is_some()) {
+            // Programs open /dev/stdout again.
+            std::os::unix::fs::fchown(file, login.map(|login| login.account.uid), None)
+                .map_err(io)?;
+        }
         let newest = u64::try_from(err.as_raw_fd()).unwrap_or(u64::MAX);
         let child = file_limit::spawn(command.stdout(out).stderr(err), newest)
             .map_err(|error| command::explain(&command, &error))?;
@@ -338,11 +377,12 @@ impl Inner {
         &self,
         spec: &InstanceSpec,
         started: SocketAddr,
-        argv: Vec<String>,
+        argv: impl FnOnce(Option<&Login>) -> Vec<String>,
     ) -> Result<std::process::Command, String> {
+        let login = self.login(&spec.component).map_err(|error| error.reason)?;
         let mut beside = Component::clone(&spec.component);
         if let Workload::Command(workload) = &mut beside.workload {
-            workload.argv = argv;
+            workload.argv = argv(login.as_ref());
         }
         // Unlike a job or a function, it waits for no event.
         beside.kind = Kind::Worker;
@@ -352,7 +392,14 @@ impl Inner {
         };
         let home = InstanceDir::of(&self.instances, &spec.id);
         let (owner, placed) = (&self.owner, self.files.placed(&spec));
-        let built = command::build(&spec, owner, started, &home, &placed, Role::Beside);
+        let built = command::build(
+            &spec,
+            owner,
+            started,
+            (&home, login.as_ref()),
+            &placed,
+            Role::Beside,
+        );
         built.map_err(|error| error.reason)
     }
 
@@ -711,6 +758,27 @@ impl Runtime for ProcessRuntime {
         "process"
     }
 
+    fn confine(&self, confinement: Confinement) {
+        _ = self.0.confinement.set(confinement);
+    }
+
+    fn notes(&self, component: &Component) -> Vec<String> {
+        let Workload::Command(wanted) = &component.workload else {
+            return Vec::new();
+        };
+        match account::choose(
+            &component.name,
+            wanted,
+            self.0.confinement().has_users,
+            false,
+        ) {
+            Ok(login) => login.map_or_else(Vec::new, |login| {
+                command::notes(component, wanted, &login.account)
+            }),
+            Err(problem) => vec![problem],
+        }
+    }
+
     fn files(&self) -> Option<&Files> {
         Some(&self.0.files)
     }
@@ -798,7 +866,7 @@ impl Runtime for ProcessRuntime {
         limit: Duration,
     ) -> BoxFuture<'a, Result<(), String>> {
         Box::pin(async move {
-            command::run(self.0.beside(spec, started, command.to_vec())?, limit).await
+            command::run(self.0.beside(spec, started, |_| command.to_vec())?, limit).await
         })
     }
 

@@ -21,6 +21,9 @@ pub(super) use crate::supervisor::VARIABLE;
 /// The name of the program, which is installed beside maelstromd.
 const PROGRAM: &str = "maelstrom-supervisor";
 
+/// The program of the process that opens this path. It needs no folder that a user may enter.
+pub(super) const ITSELF: &str = "/proc/self/exe";
+
 /// Whether instances of this component have a supervisor.
 pub(super) fn is_needed(component: &Component) -> bool {
     matches!(component.kind, Kind::Job | Kind::Function)
@@ -29,7 +32,7 @@ pub(super) fn is_needed(component: &Component) -> bool {
 /// The supervisor for programs of this machine: the small one if it is installed, else maelstromd
 /// itself, which also works after its file was replaced by an upgrade.
 pub(super) fn of_this_machine() -> PathBuf {
-    installed().unwrap_or_else(|| "/proc/self/exe".into())
+    installed().unwrap_or_else(|| ITSELF.into())
 }
 
 /// The small supervisor, which also runs in containers: in packages it is linked statically.
@@ -128,6 +131,9 @@ pub(super) fn config(component: &Component, place: Place<'_>, calls: Option<&Val
         "listen": place.listen, "is_listening": place.is_listening, "exit_file": place.exit_file,
         "own_tmp": place.own_tmp, "calls": calls,
     });
+    if place.listen.ip().is_loopback() {
+        config["node_user"] = rustix::process::geteuid().as_raw().into();
+    }
     if *kind == Kind::Function {
         // AWS counts in these, although it calls them MB.
         let memory = component.memory_limit.unwrap_or(component.memory_reserve) >> 20;

@@ -50,9 +50,13 @@ pub(super) async fn run(settings: &Settings, command: &[OsString]) -> Result<u8,
         .map_err(|error| SupervisorError::Listen(any_port, error))?;
     let instance = Rc::new(Instance::new(settings.function.clone()));
     let calls = Rc::clone(&instance);
+    // Only the function itself may take its events.
+    let user = settings
+        .node_user
+        .map(|_| rustix::process::geteuid().as_raw());
     tokio::task::spawn_local(async move {
         let connection = |stream| runtime_api::connection(Rc::clone(&calls), stream);
-        let _: Infallible = server::accept(api, connection).await;
+        let _: Infallible = server::accept(api, user, connection).await;
     });
     let variables = environment::variables(&instance.settings, command, address);
     tokio::task::spawn_local(runtime_process::keep_running(
@@ -74,7 +78,7 @@ pub(super) async fn run(settings: &Settings, command: &[OsString]) -> Result<u8,
             }
             Ok(0)
         }
-        result = serve(&instance, socket) => result.map_err(listen),
+        result = serve(&instance, socket, settings.node_user) => result.map_err(listen),
     };
     instance.kill();
     result
@@ -93,9 +97,9 @@ fn bind(address: SocketAddr) -> io::Result<TcpSocket> {
 }
 
 /// Takes events of the node, from the moment when the function first asks for one.
-async fn serve(instance: &Rc<Instance>, socket: TcpSocket) -> io::Result<u8> {
+async fn serve(instance: &Rc<Instance>, socket: TcpSocket, user: Option<u32>) -> io::Result<u8> {
     instance.ready().await;
     let listener = socket.listen(BACKLOG)?;
     let connection = |stream| events::connection(Rc::clone(instance), stream);
-    match server::accept(listener, connection).await {}
+    match server::accept(listener, user, connection).await {}
 }

@@ -116,10 +116,10 @@ pub(super) async fn run(settings: &Settings, command: &[OsString]) -> Result<u8,
         end_signal: Cell::new(Signal::TERM),
         sent: Rc::default(),
     });
-    let opened = Rc::clone(&door);
+    let (opened, user) = (Rc::clone(&door), settings.node_user);
     tokio::task::spawn_local(async move {
         let connection = |stream| Rc::clone(&opened).connection(stream);
-        let _: Infallible = server::accept(listener, connection).await;
+        let _: Infallible = server::accept(listener, user, connection).await;
     });
     let event = tokio::select! {
         Ok(event) = event => event,

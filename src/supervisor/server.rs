@@ -15,6 +15,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 
 use super::body::{AnswerBody, Incomplete};
+use super::peer;
 
 /// Open connections. The node has one for each event and some that only look whether the port is
 /// open; a function has a few of its own.
@@ -29,18 +30,31 @@ const FIELDS_MAX: usize = 512;
 /// How long nothing is accepted after a failure, such as too many open files.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// Runs `connection` for each connection, for ever.
+/// Runs `connection` for each connection, for ever. With `user`, those of other users than that one and root are closed.
 pub(super) async fn accept<F>(
     listener: TcpListener,
+    user: Option<u32>,
     mut connection: impl FnMut(TcpStream) -> F,
 ) -> Infallible
 where
     F: Future<Output = ()> + 'static,
 {
     let room = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+    let only = user.zip(
+        listener
+            .local_addr()
+            .ok()
+            .filter(|local| peer::is_supported(*local)),
+    );
+    let is_stranger = |from| {
+        only.is_some_and(|(user, local)| {
+            !peer::user_of(from, local).is_ok_and(|found| [0, user].contains(&found))
+        })
+    };
     loop {
         let permit = Arc::clone(&room).acquire_owned().await;
         match listener.accept().await {
+            Ok((_, from)) if is_stranger(from) => {}
             Ok((stream, _)) => {
                 _ = stream.set_nodelay(true);
                 let connection = connection(stream);

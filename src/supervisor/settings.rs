@@ -20,7 +20,9 @@ pub(super) enum Kind {
     Function,
     /// Nothing: a node finds out whether its machine allows what the other settings ask for.
     Check,
-    /// A service or a worker, which takes the place of this process.
+    /// A service or a worker, which takes the place of this process. With a user it has the second name, so that
+    /// an older supervisor fails and does not run the program as root.
+    #[serde(alias = "exec_as")]
     Exec,
     /// The keeper of such an instance. Its argument is the folder of [`Calls`].
     Keeper,
@@ -51,6 +53,12 @@ pub(super) struct Settings {
     /// The name by which the program of [`Kind::Exec`] is called, if not by its path.
     #[serde(default)]
     pub(super) arg0: Option<String>,
+    /// The user of the program of [`Kind::Exec`], if it is not that of this process.
+    #[serde(default)]
+    pub(super) user: Option<super::user::Account>,
+    /// The user of the node, if other users of its machine can reach `listen`.
+    #[serde(default)]
+    pub(super) node_user: Option<u32>,
 }
 
 fn nowhere() -> SocketAddr {
@@ -155,6 +163,8 @@ mod tests {
         let settings = Settings {
             calls: None,
             arg0: None,
+            user: None,
+            node_user: None,
             kind: Kind::Job,
             listen: SocketAddr::from(([127, 0, 0, 1], 0)),
             is_listening: false,

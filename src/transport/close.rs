@@ -116,7 +116,7 @@ pub enum DialError {
     OtherCluster,
     /// The cluster id is the same, but not the secret.
     #[error(
-        "it has another secret of the same cluster: one of the two was started with a wrong or outdated join token"
+        "it has another secret of the same cluster: one of the two has missed a rotation, and needs `maelstromd join` with a new token"
     )]
     OtherSecret,
     /// A certificate is expired or not valid yet.

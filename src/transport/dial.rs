@@ -17,8 +17,8 @@ use super::close::{Code, DialError, Ending};
 use super::hello::{self, PeerInfo};
 use super::link::{self, Link};
 use super::table::Dial;
-use super::trust::{DATA, RELAY, SERVER_NAME};
-use super::{Incoming, Inner, Kind, Transport, data};
+use super::trust::{DATA, JOIN, RELAY, SERVER_NAME};
+use super::{Incoming, Inner, Kind, Transport, data, join};
 use crate::id::NodeId;
 use crate::telemetry;
 
@@ -318,10 +318,11 @@ impl Inner {
                     tokio::time::timeout(HANDSHAKE_TIMEOUT, inner.introduce(incoming)).await;
                 drop(permit);
                 let result = match accepted.unwrap_or(Err(DialError::TimedOut)) {
-                    Ok((connection, peer, Kind::Control)) => {
+                    Ok(None) => Ok(()),
+                    Ok(Some((connection, peer, Kind::Control))) => {
                         inner.register(connection, peer, false).await
                     }
-                    Ok((connection, peer, kind)) => {
+                    Ok(Some((connection, peer, kind))) => {
                         data::register(&inner, peer.node, kind, connection);
                         Ok(())
                     }
@@ -352,11 +353,11 @@ impl Inner {
         is_alive && answering.is_none_or(|link| link.peer.start != claimant.start)
     }
 
-    /// Completes the handshake of an accepted connection.
+    /// Completes the handshake of an accepted connection. `None` for a machine that has only asked to join.
     async fn introduce(
         self: &Arc<Self>,
         incoming: quinn::Incoming,
-    ) -> Result<(Connection, PeerInfo, Kind), DialError> {
+    ) -> Result<Option<(Connection, PeerInfo, Kind)>, DialError> {
         let connecting = incoming.accept().map_err(|error| DialError::of(&error))?;
         let connection = connecting.await.map_err(|error| DialError::of(&error))?;
         let handshake = connection
@@ -366,6 +367,12 @@ impl Inner {
         let kind = match protocol.as_deref() {
             Some(DATA) => Kind::Data,
             Some(RELAY) => Kind::Relay,
+            Some(JOIN) => {
+                if let Ok(_place) = self.joining.try_acquire() {
+                    join::answer(&connection, &self.joins).await;
+                }
+                return Ok(None);
+            }
             Some(_) | None => Kind::Control,
         };
         let is_banned = |node| self.table().banned.contains(&node);
@@ -377,6 +384,6 @@ impl Inner {
             return Err(hello::refuse_copy(&connection));
         }
         hello::welcome(&connection, reply, &own, &*self.clock).await?;
-        Ok((connection, peer, kind))
+        Ok(Some((connection, peer, kind)))
     }
 }

@@ -1,5 +1,5 @@
-//! The join token: everything that a new node must know to join a cluster, as one word that can be
-//! pasted.
+//! The secret of a cluster with its id and some addresses, as one word. A node keeps this in its data directory.
+//! People hand out a `join::JoinToken` instead, which has no secret and ends.
 //!
 //! Knows nothing of keys, certificates or sockets: it carries the secret and does not use it.
 
@@ -11,7 +11,7 @@ use ring::rand::{SecureRandom as _, SystemRandom};
 use crate::hash::hash64;
 use crate::id::ClusterId;
 
-/// The prefix of every token. The number is increased when the layout changes.
+/// The prefix of a [`Token`]. The number tells the layout.
 const PREFIX: &str = "mael1-";
 
 /// Crockford's base 32 in lower case, which has no look-alikes.
@@ -71,7 +71,7 @@ impl fmt::Debug for Secret {
     }
 }
 
-/// What a node needs to join a cluster. `Display` shows the secret: it is the text to hand out.
+/// What a node needs to join a cluster. `Display` shows the secret.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Token {
     pub cluster: ClusterId,
@@ -86,7 +86,7 @@ pub struct Token {
 pub enum TokenError {
     /// It does not have the prefix.
     #[error(
-        "this is not a join token, which begins with `{PREFIX}`; print one with `maelstromd token`"
+        "this is not a join token, which begins with `mael`; print one with `maelstromd token`"
     )]
     NotAToken,
     /// It has the prefix of a later layout.
@@ -103,63 +103,73 @@ impl fmt::Display for Token {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut bytes = self.cluster.0.to_be_bytes().to_vec();
         bytes.extend(self.secret.as_bytes());
-        let seeds = self
-            .seeds
-            .iter()
-            .filter(|seed| seed.len() <= SEED_MAX)
-            .take(SEEDS_MAX);
-        for seed in seeds {
-            bytes.push(u8::try_from(seed.len()).unwrap_or(u8::MAX));
-            bytes.extend(seed.as_bytes());
-        }
-        bytes.extend(checksum(&bytes));
-        write!(f, "{PREFIX}{}", encode(&bytes))
+        f.write_str(&pack(PREFIX, bytes, &self.seeds))
     }
 }
 
 impl FromStr for Token {
     type Err = TokenError;
     fn from_str(text: &str) -> Result<Self, TokenError> {
-        let text = text.trim().to_ascii_lowercase();
-        let Some(rest) = text.strip_prefix(PREFIX) else {
-            let version = text
-                .strip_prefix("mael")
-                .and_then(|rest| rest.split_once('-'))
-                .map(|(version, _)| version);
-            let newer = version
-                .and_then(|version| version.parse::<u32>().ok())
-                .is_some_and(|version| version > 1);
-            return Err(if newer {
-                TokenError::Newer
-            } else {
-                TokenError::NotAToken
-            });
-        };
-        let bytes = decode(rest).ok_or(TokenError::Damaged)?;
-        parse(&bytes).ok_or(TokenError::Damaged)
+        let (bytes, seeds) = unpack(PREFIX, text, 8 + 32)?;
+        let (cluster, secret) = bytes.split_first_chunk().ok_or(TokenError::Damaged)?;
+        Ok(Self {
+            cluster: ClusterId(u64::from_be_bytes(*cluster)),
+            secret: Secret(secret.try_into().map_err(|_| TokenError::Damaged)?),
+            seeds,
+        })
     }
 }
 
-/// Decodes a token; `None` if the bytes differ from what [`Token`]'s `Display` writes.
-fn parse(bytes: &[u8]) -> Option<Token> {
+/// Makes one word of some bytes, the seeds and a checksum.
+pub(super) fn pack(prefix: &str, mut bytes: Vec<u8>, seeds: &[String]) -> String {
+    for seed in seeds
+        .iter()
+        .filter(|seed| seed.len() <= SEED_MAX)
+        .take(SEEDS_MAX)
+    {
+        bytes.push(u8::try_from(seed.len()).unwrap_or(u8::MAX));
+        bytes.extend(seed.as_bytes());
+    }
+    bytes.extend(checksum(&bytes));
+    format!("{prefix}{}", encode(&bytes))
+}
+
+/// The inverse of [`pack`] for `length` bytes.
+pub(super) fn unpack(
+    prefix: &str,
+    text: &str,
+    length: usize,
+) -> Result<(Vec<u8>, Vec<String>), TokenError> {
+    let text = text.trim().to_ascii_lowercase();
+    let Some(rest) = text.strip_prefix(prefix) else {
+        let version = text
+            .strip_prefix("mael")
+            .and_then(|rest| rest.split_once('-'));
+        return Err(
+            match version.and_then(|(version, _)| version.parse::<u32>().ok()) {
+                Some(3..) => TokenError::Newer,
+                _ => TokenError::NotAToken,
+            },
+        );
+    };
+    decode(rest)
+        .and_then(|bytes| split(&bytes, length))
+        .ok_or(TokenError::Damaged)
+}
+
+fn split(bytes: &[u8], length: usize) -> Option<(Vec<u8>, Vec<String>)> {
     let (body, sum) = bytes.split_at_checked(bytes.len().checked_sub(CHECKSUM)?)?;
     if sum != checksum(body) {
         return None;
     }
-    let (cluster, rest) = body.split_first_chunk::<8>()?;
-    let (secret, mut rest) = rest.split_first_chunk::<32>()?;
+    let (head, mut rest) = body.split_at_checked(length)?;
     let mut seeds = Vec::new();
     while let Some((&length, after)) = rest.split_first() {
         let (seed, after) = after.split_at_checked(usize::from(length))?;
         seeds.push(String::from_utf8(seed.to_vec()).ok()?);
         rest = after;
     }
-    let whole = seeds.len() <= SEEDS_MAX;
-    whole.then(|| Token {
-        cluster: ClusterId(u64::from_be_bytes(*cluster)),
-        secret: Secret::from_bytes(*secret),
-        seeds,
-    })
+    (seeds.len() <= SEEDS_MAX).then(|| (head.to_vec(), seeds))
 }
 
 fn checksum(bytes: &[u8]) -> [u8; CHECKSUM] {
@@ -230,7 +240,7 @@ mod tests {
                 "{end}"
             );
         }
-        assert_eq!("mael2-abc".parse::<Token>(), Err(TokenError::Newer));
+        assert_eq!("mael3-abc".parse::<Token>(), Err(TokenError::Newer));
         assert_eq!("SWMTKN-1-abc".parse::<Token>(), Err(TokenError::NotAToken));
         assert_eq!(
             format!(" {} \n", text.to_uppercase()).parse(),

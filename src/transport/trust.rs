@@ -3,6 +3,9 @@
 //! Every node derives the same certificate authority from the secret and uses it to sign its own
 //! certificate. So nobody has to distribute certificates, and nothing is stored. Knows nothing of
 //! peers, messages or addresses.
+//!
+//! During a rotation the authority of the newest secret signs, and each earlier live one signs that authority. So two
+//! nodes accept each other if they share one live secret.
 
 use std::fmt;
 use std::sync::Arc;
@@ -14,11 +17,13 @@ use rcgen::{
     KeyPair, KeyUsagePurpose, PKCS_ED25519, SerialNumber, date_time_ymd,
 };
 use ring::{hkdf, hmac};
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, UnixTime};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, TrustAnchor, UnixTime};
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
+use rustls::sign::CertifiedKey;
 
 use super::token::Secret;
 use crate::id::{ClusterId, NodeId};
+use crate::model::authority::{self as named, Authority};
 use crate::time::Wall;
 
 /// The server name in every node's certificate. It is the same everywhere: clusters are told apart
@@ -45,6 +50,9 @@ pub(super) const DATA: &[u8] = b"maelstrom-data/2";
 /// The ALPN protocol name of connections whose streams are relayed to a third node.
 pub(super) const RELAY: &[u8] = b"maelstrom-relay/2";
 
+/// The ALPN protocol name of a machine that has only a join token.
+pub(super) const JOIN: &[u8] = b"maelstrom-join/1";
+
 /// The DER encoding of an Ed25519 private key (RFC 8410), up to the 32 bytes of its seed.
 const ED25519_PKCS8: [u8; 16] = [
     0x30, 0x2e, 2, 1, 0, 0x30, 5, 6, 3, 0x2b, 0x65, 0x70, 4, 0x22, 4, 0x20,
@@ -66,6 +74,9 @@ fn tls(error: impl fmt::Display) -> TrustError {
 /// The certificate authority of the cluster and the node's own certificate.
 pub struct Trust {
     authority: CertifiedIssuer<'static, KeyPair>,
+    /// For each earlier live secret: the certificate of its authority, and the one that it has given `authority`.
+    earlier: Vec<[CertificateDer<'static>; 2]>,
+    cluster: ClusterId,
     node: NodeId,
     reset: [u8; 32],
     leaf: CertificateDer<'static>,
@@ -92,17 +103,33 @@ impl Trust {
         node: NodeId,
         wall: Wall,
     ) -> Result<Self, TrustError> {
-        let seed = derive(secret, b"maelstrom authority", &cluster.0.to_be_bytes())?;
         let reset = derive(secret, b"maelstrom stateless reset", &node.0.to_be_bytes())?;
-        let authority = authority(cluster, &seed)?;
+        let authority = node_authority(cluster, secret)?;
         let (leaf, key) = leaf(&authority, node, wall)?;
         Ok(Self {
             authority,
+            earlier: Vec::new(),
+            cluster,
             node,
             reset,
             leaf,
             key,
         })
+    }
+
+    /// Also accepts the nodes that have one of these secrets, and is accepted by them.
+    ///
+    /// # Errors
+    /// A certificate cannot be created.
+    pub fn with_earlier(mut self, secrets: &[Secret]) -> Result<Self, TrustError> {
+        for secret in secrets {
+            let earlier = node_authority(self.cluster, secret)?;
+            let params = authority_params(&authority_name(self.cluster))?;
+            let signed = params.signed_by(self.authority.key(), &earlier)?;
+            self.earlier
+                .push([earlier.der().clone(), signed.der().clone()]);
+        }
+        Ok(self)
     }
 
     /// Replaces the certificate and its key by new ones, valid around `wall`.
@@ -138,6 +165,8 @@ impl Trust {
     /// The TLS configuration for accepting all protocols.
     pub(super) fn server(&self, clock: Arc<TlsClock>) -> Result<Arc<QuicServerConfig>, TrustError> {
         let verifier = WebPkiClientVerifier::builder_with_provider(self.roots()?, provider())
+            // For `JOIN`. All other connections begin with a hello, which needs the certificate.
+            .allow_unauthenticated()
             .build()
             .map_err(tls)?;
         let mut config = rustls::ServerConfig::builder_with_details(provider(), clock)
@@ -146,7 +175,12 @@ impl Trust {
             .with_client_cert_verifier(verifier)
             .with_single_cert(self.chain(), self.private_key())
             .map_err(tls)?;
-        config.alpn_protocols = vec![CONTROL.to_vec(), DATA.to_vec(), RELAY.to_vec()];
+        config.alpn_protocols = vec![
+            CONTROL.to_vec(),
+            DATA.to_vec(),
+            RELAY.to_vec(),
+            JOIN.to_vec(),
+        ];
         config.session_storage = Arc::new(NoServerSessionStorage {});
         config.send_tls13_tickets = 0;
         Ok(Arc::new(QuicServerConfig::try_from(config).map_err(tls)?))
@@ -154,12 +188,16 @@ impl Trust {
 
     fn roots(&self) -> Result<Arc<rustls::RootCertStore>, TrustError> {
         let mut roots = rustls::RootCertStore::empty();
-        roots.add(self.authority.der().clone()).map_err(tls)?;
+        let earlier = self.earlier.iter().map(|[root, _]| root);
+        for root in earlier.chain([self.authority.der()]) {
+            roots.add(root.clone()).map_err(tls)?;
+        }
         Ok(Arc::new(roots))
     }
 
     fn chain(&self) -> Vec<CertificateDer<'static>> {
-        vec![self.leaf.clone()]
+        let signed = self.earlier.iter().map(|[_, signed]| signed);
+        [&self.leaf].into_iter().chain(signed).cloned().collect()
     }
 
     fn private_key(&self) -> PrivateKeyDer<'static> {
@@ -210,26 +248,88 @@ pub(crate) fn derive(
     Ok(key)
 }
 
-/// Creates the certificate authority, byte for byte the same on every node because it depends only
-/// on the cluster id and the seed. Its name contains the cluster id, so that TLS reports another
-/// cluster and another secret as two different errors.
-fn authority(
+/// Contains the cluster id, so that TLS reports another cluster and another secret as two different errors.
+fn authority_name(cluster: ClusterId) -> String {
+    format!("maelstrom cluster {cluster}")
+}
+
+fn node_authority(
     cluster: ClusterId,
-    seed: &[u8; 32],
+    secret: &Secret,
 ) -> Result<CertifiedIssuer<'static, KeyPair>, TrustError> {
+    let seed = derive(secret, b"maelstrom authority", &cluster.0.to_be_bytes())?;
+    authority(&authority_name(cluster), &seed)
+}
+
+/// Creates a certificate authority, byte for byte the same on every node.
+fn authority(name: &str, seed: &[u8; 32]) -> Result<CertifiedIssuer<'static, KeyPair>, TrustError> {
     let document = PrivatePkcs8KeyDer::from([ED25519_PKCS8.as_slice(), seed].concat());
     let key = KeyPair::from_pkcs8_der_and_sign_algo(&document, &PKCS_ED25519)?;
+    Ok(CertifiedIssuer::self_signed(authority_params(name)?, key)?)
+}
+
+fn authority_params(name: &str) -> Result<CertificateParams, TrustError> {
     let mut params = CertificateParams::new(Vec::new())?;
     params.distinguished_name.remove(DnType::CommonName);
-    params
-        .distinguished_name
-        .push(DnType::CommonName, format!("maelstrom cluster {cluster}"));
+    params.distinguished_name.push(DnType::CommonName, name);
     params.serial_number = Some(SerialNumber::from_slice(&[1]));
     params.not_before = date_time_ymd(2020, 1, 1);
     params.not_after = date_time_ymd(4000, 1, 1);
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
-    Ok(CertifiedIssuer::self_signed(params, key)?)
+    Ok(params)
+}
+
+fn public_key(authority: &CertifiedIssuer<'static, KeyPair>) -> Result<Authority, TrustError> {
+    authority
+        .key()
+        .public_key_raw()
+        .try_into()
+        .map(Authority)
+        .map_err(tls)
+}
+
+/// The authority of the nodes, for a join token.
+pub(super) fn node_authority_key(
+    cluster: ClusterId,
+    secret: &Secret,
+) -> Result<Authority, TrustError> {
+    public_key(&node_authority(cluster, secret)?)
+}
+
+/// The TLS configuration of a machine that knows the cluster only from a join token.
+pub(super) fn joining(
+    cluster: ClusterId,
+    authority: Authority,
+) -> Result<Arc<QuicClientConfig>, TrustError> {
+    let roots = vec![TrustAnchor {
+        subject: Authority::subject(&authority_name(cluster)).into(),
+        subject_public_key_info: authority.public_key_info().into(),
+        name_constraints: None,
+    }];
+    let mut config = rustls::ClientConfig::builder_with_provider(provider())
+        .with_protocol_versions(&[&rustls::version::TLS13])
+        .map_err(tls)?
+        .with_root_certificates(rustls::RootCertStore { roots })
+        .with_no_client_auth();
+    config.alpn_protocols = vec![JOIN.to_vec()];
+    Ok(Arc::new(QuicClientConfig::try_from(config).map_err(tls)?))
+}
+
+/// The authority of the admin API, and a certificate of it with a new key. It is not that of the nodes, so neither
+/// certificate passes for the other. The key is never stored, so the certificate needs no end.
+///
+/// # Errors
+/// The system provides no randomness.
+pub fn api_certificate(secret: &Secret) -> Result<(Authority, CertifiedKey), TrustError> {
+    let authority = authority(named::API, &derive(secret, b"maelstrom admin API", &[])?)?;
+    let key = KeyPair::generate_for(&PKCS_ED25519)?;
+    let mut params = CertificateParams::new(vec![format!("*.{}", named::API_DOMAIN)])?;
+    params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
+    let chain = vec![params.signed_by(&key, &authority)?.der().clone()];
+    let key = PrivateKeyDer::Pkcs8(key.serialize_der().into());
+    let pair = CertifiedKey::from_der(chain, key, &provider()).map_err(tls)?;
+    Ok((public_key(&authority)?, pair))
 }
 
 /// Creates a certificate for a node, with a new key.

@@ -21,6 +21,7 @@ struct ProcessBench;
 
 fn program(argv: &[&str]) -> Workload {
     Workload::Command(Command {
+        user: None,
         argv: argv.iter().map(|&word| word.into()).collect(),
         cwd: None,
     })

@@ -140,6 +140,8 @@ pub fn command(binary: &Path, dir: &Path, log: &Path, runtime: &str, site: Site)
     }
     command
         .envs(CLOUD)
+        // The programs of most tests use files of root. `tests/it/users.rs` has the default.
+        .env("MAEL_RUN_AS", "root")
         .stdin(Stdio::null())
         .stdout(Stdio::null())
         .stderr(log.expect("a log file"));

@@ -6,7 +6,7 @@ use serde::Serialize;
 
 use crate::cli;
 use crate::context::Context;
-use crate::contexts::{Contexts, DEFAULT, LOCAL_NODE};
+use crate::contexts::{Access, Contexts, DEFAULT, local_nodes};
 use crate::exit::Failure;
 
 #[derive(Debug, Subcommand)]
@@ -21,14 +21,14 @@ pub(crate) enum Command {
     /// Give the nodes of a cluster a name, and check that they answer
     #[command(
         alias = "create",
-        before_help = "Examples:\n  maelctl context add prod ssh://admin@n1.example.com\n"
+        before_help = "Examples:\n  maelctl context add prod ssh://admin@n1.example.com\n  MAEL_TOKEN=... maelctl context add prod\n"
     )]
     Add {
         /// Name of the context
         #[arg(value_parser = cli::name)]
         name: String,
-        /// Its nodes; the first that answers is used
-        #[arg(required = true, value_name = "URL", value_delimiter = ',')]
+        /// Its nodes; the first that answers is used [default: those in the token, which the context keeps]
+        #[arg(value_name = "URL", value_delimiter = ',')]
         nodes: Vec<Target>,
     },
     /// Send all commands to this context from now on
@@ -61,10 +61,7 @@ struct Row {
 }
 
 fn rows(all: &Contexts) -> Vec<Row> {
-    let own = (
-        DEFAULT.to_owned(),
-        LOCAL_NODE.split(',').map(str::to_owned).collect(),
-    );
+    let own = (DEFAULT.to_owned(), local_nodes());
     let current = all.current.as_deref().unwrap_or(DEFAULT);
     let row = |(name, nodes)| Row {
         current: name == current,
@@ -96,7 +93,16 @@ pub(crate) async fn run(command: Command, context: &Context) -> Result<(), Failu
             ));
         }
         Command::Add { name, nodes } => {
+            if nodes.is_empty() && context.token.is_none() {
+                return Err(Failure::usage(
+                    "a context needs the URL of a node, or a token in MAEL_TOKEN",
+                ));
+            }
+            let Access { nodes, .. } = Access::choose(None, &nodes, context.token.as_deref())?;
             check(&nodes, context).await?;
+            all.tokens.remove(&name);
+            all.tokens
+                .extend(context.token.clone().map(|token| (name.clone(), token)));
             all.contexts.insert(
                 name.clone(),
                 nodes.iter().map(ToString::to_string).collect(),
@@ -116,6 +122,7 @@ pub(crate) async fn run(command: Command, context: &Context) -> Result<(), Failu
             all.contexts
                 .remove(&name)
                 .map_or_else(|| all.nodes(Some(&name)).map(drop), |_| Ok(()))?;
+            all.tokens.remove(&name);
             all.current.take_if(|current| *current == name);
             (name, "removed".to_owned())
         }
@@ -133,7 +140,7 @@ async fn check(nodes: &[Target], context: &Context) -> Result<(), Failure> {
     let mut failures = Vec::new();
     for node in nodes {
         failures.extend(
-            Client::new([node.clone()], None)?
+            Client::new([node.clone()], context.token.as_deref())?
                 .version()
                 .await
                 .err()

@@ -90,7 +90,7 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
             .column("NODE", |event| &event.node)
             .column("KIND", |event| &event.kind)
             .column("SUBJECT", subject)
-            .column("WHY", |event| &event.text);
+            .column("WHY", why);
         return context.list(&list, &table, "no events");
     }
     while let Some(event) = events.next().await? {
@@ -108,9 +108,16 @@ pub(crate) fn subject(event: &EventView) -> String {
     }
 }
 
+fn why(event: &EventView) -> String {
+    match &event.by {
+        Some(by) => format!("{} (by {by})", event.text),
+        None => event.text.clone(),
+    }
+}
+
 /// One entry of a followed list, in columns that fit most names.
 fn line(event: &EventView) -> String {
-    let (at, node, kind, text) = (&event.at, &event.node, &event.kind, &event.text);
+    let (at, node, kind, text) = (&event.at, &event.node, &event.kind, why(event));
     let text = format!("{at}  {node:<8}  {kind:<9}  {:<24}  {text}", subject(event));
     sanitized(&text).into_owned()
 }
@@ -129,6 +136,7 @@ mod tests {
             subject: "api-1".into(),
             component: Some("api".into()),
             text: "last output: \u{1b}[2J\nx".into(),
+            by: None,
         };
         let text = line(&event);
         assert!(

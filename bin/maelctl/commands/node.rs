@@ -6,6 +6,7 @@ use maelstrom::model::node_mode::NodeMode;
 use crate::context::Context;
 use crate::exit::Failure;
 
+mod label;
 mod ls;
 mod mode;
 mod rm;
@@ -26,6 +27,10 @@ pub(crate) enum Node {
     /// Show a node in full
     #[command(alias = "get")]
     Show(show::Args),
+    /// Set or remove labels of a node
+    Label(label::Label),
+    /// Give a node another name
+    Rename(label::Rename),
     /// Remove nodes that will not come back
     #[command(alias = "delete")]
     Rm(rm::Args),
@@ -43,6 +48,8 @@ pub(crate) async fn run(command: Node, context: &Context) -> Result<(), Failure>
     match command {
         Node::Ls => ls::run(context).await,
         Node::Show(args) => show::run(&args, context).await,
+        Node::Label(args) => label::run(args, context).await,
+        Node::Rename(args) => label::rename(args, context).await,
         Node::Rm(args) => rm::run(&args, context).await,
         Node::Drain(args) => mode::drain(&args, context).await,
         Node::Cordon(args) => mode::run(&args, NodeMode::Cordoned, context).await,

@@ -141,6 +141,7 @@ impl Process {
             me,
             info: NodeInfo {
                 orders_certificates: false,
+                shares_user: false,
                 ran: BTreeMap::new(),
                 problems: Vec::new(),
                 exposed: Default::default(),

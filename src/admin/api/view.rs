@@ -378,6 +378,15 @@ pub struct NodeView {
     /// Whether its runtime does not answer, so that it gets no new instances.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub runtime_lost: bool,
+    /// What the constraints of components can ask for.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub labels: BTreeMap<String, String>,
+    /// Where it serves the admin API with TLS, as `HOST:PORT`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub api: Option<String>,
+    /// Names the newest secret of the cluster that it has.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub secret: Option<String>,
 }
 
 /// The memory of a node in bytes.
@@ -419,7 +428,7 @@ pub struct EventView {
     /// What happened: `starting`, `ready`, `stopped`, `crashed`, `put`, `down`, ... Later versions
     /// may add kinds.
     pub kind: String,
-    /// The kind of the subject: `component`, `instance`, `source`, `setting`, `project`, `alert` or `node`.
+    /// The kind of the subject: `component`, `instance`, `source`, `setting`, `project`, `node`, `token`, ...
     pub what: String,
     /// The name or id of the subject. Empty for the kind `gap`, which says that events are missing.
     pub subject: String,
@@ -428,6 +437,9 @@ pub struct EventView {
     pub component: Option<String>,
     /// Details, and why it happened.
     pub text: String,
+    /// Who has asked for it: `user ann` on the node that reported it, or `token ci from 203.0.113.7`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub by: Option<String>,
 }
 
 /// The version of a node.

@@ -10,10 +10,13 @@ use http::{Request, Response};
 use hyper::body::Incoming;
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
+use rustls::pki_types::{ServerName, TrustAnchor};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
 
+use crate::admin::api::ApiToken;
 use crate::admin::client::{ClientError, Target, port_owner, ssh};
+use crate::model::authority::{self, Authority};
 
 /// To connect. A node on this machine answers in microseconds, one across the world in a third of a
 /// second; three lost SYN packets are repeated within 7 s, and nobody waits that long for a command
@@ -28,16 +31,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send + 'static> Stream for S {}
 pub(super) async fn connect(
     target: &Target,
     ssh: &ssh::Session,
+    token: Option<&ApiToken>,
 ) -> Result<Box<dyn Stream>, ClientError> {
     let opened = match target {
-        Target::Tcp { host, port } => {
-            let stream = within(TcpStream::connect((host.as_str(), *port))).await;
-            stream.and_then(|stream| {
-                port_owner::check(stream.peer_addr()?)?;
-                // A terminal sends single keys.
-                stream.set_nodelay(true).map(|()| Box::new(stream) as _)
-            })
-        }
+        Target::Tcp { host, port, is_tls } => within(tcp((host, *port), *is_tls, token)).await,
         Target::Unix(path) => {
             (within(UnixStream::connect(path)).await).map(|one| Box::new(one) as _)
         }
@@ -51,6 +48,49 @@ pub(super) async fn connect(
         target: target.clone(),
         source,
     })
+}
+
+async fn tcp(
+    address: (&str, u16),
+    is_tls: bool,
+    token: Option<&ApiToken>,
+) -> io::Result<Box<dyn Stream>> {
+    let stream = TcpStream::connect(address).await?;
+    // A terminal sends single keys.
+    stream.set_nodelay(true)?;
+    let peer = stream.peer_addr()?;
+    let authority = match (is_tls, token) {
+        (true, Some(token)) => token.authority,
+        (true, None) => return Err(io::Error::other("https needs a token; set MAEL_TOKEN")),
+        (false, Some(_)) if !peer.ip().to_canonical().is_loopback() => {
+            return Err(io::Error::other(
+                "a token is sent to another machine only over https",
+            ));
+        }
+        (false, _) => return port_owner::check(peer).map(|()| Box::new(stream) as _),
+    };
+    let roots = vec![TrustAnchor {
+        subject: Authority::subject(authority::API).into(),
+        subject_public_key_info: authority.public_key_info().into(),
+        name_constraints: None,
+    }];
+    let config = rustls::ClientConfig::builder_with_provider(
+        rustls::crypto::ring::default_provider().into(),
+    )
+    .with_protocol_versions(&[&rustls::version::TLS13])
+    .map_err(io::Error::other)?
+    .with_root_certificates(rustls::RootCertStore { roots })
+    .with_no_client_auth();
+    let name = ServerName::try_from(authority.api_name()).map_err(io::Error::other)?;
+    let connected = tokio_rustls::TlsConnector::from(std::sync::Arc::new(config))
+        .connect(name, stream)
+        .await;
+    let stranger = |error| {
+        io::Error::other(format!(
+            "it is no admin API of the token's cluster ({error})"
+        ))
+    };
+    Ok(Box::new(connected.map_err(stranger)?))
 }
 
 async fn within<S>(connected: impl Future<Output = io::Result<S>>) -> io::Result<S> {

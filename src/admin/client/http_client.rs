@@ -18,7 +18,7 @@ use serde::de::DeserializeOwned;
 
 use super::connect::Stream;
 use super::{BodyStream, ClientError, Connection, LineStream, Target, connect, ssh};
-use crate::admin::api::{ApiError, CALL, Code, Expect};
+use crate::admin::api::{ApiError, ApiToken, CALL, Code, Expect};
 use crate::failure::with_causes;
 use crate::id::CallId;
 
@@ -61,8 +61,7 @@ pub struct Client {
     sessions: Arc<[ssh::Session]>,
     /// The one that answered last.
     current: Arc<AtomicUsize>,
-    /// Marked as sensitive, so that it is not shown.
-    token: Option<HeaderValue>,
+    token: Option<ApiToken>,
     /// Identifies the requests that may run a job.
     pub(super) call: Option<CallId>,
 }
@@ -71,24 +70,17 @@ impl Client {
     /// A client of the nodes at `targets`, which are tried in this order. Nothing is connected yet.
     ///
     /// # Errors
-    /// The token cannot be sent in a header, or there is no target.
+    /// The token is damaged, or there is no target.
     pub fn new(targets: impl Into<Arc<[Target]>>, token: Option<&str>) -> Result<Self, ApiError> {
         let targets: Arc<[Target]> = targets.into();
         if targets.is_empty() {
             return Err(ApiError::invalid("no node was given"));
         }
-        let token = token.map(|token| {
-            let mut value = HeaderValue::from_str(&format!("Bearer {token}")).map_err(|_| {
-                ApiError::invalid("the token has characters that are not allowed in a token")
-            })?;
-            value.set_sensitive(true);
-            Ok::<_, ApiError>(value)
-        });
         Ok(Self {
             sessions: targets.iter().map(|_| ssh::Session::default()).collect(),
             targets,
             current: Arc::default(),
-            token: token.transpose()?,
+            token: token.map(str::parse).transpose()?,
             call: None,
         })
     }
@@ -222,10 +214,15 @@ impl Client {
         let mut request = Request::new(Full::new(body.into()));
         *request.method_mut() = method;
         *request.uri_mut() = format!("{path}{mark}{query}").parse().unwrap_or_default();
-        if let Some(token) = &self.token {
+        if let Some(Ok(mut value)) = self
+            .token
+            .as_ref()
+            .map(|token| HeaderValue::try_from(format!("Bearer {token}")))
+        {
+            value.set_sensitive(true);
             request
                 .headers_mut()
-                .insert(http::header::AUTHORIZATION, token.clone());
+                .insert(http::header::AUTHORIZATION, value);
         }
         if let Some(call) = &self.call {
             // A name is visible ASCII.
@@ -310,7 +307,13 @@ impl Client {
         let mut failed: Option<ClientError> = None;
         for place in first..first + self.targets.len() {
             let place = place % self.targets.len();
-            match connect::connect(&self.targets[place], &self.sessions[place]).await {
+            match connect::connect(
+                &self.targets[place],
+                &self.sessions[place],
+                self.token.as_ref(),
+            )
+            .await
+            {
                 Ok(stream) => {
                     self.current.store(place, Ordering::Relaxed);
                     return Ok(stream);

@@ -1,4 +1,4 @@
-//! Where a node's admin API is: `http://HOST:PORT`, `unix:/PATH` or `ssh://USER@HOST`.
+//! Where a node's admin API is: `https://HOST:PORT`, `http://HOST:PORT`, `unix:/PATH` or `ssh://USER@HOST`.
 //!
 //! Knows nothing of connecting.
 
@@ -16,6 +16,8 @@ pub enum Target {
         /// Name or address, without brackets.
         host: String,
         port: u16,
+        /// The token names the authority of the certificate.
+        is_tls: bool,
     },
     Unix(PathBuf),
     Ssh {
@@ -30,7 +32,7 @@ pub enum Target {
 
 /// A text is not a node's address.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{problem}; use http://HOST:PORT, unix:/PATH or ssh://USER@HOST")]
+#[error("{problem}; use https://HOST:PORT, http://HOST:PORT, unix:/PATH or ssh://USER@HOST")]
 pub struct TargetError {
     problem: String,
 }
@@ -39,8 +41,8 @@ impl Target {
     /// What stands in the `Host` header.
     pub(super) fn authority(&self) -> String {
         match self {
-            Self::Tcp { host, port } if host.contains(':') => format!("[{host}]:{port}"),
-            Self::Tcp { host, port } => format!("{host}:{port}"),
+            Self::Tcp { host, port, .. } if host.contains(':') => format!("[{host}]:{port}"),
+            Self::Tcp { host, port, .. } => format!("{host}:{port}"),
             Self::Unix(_) | Self::Ssh { .. } => "localhost".to_owned(),
         }
     }
@@ -63,11 +65,8 @@ impl FromStr for Target {
         if let Some(rest) = text.strip_prefix("ssh://") {
             return ssh(rest).map_err(wrong);
         }
-        if text.starts_with("https://") {
-            return Err(wrong("TLS is not supported yet"));
-        }
         let rest = match text.split_once("://") {
-            Some(("http", rest)) => rest,
+            Some(("http" | "https", rest)) => rest,
             Some((scheme, _)) => return Err(wrong(&format!("unknown scheme {scheme:?}"))),
             None => text,
         };
@@ -96,6 +95,7 @@ impl FromStr for Target {
         Ok(Self::Tcp {
             host: host.to_owned(),
             port,
+            is_tls: text.starts_with("https://"),
         })
     }
 }
@@ -135,6 +135,7 @@ fn ssh(text: &str) -> Result<Target, &'static str> {
 impl fmt::Display for Target {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
+            Self::Tcp { is_tls: true, .. } => write!(f, "https://{}", self.authority()),
             Self::Tcp { .. } => write!(f, "http://{}", self.authority()),
             Self::Unix(path) => write!(f, "unix:{}", path.display()),
             Self::Ssh {
@@ -177,7 +178,7 @@ mod tests {
             "",
             "http://",
             "ftp://a",
-            "https://a:1",
+            "ftp://a:1",
             "unix:m.sock",
             "http://a:0",
             "http://a:99999",
@@ -186,7 +187,7 @@ mod tests {
         ] {
             let error = bad.parse::<Target>().expect_err(bad);
             assert!(
-                error.to_string().contains("use http://HOST:PORT"),
+                error.to_string().contains("use https://HOST:PORT"),
                 "{error}"
             );
         }

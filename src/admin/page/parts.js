@@ -117,7 +117,7 @@ export function eventItem(event, time = when(event.at)) {
         ? h('a.name', { href: link(['c', event.component], { at: event.at }) }, subject)
         : h('b', subject),
       h('span', { class: BAD_EVENTS.has(event.kind) && 'bad' }, ` ${happened}`),
-      h('span.soft', details, event.more > 0 && ` (and ${event.more} more)`),
+      h('span.soft', details, event.by && ` (by ${event.by})`, event.more > 0 && ` (and ${event.more} more)`),
     ),
   );
 }

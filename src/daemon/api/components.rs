@@ -8,6 +8,7 @@ use axum::response::IntoResponse;
 use http::HeaderMap;
 use serde_json::Value;
 
+use super::access::Caller;
 use super::deploys::delivery_before;
 use super::{Answer, ApiContext, Context, change};
 use crate::admin::api::{
@@ -27,7 +28,11 @@ use crate::model::component::{Home, Kind, Use};
 use crate::model::units::format_duration;
 use crate::placement::scheduler;
 use crate::rollout::ChangeReason;
+use crate::runtime::disk::on_disk;
 use crate::time::Wall;
+
+/// How long a put waits for the disk, to say which files a program cannot read.
+const NOTES_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(2);
 
 /// Lists the components by name.
 #[utoipa::path(get, path = "/v1/components", responses((status = 200, body = List<ComponentView>)))]
@@ -40,8 +45,11 @@ pub(super) async fn list_components(
         .iter()
         .map(|status| (&status.component, status))
         .collect();
-    let definitions = context.catalog.read();
-    let views = definitions.components().map(|entry| {
+    let (definitions, caller) = (context.catalog.read(), Caller::current()?);
+    let visible = definitions
+        .components()
+        .filter(|entry| caller.has(entry.value.name.as_str()));
+    let views = visible.map(|entry| {
         let status = statuses.get(&entry.value.name).copied();
         context.component_view(&definitions, entry, status)
     });
@@ -360,14 +368,24 @@ impl ApiContext {
         }
         let (doc, note) = pin(&self.runtime, &self.catalog, name, doc).await;
         let declared = self.catalog.read().image_volumes.of(name).to_vec();
-        let new = Component::parse_with(name, &doc, &declared)
+        let mut new = Component::parse_with(name, &doc, &declared)
             .map_err(|invalid| ApiError::fields("the definition", invalid))?;
+        self.complete(&mut new)?;
+        self.may_put(&new)?;
         let says_kind = workers::says_kind(&doc);
         let new =
             workers::checked(&self.catalog.read(), new, says_kind).map_err(change::refusal)?;
         let (mut new, home) = self.bind(new, &[])?;
         new.orders = self.catalog.read().orders.of(name);
-        let notes = self.notes(&new, &doc, dry_run);
+        let mut notes = self.notes(&new, &doc, dry_run);
+        if old
+            .as_ref()
+            .is_none_or(|old| old.value.workload != new.workload)
+        {
+            let (runtime, new) = (Arc::clone(&self.runtime), new.clone());
+            let found = tokio::time::timeout(NOTES_TIMEOUT, on_disk(move || runtime.notes(&new)));
+            notes.extend(found.await.ok().flatten().unwrap_or_default());
+        }
         Ok(Checked {
             notes: note.map(|why| why.note).into_iter().chain(notes).collect(),
             new,

@@ -199,6 +199,7 @@ fn view(record: &Arc<EventRecord>, shared: &BTreeSet<String>) -> EventView {
         subject: subject.to_owned(),
         component: record.entry.component.clone(),
         text: record.entry.text.clone(),
+        by: record.entry.by.clone(),
     }
 }
 
@@ -212,5 +213,6 @@ fn gap(at: String, node: String, text: String) -> EventView {
         subject: String::new(),
         component: None,
         text,
+        by: None,
     }
 }

@@ -1,17 +1,21 @@
 //! Nodes: their state, and their mode, which an operator sets.
 
+use std::sync::Arc;
+
 use axum::extract::State;
 use tokio::sync::oneshot;
 
 use super::{Answer, ApiContext, Context, PEER_TIMEOUT, millis, stopping};
-use crate::admin::api::{ApiError, Code, List, ModeQuery, NodeView};
-use crate::admin::server::{Json, Name, Query};
+use crate::admin::api::{ApiError, Code, List, ModeQuery, NodeChange, NodeView};
+use crate::admin::server::{Document, Json, Name, Query};
 use crate::crdt::replica::Lag;
 use crate::daemon::clock::Clock;
 use crate::daemon::cluster::Members;
 use crate::daemon::cluster::peer_request::PeerRequest;
 use crate::daemon::node::memory::memory;
+use crate::daemon::node::task::InfoChange;
 use crate::daemon::node::task::Message;
+use crate::daemon::registry::rows::node_labels;
 use crate::daemon::registry::rows::nodes;
 use crate::gossip::{Member, State as MemberState};
 use crate::id::{NodeId, NodeName};
@@ -55,6 +59,65 @@ pub(super) async fn remove_node(
     let name = context.view.status().node_name(removed);
     context.edit(nodes::remove(removed, name)).await?;
     Ok(Json(node))
+}
+
+/// Gives a node another name or other labels. They take precedence over its settings.
+#[utoipa::path(patch, path = "/v1/nodes/{name}", request_body = NodeChange, responses((status = 200, body = NodeView)))]
+pub(super) async fn change_node(
+    State(context): Context,
+    Name(name): Name<NodeName>,
+    _: Query<()>,
+    document: Document,
+) -> Answer<NodeView> {
+    let change: NodeChange = document.read()?;
+    let (mut node, others) = context.find_node(&name).await?;
+    if let Some(new) = &change.name {
+        new.parse::<NodeName>()
+            .map_err(|error| ApiError::invalid(format!("name {new:.80?} {error}")))?;
+        if others
+            .iter()
+            .any(|other| other.name == *new || other.id == *new)
+        {
+            return Err(ApiError::new(
+                Code::Conflict,
+                format!("another node has the name {new}"),
+            ));
+        }
+    }
+    for (key, value) in &change.labels {
+        let text = format!("{key}={}", value.as_deref().unwrap_or("x"));
+        crate::config::label(&text)
+            .map_err(|refusal| ApiError::invalid(format!("labels: {text:.80} {refusal}")))?;
+    }
+    context
+        .edit(node_labels::change(id(&node)?, node.name.clone(), change))
+        .await?;
+    context.relabel(&mut node);
+    Ok(Json(node))
+}
+
+/// Tells the node task each change of the name and labels of this node. Never returns.
+pub(super) async fn follow_labels(context: Arc<ApiContext>) {
+    let (mut changes, mut told) = (context.catalog.changes(), None);
+    loop {
+        let change = context
+            .catalog
+            .read()
+            .node_labels
+            .0
+            .get(&context.node)
+            .cloned();
+        if let Some(change) = change.filter(|change| told.as_ref() != Some(change)) {
+            told = Some(change.clone());
+            let apply = InfoChange(Box::new(move |info| {
+                change.apply(&mut info.name, &mut info.labels)
+            }));
+            let _ = context.messages.send(Message::UpdateInfo(apply)).await;
+        }
+        if changes.changed().await.is_err() {
+            return;
+        }
+    }
 }
 
 /// Drains a node: it gets no new instances and gives away those it has.
@@ -104,7 +167,7 @@ pub(super) async fn uncordon_node(
 
 impl ApiContext {
     /// All nodes, as they describe themselves and as this one sees them.
-    async fn nodes(&self) -> Result<Vec<NodeView>, ApiError> {
+    pub(super) async fn nodes(&self) -> Result<Vec<NodeView>, ApiError> {
         let view = self.cluster.members.load_full();
         let members = view.all.iter();
         let lags = self
@@ -141,6 +204,9 @@ impl ApiContext {
                     ..silent(name)
                 });
             }
+        }
+        for node in &mut nodes {
+            self.relabel(node);
         }
         nodes.sort_by(|a, b| (&a.name, &a.id).cmp(&(&b.name, &b.id)));
         Ok(nodes)
@@ -264,6 +330,15 @@ impl ApiContext {
             bound,
             leaving,
             runtime_lost: self.is_runtime_lost(self.node),
+            labels: self
+                .view
+                .status()
+                .nodes
+                .get(&self.node)
+                .map(|info| info.labels.clone())
+                .unwrap_or_default(),
+            api: self.api.clone(),
+            secret: Some(self.catalog.cluster_key.keyring.borrow().newest().id()),
         })
     }
 
@@ -312,6 +387,17 @@ impl ApiContext {
         }
     }
 
+    /// Applies what operators have set, which the node itself may not know yet.
+    fn relabel(&self, node: &mut NodeView) {
+        let definitions = self.catalog.read();
+        if let Some(change) = id(node)
+            .ok()
+            .and_then(|id| definitions.node_labels.0.get(&id))
+        {
+            change.apply(&mut node.name, &mut node.labels);
+        }
+    }
+
     fn is_runtime_lost(&self, node: NodeId) -> bool {
         let status = self.view.status();
         let info = status.nodes.get(&node);
@@ -351,6 +437,9 @@ fn silent(name: String) -> NodeView {
         bound: Vec::new(),
         leaving: None,
         runtime_lost: false,
+        labels: Default::default(),
+        api: None,
+        secret: None,
     }
 }
 

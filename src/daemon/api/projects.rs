@@ -170,6 +170,7 @@ pub(super) async fn delete_project(
     _: Query<()>,
 ) -> Answer<ProjectView> {
     let project = context.project(&name)?;
+    context.may_release(&project.members, &Content::default())?;
     let view = context.project_view(&name, &project);
     if project.release.is_open() {
         // So that its driver puts nothing back.
@@ -250,6 +251,13 @@ impl ApiContext {
                 "`maelctl project show {name} --wait` follows it, and `maelctl project undo {name}` ends it"
             )));
         }
+        self.may_release(
+            &project
+                .as_ref()
+                .map(|one| one.members.clone())
+                .unwrap_or_default(),
+            &target,
+        )?;
         let (mut plan, before) = self.plan(&name, project.as_deref(), &mut target, is_undo)?;
         if query.base.as_ref().is_some_and(|base| *base != plan.base) {
             return Err(change::refusal(EditError::Overtaken));

@@ -9,7 +9,7 @@ use crate::admin::api::{ApiError, List, PutAnswer, RevisionView, RolloutView, Un
 use crate::admin::server::{Json, Name, Query};
 use crate::daemon::node::cron_store::WARM;
 use crate::daemon::registry::rollout_view;
-use crate::daemon::registry::rows::components;
+use crate::daemon::registry::rows::{components, revisions};
 use crate::id::ComponentName;
 
 /// Shows how far the rollout of a component is.
@@ -75,6 +75,13 @@ pub(super) async fn undo_component(
     Name(name): Name<ComponentName>,
     Query(UndoQuery { to }): Query<UndoQuery>,
 ) -> Result<PutAnswer, ApiError> {
+    // The edit says what is wrong with a revision that cannot be read.
+    let earlier = revisions::earlier(&context.catalog.read(), &name, to).ok();
+    if let Some(earlier) =
+        earlier.and_then(|(_, doc)| crate::model::Component::parse_stored(&name, &doc, &[]).ok())
+    {
+        context.may_put(&earlier)?;
+    }
     let edit = components::undo(name.clone(), to);
     Ok(change::answer(name.as_str(), context.edit(edit).await?))
 }

@@ -24,7 +24,13 @@ const LISTED: usize = 1024;
 #[utoipa::path(get, path = "/v1/cfg", responses((status = 200, body = List<CfgView>)))]
 pub(super) async fn list_settings(State(context): Context, _: Query<()>) -> Answer<List<CfgView>> {
     let definitions = context.catalog.read();
-    let settings = definitions.settings.iter();
+    let caller = super::access::Caller::current()?;
+    let is_visible =
+        |key: &CfgKey| caller.has(key.component.as_ref().map_or("", |name| name.as_str()));
+    let settings = definitions
+        .settings
+        .iter()
+        .filter(|(key, _)| is_visible(key));
     let views =
         settings.map(|(key, setting)| context.setting_view(&definitions, &key, setting, LISTED));
     Ok(context.list(views.collect()))

@@ -21,8 +21,12 @@ pub(super) async fn list_sources(
     _: Query<()>,
 ) -> Answer<List<SourceView>> {
     let mut unreadable = context.unreadable_queues().await;
-    let definitions = context.catalog.read();
-    let views = definitions.sources.values().map(|entry| {
+    let (definitions, caller) = (context.catalog.read(), super::access::Caller::current()?);
+    let visible = definitions
+        .sources
+        .values()
+        .filter(|entry| caller.has(entry.value.component.as_str()));
+    let views = visible.map(|entry| {
         let view = context.source_view(&definitions, entry);
         let problem = unreadable.remove(&entry.value.name).or(view.problem);
         SourceView { problem, ..view }
@@ -71,6 +75,7 @@ pub(super) async fn put_source(
 ) -> Result<PutAnswer, ApiError> {
     let new = Source::parse(&name, &doc)
         .map_err(|invalid| ApiError::fields("the definition", invalid))?;
+    context.may_put_source(&new)?;
     let mut answer = if dry_run {
         let definitions = context.catalog.read();
         let old = definitions.sources.get(&name);

@@ -26,6 +26,11 @@ use crate::time::Wall;
 use crate::timeline::{Block, Entry, EventRecord, Filter, Ring, Subject, Timeline};
 use crate::transport::Transport;
 
+tokio::task_local! {
+    /// Who has sent the request that a task serves, and from where. Each entry that the task writes has it.
+    pub(crate) static AUTHOR: String;
+}
+
 /// How many entries a follower may lag behind: as many as a start of three hundred instances at
 /// once makes.
 const FOLLOW_LAG: usize = 1024;
@@ -101,7 +106,8 @@ impl EventLog {
     }
 
     /// Records an entry, and prepares the row that tells other nodes about it.
-    fn write(&self, entry: Entry) {
+    fn write(&self, mut entry: Entry) {
+        entry.by = AUTHOR.try_with(Clone::clone).ok();
         let mut contents = self.contents();
         let Contents { ring, timeline, .. } = &mut *contents;
         let (place, block) = ring.push(entry);

@@ -7,9 +7,14 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 
 use serde::de::DeserializeOwned;
 
-use crate::id::ClusterId;
+use crate::crdt::Register;
+use crate::daemon::clock::Clock;
+use crate::id::{ClusterId, NodeId};
+use crate::keyring::{Generation, Keyring};
 use crate::store::{Loaded, Store, StoreError};
+use crate::transport::join::JoinError;
 use crate::transport::token::{Secret, Token};
+use crate::transport::trust::{Trust, TrustError};
 use crate::wire;
 
 /// The note in the store with the secret of the cluster.
@@ -25,12 +30,9 @@ pub enum IdentityError {
          token of cluster {own}, or an empty data directory to join cluster {other}"
     )]
     OtherCluster { own: ClusterId, other: ClusterId },
-    /// The token is for the same cluster but has another secret.
-    #[error(
-        "this node is already in cluster {0}, but the token has another secret; print a new token \
-         with `maelstromd token` on a running node, or start without a token"
-    )]
-    OtherSecret(ClusterId),
+    /// No node has given this one the secret.
+    #[error("cannot join the cluster: {0}")]
+    Join(#[from] JoinError),
     /// Seeds were given without a token at the first start.
     #[error(
         "at the first start, --join needs the token of the cluster; print it with `maelstromd \
@@ -55,6 +57,48 @@ pub enum IdentityError {
     Random(String),
 }
 
+/// The secret with which this node has joined its cluster, or has founded it.
+///
+/// # Errors
+/// The store cannot be read.
+pub(crate) fn stored(store: &mut Store) -> Result<Option<Secret>, IdentityError> {
+    let parse = |bytes: Vec<u8>| {
+        let damaged = |bytes: Vec<u8>| IdentityError::Damaged(format!("{} bytes", bytes.len()));
+        bytes.try_into().map(Secret::from_bytes).map_err(damaged)
+    };
+    store.note(SECRET)?.map(parse).transpose()
+}
+
+/// The generations in all copies of the row of the keyring.
+pub(crate) fn generations(register: &Register) -> Vec<Generation> {
+    let rows = register
+        .siblings()
+        .iter()
+        .filter_map(|one| one.row.as_ref());
+    let copies = rows.filter_map(|row| serde_json::from_slice::<Vec<Generation>>(&row.bytes).ok());
+    copies.flatten().collect()
+}
+
+/// The certificates of a node that has these secrets.
+///
+/// # Errors
+/// The system provides no randomness.
+pub(crate) fn trust(
+    cluster: ClusterId,
+    keyring: &Keyring,
+    node: NodeId,
+) -> Result<Trust, TrustError> {
+    let mut live = Vec::from_iter(
+        keyring
+            .live()
+            .iter()
+            .map(|one| Secret::from_bytes(one.secret)),
+    );
+    live.pop();
+    let newest = Secret::from_bytes(keyring.newest().secret);
+    Trust::new(cluster, &newest, node, Clock::wall())?.with_earlier(&live)
+}
+
 /// The secret of this node's cluster. Joins the cluster of the token if that loses nothing.
 ///
 /// # Errors
@@ -65,26 +109,13 @@ pub(crate) fn settle(
     token: Option<&Token>,
     has_seeds: bool,
 ) -> Result<Secret, IdentityError> {
-    let stored = match store.note(SECRET)? {
-        Some(bytes) => {
-            let bytes: [u8; 32] = bytes
-                .as_slice()
-                .try_into()
-                .map_err(|_| IdentityError::Damaged(format!("{} bytes", bytes.len())))?;
-            Some(Secret::from_bytes(bytes))
-        }
-        None => None,
-    };
+    let stored = stored(store)?;
     let has_peers = !read::<Vec<SocketAddr>>(store, super::PEERS)?.is_empty();
     // A node that never had a peer or a registry row loses nothing when it joins another cluster.
     let is_unused = loaded.registers.is_empty() && !has_peers;
     let secret = match (stored, token) {
-        (Some(stored), Some(token)) if token.cluster == loaded.cluster => {
-            if stored.as_bytes() != token.secret.as_bytes() {
-                return Err(IdentityError::OtherSecret(loaded.cluster));
-            }
-            return Ok(stored);
-        }
+        // A token among the settings may be older than the last `maelstromd join`.
+        (Some(stored), Some(token)) if token.cluster == loaded.cluster => return Ok(stored),
         (Some(_), Some(token)) if !is_unused => {
             return Err(IdentityError::OtherCluster {
                 own: loaded.cluster,

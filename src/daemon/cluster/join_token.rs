@@ -1,24 +1,41 @@
-//! The join token of the cluster and the addresses of its other nodes, as files in the data directory.
-//! With them a node finds its cluster again if its registry is damaged or gone.
+//! The secret of the cluster and the addresses of its other nodes, as files in the data directory. With them a node
+//! finds its cluster again if its registry is damaged or gone, and `maelstromd token` prints join tokens.
 
 use std::net::SocketAddr;
 use std::path::Path;
+use std::time::Duration;
 
 use crate::daemon::{DaemonError, clock};
+use crate::transport::join::{JoinToken, Ticket};
 use crate::transport::token::{Secret, Token};
 
-/// The file in the data directory that holds the join token. Only its owner can read it.
-const TOKEN: &str = "token";
+/// The file in the data directory that holds the newest secret. Only its owner can read it.
+pub(super) const TOKEN: &str = "token";
 
 /// The file in the data directory with the addresses of other nodes, one a line.
 const PEERS: &str = "peers";
 
-/// Reads the join token from a data directory, also while its daemon runs.
+/// Makes a join token with the secret in a data directory, also while its daemon runs. `life` is how long it is valid.
 ///
 /// # Errors
 /// No node has run in the directory yet, or the file cannot be read.
-pub fn token(data_dir: &Path) -> Result<Token, DaemonError> {
-    let path = data_dir.join(TOKEN);
+pub fn token(
+    data_dir: &Path,
+    life: Duration,
+    is_single_use: bool,
+) -> Result<JoinToken, DaemonError> {
+    let io = DaemonError::io("make a join token");
+    let ticket = Ticket::new(
+        clock::seed().map_err(&io)?,
+        clock::Clock::wall(),
+        life,
+        is_single_use,
+    );
+    JoinToken::new(read(data_dir, TOKEN)?, ticket).map_err(|error| io(std::io::Error::other(error)))
+}
+
+pub(super) fn read(data_dir: &Path, name: &str) -> Result<Token, DaemonError> {
+    let path = data_dir.join(name);
     let io = DaemonError::io(format!("read {}", path.display()));
     let text = std::fs::read_to_string(&path).map_err(&io)?;
     text.trim()
@@ -26,7 +43,7 @@ pub fn token(data_dir: &Path) -> Result<Token, DaemonError> {
         .map_err(|error| io(std::io::Error::new(std::io::ErrorKind::InvalidData, error)))
 }
 
-/// Makes the join token of a new cluster. The first node that starts with it creates the cluster.
+/// Makes the secret of a new cluster. The first node that starts with it creates the cluster.
 ///
 /// # Errors
 /// The system provides no randomness.
@@ -41,16 +58,35 @@ pub fn new_token(seeds: Vec<String>) -> Result<Token, DaemonError> {
     })
 }
 
-/// Writes the join token next to the store, so that `maelstromd token` does not need the lock that
-/// the daemon holds. A file that has the token already is left alone, because the disk may be full.
+/// Writes the secret next to the store, so that `maelstromd token` does not need the lock that the daemon holds.
 pub(crate) fn write_token(data_dir: &Path, token: &Token) -> std::io::Result<()> {
+    write(data_dir, TOKEN, token)
+}
+
+/// Puts the secret that is the newest one now into that file.
+pub(crate) fn replace_secret(
+    data_dir: &Path,
+    newest: impl FnOnce() -> Secret,
+) -> Result<(), DaemonError> {
+    static WRITING: std::sync::Mutex<()> = std::sync::Mutex::new(());
+    let _writing = WRITING.lock();
+    let token = Token {
+        secret: newest(),
+        ..read(data_dir, TOKEN)?
+    };
+    write_token(data_dir, &token)
+        .map_err(DaemonError::io(format!("write to {}", data_dir.display())))
+}
+
+/// A file that has the token already is left alone, because the disk may be full.
+pub(super) fn write(data_dir: &Path, name: &str, token: &Token) -> std::io::Result<()> {
     use std::io::Write as _;
     use std::os::unix::fs::OpenOptionsExt as _;
-    let (path, text) = (data_dir.join(TOKEN), format!("{token}\n"));
+    let (path, text) = (data_dir.join(name), format!("{token}\n"));
     if std::fs::read_to_string(&path).is_ok_and(|written| written == text) {
         return Ok(());
     }
-    let new = data_dir.join(format!("{TOKEN}.new"));
+    let new = data_dir.join(format!("{name}.new"));
     let mut file = std::fs::OpenOptions::new()
         .write(true)
         .create(true)
@@ -66,7 +102,7 @@ pub(crate) fn write_token(data_dir: &Path, token: &Token) -> std::io::Result<()>
 pub(crate) fn last_cluster(data_dir: &Path) -> Option<Token> {
     let peers = std::fs::read_to_string(data_dir.join(PEERS)).ok()?;
     let seeds: Vec<String> = peers.lines().map(str::to_owned).collect();
-    let token = token(data_dir).ok().filter(|_| !seeds.is_empty())?;
+    let token = read(data_dir, TOKEN).ok().filter(|_| !seeds.is_empty())?;
     Some(Token { seeds, ..token })
 }
 
@@ -90,7 +126,7 @@ mod tests {
         let mut write = |seed: &str| {
             new.seeds = vec![seed.to_owned()];
             write_token(dir.path(), &new).expect("room");
-            let read = token(dir.path()).expect("a token");
+            let read = read(dir.path(), TOKEN).expect("a token");
             assert_eq!(read.seeds, [seed]);
             std::fs::metadata(dir.path().join(TOKEN))
                 .expect("a file")

@@ -5,20 +5,23 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use crate::config::Config;
+use crate::crdt::Kind;
 use crate::crdt::Registry;
 use crate::crdt::replica::SyncState;
 use crate::daemon::DaemonError;
 use crate::daemon::clock::Clock;
 use crate::daemon::cluster::identity::IdentityError;
 use crate::daemon::cluster::{
-    ADDRESS, KNOWN, KNOWN_MORE, NAMES, PEERS, copied, identity, join_token,
+    ADDRESS, KNOWN, KNOWN_MORE, NAMES, PEERS, copied, identity, join, join_token,
 };
 use crate::id::{ClusterId, NodeId};
+use crate::keyring::{self, Keyring};
 use crate::node::KnownNodes;
 use crate::rng::Rng;
 use crate::runtime::reserve::Reserve;
 use crate::store::{SYNCED, Store, StoreError};
-use crate::transport::token::Secret;
+use crate::transport::join::AnyToken;
+use crate::transport::token::{Secret, Token};
 
 /// The state of a node that has not started yet.
 pub(crate) struct SavedState {
@@ -29,6 +32,7 @@ pub(crate) struct SavedState {
     /// Whether the disk took the first write.
     pub(crate) disk_works: bool,
     pub(crate) cluster: ClusterId,
+    /// The secret with which the node has joined.
     pub(crate) secret: Secret,
     pub(crate) registry: Registry,
     pub(crate) synced: SyncState,
@@ -82,6 +86,15 @@ impl SavedState {
         Self::read(config, rng).await
     }
 
+    /// The secrets of the cluster, as far as the registry on this disk has them.
+    pub(crate) fn keyring(&self) -> Keyring {
+        let row = self.registry.get(Kind::KEYRING, keyring::ROW);
+        Keyring::new(
+            *self.secret.as_bytes(),
+            row.into_iter().flat_map(identity::generations),
+        )
+    }
+
     /// Reads the data directory. Joins the cluster of the token if that loses nothing, or the one to
     /// which the node belonged before its registry was lost.
     async fn read(config: &Config, rng: &mut Rng) -> Result<Self, DaemonError> {
@@ -119,7 +132,8 @@ impl SavedState {
                  be reached, start with --join HOST:PORT of one, or restore the registry from a backup"
             );
         }
-        let token = config.token().or(last_cluster.as_ref());
+        let token = token(config, &mut store, loaded.cluster, is_unused, last_cluster).await?;
+        let token = token.as_ref();
         let mut seeds = config.join.clone();
         seeds.extend(token.iter().flat_map(|token| token.seeds.iter().cloned()));
         let secret = identity::settle(&mut store, &mut loaded, token, !seeds.is_empty())?;
@@ -152,6 +166,54 @@ impl SavedState {
             registry: Registry::restore(loaded.node, loaded.hlc, loaded.registers),
         })
     }
+}
+
+/// The cluster that the node is told to join, with its secret. A join token is used only if the data directory lacks
+/// that secret, so it may stay among the settings after its end. `own` is the cluster of the store.
+async fn token(
+    config: &Config,
+    store: &mut Store,
+    own: ClusterId,
+    is_unused: bool,
+    last_cluster: Option<Token>,
+) -> Result<Option<Token>, IdentityError> {
+    let stored = identity::stored(store)?;
+    let is_free = is_unused || stored.is_none();
+    match join::joined(&config.data_dir) {
+        Some(token) if token.cluster == own || is_free => {
+            store.set_note(identity::SECRET, Some(token.secret.as_bytes()))?;
+            return Ok(Some(token));
+        }
+        // The node goes on as it is.
+        Some(Token { cluster: other, .. }) => {
+            tracing::error!(error = %IdentityError::OtherCluster { own, other }, "cannot join");
+        }
+        None => {}
+    }
+    let given = match config.token() {
+        Some(AnyToken::Join(given)) => given,
+        Some(AnyToken::Secret(given)) => return Ok(Some(given.clone())),
+        None => return Ok(last_cluster),
+    };
+    let (cluster, seeds) = (given.cluster, given.seeds.clone());
+    Ok(Some(match (stored, last_cluster) {
+        (Some(secret), _) if cluster == own => Token {
+            cluster,
+            secret,
+            seeds,
+        },
+        (_, Some(last)) if last.cluster == cluster => Token { seeds, ..last },
+        _ if is_free => Token {
+            seeds,
+            ..join::redeem(given, &config.join).await?
+        },
+        _ => {
+            return Err(IdentityError::OtherCluster {
+                own,
+                other: cluster,
+            });
+        }
+    }))
 }
 
 /// Whether the registry itself is the reason, and not the disk or the settings.

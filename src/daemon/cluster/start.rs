@@ -8,15 +8,14 @@ use arc_swap::ArcSwap;
 use tokio::sync::{mpsc, watch};
 
 use super::saved_state::SavedState;
-use super::{ADDRESS, Cluster, Discovery, Members, copied, identity, join_token};
+use super::{ADDRESS, Cluster, Discovery, Members, copied, identity, join, join_token};
 use crate::config::Config;
 use crate::daemon::DaemonError;
 use crate::daemon::clock::Clock;
 use crate::gossip::Peer;
 use crate::rng::Rng;
 use crate::time::Wall;
-use crate::transport::token::Token;
-use crate::transport::trust::Trust;
+use crate::transport::token::{Secret, Token};
 use crate::transport::{Hello, Incoming, Transport};
 
 /// How long a copy that is refused waits until its connections are closed.
@@ -54,6 +53,7 @@ pub(crate) async fn start(
     if let Err(error) = write_token(config, saved, own_seed.clone()) {
         tracing::warn!(%error, "cannot write the file that `maelstromd token` reads");
     }
+    join::forget_joined(&config.data_dir);
     let members = Arc::new(ArcSwap::from_pointee(Members {
         known: saved.known.clone(),
         names: saved.names.clone(),
@@ -78,7 +78,7 @@ pub(crate) async fn start(
 fn write_token(config: &Config, saved: &SavedState, seed: String) -> std::io::Result<()> {
     let token = Token {
         cluster: saved.cluster,
-        secret: saved.secret.clone(),
+        secret: Secret::from_bytes(saved.keyring().newest().secret),
         seeds: vec![seed],
     };
     join_token::write_token(&config.data_dir, &token)
@@ -115,7 +115,7 @@ fn start_transport(
     http: SocketAddr,
     socket: UdpSocket,
 ) -> Result<(Transport, mpsc::Receiver<Incoming>, Peer), DaemonError> {
-    let trust = Trust::new(saved.cluster, &saved.secret, saved.node, Clock::wall());
+    let trust = identity::trust(saved.cluster, &saved.keyring(), saved.node);
     let trust = trust.map_err(|error| DaemonError::peer(config.peer, error))?;
     // Peers can use the HTTP listener only if it listens on the address at which they reach this
     // node.

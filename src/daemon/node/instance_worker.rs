@@ -441,7 +441,11 @@ impl Work {
                 )
                 .await;
         }
-        let spec = InstanceSpec::new(self.id.clone(), Arc::clone(&component), fingerprint, cfg);
+        let with_login = self
+            .worker_context
+            .catalog
+            .with_login(Arc::clone(&component));
+        let spec = InstanceSpec::new(self.id.clone(), with_login, fingerprint, cfg);
         self.worker_context.host_ports.starts(&self.id);
         // In its own task, so that the node task gets an answer even if the runtime panics.
         let (context, progress) = (Arc::clone(&self.worker_context), self.progress());

@@ -59,6 +59,10 @@ pub(crate) async fn open_runtime(
     let logs = Arc::new(logs.map_err(DaemonError::io("open the logs in the data directory"))?);
     let (sender, events) = mpsc::channel(RUNTIME_EVENTS);
     let runtime = connect(config, owner, &logs, sender).await?;
+    runtime.confine(crate::runtime::Confinement {
+        has_users: config.has_users(),
+        memory: config.memory,
+    });
     if config.alone {
         alone::check_machine(&*runtime).await?;
     }

@@ -175,7 +175,12 @@ impl Sessions {
         let (component, _) = self.catalog.live(&id.component()).ok_or(REMOVED)?;
         let cfg = self.catalog.decrypted_settings(&component)?;
         let version = self.catalog.read().fingerprint(&component);
-        Ok(InstanceSpec::new(id.clone(), component, version, cfg))
+        Ok(InstanceSpec::new(
+            id.clone(),
+            self.catalog.with_login(component),
+            version,
+            cfg,
+        ))
     }
 
     /// Waits like an event, so that an instance is started or thawed. Returns that instance.

@@ -252,6 +252,7 @@ fn new_node(
             memory: config.memory.unwrap_or_else(share),
             labels: config.labels.iter().cloned().collect(),
             orders_certificates: config.acme().is_some(),
+            shares_user: runtime.name() == "process" && !config.has_users(),
             ..NodeInfo::default()
         },
         starts_max: std::thread::available_parallelism().map_or(1, NonZeroUsize::get),

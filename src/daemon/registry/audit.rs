@@ -1,6 +1,10 @@
 //! Writes the changes that users make to the event log, without the values of settings. Only the node
 //! that made a change writes it.
 
+use std::collections::BTreeSet;
+
+use serde_json::Value;
+
 use super::catalog::Catalog;
 use super::edit::{Edit, EditError, Edited};
 use super::rows::{Definitions, revisions};
@@ -92,6 +96,19 @@ impl AuditEntry {
 /// The word for a put.
 pub(super) fn verb(is_created: bool) -> &'static str {
     if is_created { "created" } else { "changed" }
+}
+
+/// The names of the fields in which two documents differ: ` env, image`. Values may be secret.
+pub(super) fn changed_fields(before: &Value, after: &Value) -> String {
+    let all = [before, after]
+        .into_iter()
+        .filter_map(Value::as_object)
+        .flatten();
+    let changed = all
+        .map(|(field, _)| field)
+        .filter(|field| before[field] != after[field]);
+    let names = BTreeSet::from_iter(changed.map(|field| format!(" {field}")));
+    Vec::from_iter(names).join(",")
 }
 
 fn fingerprint(definitions: &Definitions, name: &ComponentName) -> Option<String> {

@@ -42,6 +42,9 @@ pub(crate) struct Catalog {
 
 impl Catalog {
     pub(crate) fn new(definitions: Definitions, cluster_key: ClusterKey) -> Self {
+        cluster_key
+            .keyring
+            .send_replace(cluster_key.keyring_with(&definitions.keyring.0));
         let catalog = Self {
             removed: watch::Sender::new(definitions.nodes.removed()),
             modes: watch::Sender::new(definitions.nodes.modes()),

@@ -30,7 +30,7 @@ pub(crate) async fn pin(
     mut doc: Value,
 ) -> (Value, Option<Unresolved>) {
     let Ok(Component {
-        workload: Workload::Image(image),
+        workload: Workload::Image(mut image),
         ..
     }) = Component::parse(name, &doc)
     else {
@@ -40,6 +40,7 @@ pub(crate) async fn pin(
     if image.pinned.is_some() || image.reference.contains('@') || image.pull == PullPolicy::Never {
         return (doc, None);
     }
+    catalog.unseal_login(name, &mut image);
     let mut is_kept = false;
     let (digest, note) = match runtime.digest(&image).await {
         Ok(found) => {
@@ -169,8 +170,7 @@ mod tests {
         }
         let secret = crate::transport::token::Secret::from_bytes([1; 32]);
         let seal =
-            crate::daemon::registry::secrets::ClusterKey::new(crate::id::ClusterId(1), &secret)
-                .expect("a key");
+            crate::daemon::registry::secrets::ClusterKey::new(crate::id::ClusterId(1), &secret);
         Catalog::new(Definitions::of(&registry), seal)
     }
 

@@ -24,6 +24,8 @@ pub(crate) mod certificates;
 pub(crate) mod components;
 pub(crate) mod homes;
 pub(crate) mod image_volumes;
+pub(crate) mod keyring;
+pub(crate) mod node_labels;
 pub(crate) mod nodes;
 pub(crate) mod orders;
 pub(crate) mod projects;
@@ -33,6 +35,8 @@ pub(crate) mod runs;
 pub(crate) mod settings;
 pub(crate) mod sources;
 pub(crate) mod tls_keys;
+pub(crate) mod tokens;
+pub(crate) mod used_tickets;
 pub(crate) mod volume_moves;
 
 /// The format of the rows that this version writes.
@@ -41,7 +45,7 @@ const ROW_FORMAT: u16 = 1;
 /// One kind of row. The type that implements this is the view of all rows of the kind, and a field of
 /// [`Definitions`].
 pub(crate) trait Rows: Default {
-    /// Stored in each key, so it never changes. A new kind writes `Kind(N)` with an N from 22 on; two
+    /// Stored in each key, so it never changes. A new kind writes `Kind(N)` with an N from 26 on; two
     /// kinds with one number do not compile. Messages show it as `kind-N`, unless [`Kind`] has a name for it.
     const KIND: Kind;
 
@@ -161,6 +165,10 @@ kinds! {
     alert_ledgers: AlertLedgerRows,
     certificates: CertificateRows,
     tls_keys: TlsKeyRows,
+    keyring: KeyringRows,
+    tokens: TokenRows,
+    used_tickets: UsedTicketRows,
+    node_labels: NodeLabelRows,
 }
 
 impl Definitions {

@@ -1,6 +1,7 @@
 //! The values of settings as they are stored: plain, or encrypted with a key that is derived from
 //! the secret of the cluster. So every node can decrypt what any node of the cluster encrypted, and
-//! nobody else can.
+//! nobody else can. A rotation encrypts nothing again: whoever has taken an earlier secret from a node
+//! has taken the values of that time with it.
 //!
 //! Values are encrypted with ChaCha20-Poly1305 and a nonce of 96 random bits. Two values with the
 //! same nonce would reveal each other. Among 2^32 values (a hundred thousand secrets, changed daily
@@ -11,15 +12,19 @@
 
 use std::fmt;
 
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use ring::rand::{SecureRandom as _, SystemRandom};
 use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
 
 use crate::crdt::row::ROW_MAX;
 use crate::crdt::{Key, Row};
 use crate::id::ClusterId;
+use crate::keyring::{Generation, Keyring};
 use crate::transport::token::Secret;
-use crate::transport::trust::{self, TrustError};
+use crate::transport::trust;
 use crate::wire;
 
 /// The format of the rows that this version writes.
@@ -59,8 +64,14 @@ pub(crate) enum SecretError {
     NoRandomness,
 }
 
-/// The key that encrypts the settings of a cluster.
-pub(crate) struct ClusterKey(LessSafeKey);
+/// The keys that encrypt the settings of a cluster: one for each of its secrets.
+pub(crate) struct ClusterKey {
+    pub(crate) cluster: ClusterId,
+    /// The secret with which this node has joined.
+    own: [u8; 32],
+    /// As far as it is durable.
+    pub(crate) keyring: watch::Sender<Keyring>,
+}
 
 impl fmt::Debug for ClusterKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -69,16 +80,46 @@ impl fmt::Debug for ClusterKey {
 }
 
 impl ClusterKey {
-    /// Derives the key, which is the same on every node of a cluster.
+    pub(crate) fn new(cluster: ClusterId, own: &Secret) -> Self {
+        let own = *own.as_bytes();
+        let keyring = watch::Sender::new(Keyring::new(own, []));
+        Self {
+            cluster,
+            own,
+            keyring,
+        }
+    }
+
+    /// The keyring of this node, if the registry has these generations.
+    pub(super) fn keyring_with(&self, stored: &[Generation]) -> Keyring {
+        Keyring::new(self.own, stored.iter().cloned())
+    }
+
+    /// Derives a key, which is the same on every node of a cluster.
+    fn key(&self, of: &Generation) -> Option<LessSafeKey> {
+        let key = trust::derive(
+            &Secret::from_bytes(of.secret),
+            LABEL,
+            &self.cluster.0.to_be_bytes(),
+        );
+        UnboundKey::new(&CHACHA20_POLY1305, &key.ok()?)
+            .ok()
+            .map(LessSafeKey::new)
+    }
+
+    /// Encrypts a secret as a text, for a row that has other values too.
     ///
     /// # Errors
-    /// No key can be derived.
-    pub(crate) fn new(cluster: ClusterId, secret: &Secret) -> Result<Self, TrustError> {
-        let key = trust::derive(secret, LABEL, &cluster.0.to_be_bytes())?;
-        let key = UnboundKey::new(&CHACHA20_POLY1305, &key);
-        let key =
-            key.map_err(|_| TrustError::Tls("the key for settings has a wrong length".to_owned()))?;
-        Ok(Self(LessSafeKey::new(key)))
+    /// The system provides no randomness.
+    pub(crate) fn seal(&self, key: &Key, value: &[u8]) -> Result<String, SecretError> {
+        Ok(BASE64_STANDARD.encode(self.encrypt(key, value)?.bytes))
+    }
+
+    /// Whether only a secret that has ended decrypts the row. Whoever had that secret may know the value.
+    pub(crate) fn is_exposed(&self, key: &Key, row: &Row) -> bool {
+        let keyring = self.keyring.borrow();
+        keyring.live().len() < keyring.all().len()
+            && self.open(key, row, keyring.live()) == Err(SecretError::Sealed)
     }
 
     /// Encrypts a secret for the row under `key`.
@@ -91,7 +132,11 @@ impl ClusterKey {
             .fill(&mut nonce)
             .map_err(|_| SecretError::NoRandomness)?;
         let mut bytes = value.to_vec();
-        let sealed = self.0.seal_in_place_append_tag(
+        // All nodes have this one, also during a rotation.
+        let oldest = self
+            .key(&self.keyring.borrow().live()[0])
+            .ok_or(SecretError::Damaged)?;
+        let sealed = oldest.seal_in_place_append_tag(
             Nonce::assume_unique_for_key(nonce),
             Aad::from(key.to_bytes()),
             &mut bytes,
@@ -106,18 +151,34 @@ impl ClusterKey {
     /// # Errors
     /// Says what is wrong with the row.
     pub(crate) fn decrypt(&self, key: &Key, row: &Row) -> Result<Vec<u8>, SecretError> {
-        match decode(row)? {
-            StoredValue::Plain(value) => Ok(value),
-            StoredValue::Sealed { nonce, mut bytes } => {
-                let nonce = Nonce::assume_unique_for_key(nonce);
-                let length = self
-                    .0
+        self.open(key, row, self.keyring.borrow().all())
+    }
+
+    fn open(&self, key: &Key, row: &Row, secrets: &[Generation]) -> Result<Vec<u8>, SecretError> {
+        let (nonce, sealed) = match decode(row)? {
+            StoredValue::Plain(value) => return Ok(value),
+            StoredValue::Sealed { nonce, bytes } => (nonce, bytes),
+        };
+        let open = |secret: &Generation| {
+            let (nonce, mut bytes) = (Nonce::assume_unique_for_key(nonce), sealed.clone());
+            let value =
+                self.key(secret)?
                     .open_in_place(nonce, Aad::from(key.to_bytes()), &mut bytes);
-                let length = length.map_err(|_| SecretError::Sealed)?.len();
-                bytes.truncate(length);
-                Ok(bytes)
-            }
-        }
+            value.ok().map(|value| value.to_vec())
+        };
+        secrets
+            .iter()
+            .rev()
+            .find_map(open)
+            .ok_or(SecretError::Sealed)
+    }
+}
+
+/// The row in a text of [`ClusterKey::seal`].
+pub(crate) fn row_of(sealed: &str) -> Row {
+    Row {
+        format: FORMAT,
+        bytes: BASE64_STANDARD.decode(sealed).unwrap_or_default().into(),
     }
 }
 
@@ -158,7 +219,7 @@ mod tests {
     use crate::model::cfg::VALUE_MAX;
 
     fn seal(cluster: u64, secret: u8) -> ClusterKey {
-        ClusterKey::new(ClusterId(cluster), &Secret::from_bytes([secret; 32])).expect("a key")
+        ClusterKey::new(ClusterId(cluster), &Secret::from_bytes([secret; 32]))
     }
 
     fn key(name: &str) -> Key {

@@ -24,6 +24,8 @@ pub struct Container {
     pub read_only: bool,
     /// Whether it has all capabilities and all devices of its node.
     pub privileged: bool,
+    /// Whether it may mount the socket of the engine, or the data directory of its node.
+    pub host_access: bool,
     /// Names of Linux capabilities, such as `NET_ADMIN`.
     pub cap_add: Vec<String>,
     pub cap_drop: Vec<String>,
@@ -43,9 +45,9 @@ pub struct Container {
 }
 
 impl Container {
-    /// The fields that a program cannot have: all but `cwd`.
+    /// The fields that a program cannot have: all but `cwd` and `user`.
     pub(super) const FIELDS: [&str; 13] = [
-        "user",
+        "host_access",
         "hostname",
         "read_only",
         "privileged",
@@ -67,6 +69,7 @@ fields! { Container {
     hostname: "hostname" parsed(hostname),
     read_only: "read_only" flag() = false,
     privileged: "privileged" flag() = false,
+    host_access: live "host_access" flag() = false,
     cap_add: "cap_add" with(|field, e| list(field, e, capability)) = Vec::new(),
     cap_drop: "cap_drop" with(|field, e| list(field, e, capability)) = Vec::new(),
     security_opt: "security_opt" with(|field, e| list(field, e, |text| Ok(text.to_owned())))

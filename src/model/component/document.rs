@@ -80,7 +80,7 @@ impl Component {
     /// `instances.max` and `restart` also stay if their author has set them to their defaults, which may
     /// change by themselves.
     ///
-    /// It contains `credentials.password` in the clear. [`Self::redacted`] is for showing to
+    /// It contains `credentials.password`, which the daemon encrypts before. [`Self::redacted`] is for showing to
     /// people.
     pub fn to_doc(&self) -> Value {
         let mut doc = self.part(Part::Set);

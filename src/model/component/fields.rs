@@ -13,8 +13,8 @@ use serde_json::json;
 use crate::id::ComponentName;
 use crate::model::component::{
     AccessLog, Affinity, Command, Component, Container, Credentials, EventFormat, Health, Image,
-    Kind, LogOptions, PullPolicy, RestartOrder, Rollout, RolloutOrder, Singleton, Stop, Volume,
-    VolumeKind, Workload, calls, settings, values, volumes,
+    Kind, LogOptions, PullPolicy, RestartOrder, Rollout, RolloutOrder, Singleton, Stop, User,
+    Volume, VolumeKind, Workload, calls, settings, values, volumes,
 };
 use crate::model::fields::{Choice, Written as _, fields};
 use crate::model::{address, source};
@@ -178,6 +178,7 @@ fields! { Image(credentials: Option<Credentials>) {
 fields! { Command {
     argv: "command" command_line() = Vec::new(),
     cwd: "cwd" parsed(volumes::absolute_path),
+    user: "user" parsed(|text| text.parse::<User>()),
 }}
 
 fields! { LogOptions {

@@ -86,7 +86,7 @@ fn an_image_alone_gets_every_default() {
     let component = good(json!({"image": "nginx"}));
     assert_eq!(component.to_doc(), json!({"image": "nginx:latest"}));
     let container = json!({
-        "user": null, "cwd": null, "hostname": null, "read_only": false, "privileged": false, "cap_add": [], "cap_drop": [], "security_opt": [],
+        "user": null, "cwd": null, "hostname": null, "read_only": false, "privileged": false, "host_access": false, "cap_add": [], "cap_drop": [], "security_opt": [],
         "ulimits": {}, "sysctls": {}, "shm_size": null, "pids_limit": null, "extra_hosts": [], "devices": [],
     });
     let mut shown = component.redacted();
@@ -174,7 +174,11 @@ fn a_program_gets_a_free_port_for_each_instance() {
     let argv = ["server", "--name", "my api"].map(str::to_owned).to_vec();
     assert_eq!(
         component.workload,
-        Workload::Command(Command { argv, cwd: None })
+        Workload::Command(Command {
+            argv,
+            cwd: None,
+            user: None
+        })
     );
     assert_eq!(component.named_port(), None);
 }

@@ -60,6 +60,10 @@ const CALLS: &str = "/run/maelstrom/calls";
 /// reserve next to nothing.
 const SMALLEST_RESERVATION: u64 = 6 * 1024 * 1024;
 
+/// The most processes and threads of a container unless its definition says so: twice Podman's default, and an eighth
+/// of what a small machine has.
+const PROCESSES_MAX: i64 = 4096;
+
 /// Bounds for Docker's log files, which otherwise grow without limit. The log book has our copy, so
 /// two files of this size are enough for `docker logs`.
 const LOG_FILE: [(&str, &str); 2] = [("max-size", "10m"), ("max-file", "2")];
@@ -169,7 +173,7 @@ pub(super) fn body(
     })
 }
 
-/// What the definition passes on to Docker. What it does not set is not sent.
+/// What the definition passes on to Docker. What it does not set is not sent, except for the limit of processes.
 fn options(container: &Container) -> HostConfig {
     fn given<T>(items: impl IntoIterator<Item = T>) -> Option<Vec<T>> {
         Some(Vec::from_iter(items)).filter(|all| !all.is_empty())
@@ -199,7 +203,11 @@ fn options(container: &Container) -> HostConfig {
         ulimits: given(ulimits),
         sysctls: given(container.sysctls.clone()).map(FromIterator::from_iter),
         shm_size: container.shm_size.map(signed),
-        pids_limit: container.pids_limit.map(|most| most.get().into()),
+        pids_limit: Some(
+            container
+                .pids_limit
+                .map_or(PROCESSES_MAX, |most| most.get().into()),
+        ),
         extra_hosts: given(container.extra_hosts.clone()),
         devices: given(devices),
         ..HostConfig::default()

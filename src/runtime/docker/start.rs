@@ -40,6 +40,9 @@ pub(super) async fn start(
     let result = run(&shared, &spec, &instance, &progress, &mut reply).await;
     let undelivered = match result {
         Ok((inspected, port)) => {
+            if let Some(Err(error)) = shared.memory.get().map(|bytes| shared.parent.limit(*bytes)) {
+                tracing::debug!(%error, "cannot limit the memory of all containers together");
+            }
             let address = create::address(&inspected, port);
             let handle = instance.container().unwrap_or_default().to_owned();
             if reply.send(Ok(Started { address, handle })).is_ok() {
@@ -269,6 +272,10 @@ async fn run(
             .set((processor.clone(), shared.processor.to_owned()));
     }
     let mut body = create::body(spec, &image, &shared.owner, &shared.log_driver, port)?;
+    if shared.memory.get().is_some() {
+        body.host_config.get_or_insert_default().cgroup_parent =
+            Some(shared.parent.name().to_owned());
+    }
     add_files(shared, spec, &mut body, progress).await?;
     if spec.component.network.as_deref() == Some(create::HOST) && !spec.is_temporary() {
         claim_port(shared, instance, port)?;

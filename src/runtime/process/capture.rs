@@ -343,7 +343,7 @@ mod tests {
             let dir = tempfile::tempdir().expect("a directory");
             let instance: InstanceId = "api-1".parse().expect("an id");
             let home = InstanceDir(dir.path().join("api-1"));
-            home.create(false).expect("a home");
+            home.create(false, None).expect("a home");
             let (out, _) = create(&home).expect("files");
             let logs = Arc::new(LogBook::open(dir.path()).expect("a log book"));
             let capture = Capture::open(&home, &instance, Arc::clone(&logs)).expect("a capture");

@@ -59,6 +59,8 @@ pub(super) struct Limits {
     pub(super) memory: Option<u64>,
     /// Thousandths of a core.
     pub(super) cpu: Option<u32>,
+    /// Bytes for all instances of the node together.
+    pub(super) memory_of_all: Option<u64>,
 }
 
 /// The groups of one instance, one in each hierarchy.
@@ -87,7 +89,7 @@ impl Hierarchies {
         for (kind, base) in &self.all {
             // One hierarchy that can freeze is enough. The others are only needed for limits.
             let freeze = kind.freezes() && !frozen;
-            let memory = limits.memory.is_some() && kind.limits_memory();
+            let memory = limits.memory.or(limits.memory_of_all).is_some() && kind.limits_memory();
             let cpu = limits.cpu.is_some() && kind.limits_cpu();
             if !(freeze || memory || cpu) {
                 continue;
@@ -243,6 +245,15 @@ fn make(dir: &Path) -> io::Result<()> {
 }
 
 fn limit(kind: Kind, dir: &Path, limits: Limits) -> io::Result<()> {
+    if let Some(bytes) = limits.memory_of_all.filter(|_| kind.limits_memory()) {
+        let file = if kind == Kind::V1Memory {
+            "memory.limit_in_bytes"
+        } else {
+            "memory.max"
+        };
+        // Version 1 refuses less than what is in use. The next start tries again.
+        _ = write(&dir.with_file_name(file), &bytes.to_string());
+    }
     if let Some(bytes) = limits.memory.filter(|_| kind.limits_memory()) {
         let bytes = bytes.to_string();
         if kind == Kind::V1Memory {
@@ -460,12 +471,14 @@ mod tests {
             Limits {
                 memory: Some(1),
                 cpu: Some(1),
+                memory_of_all: None,
             },
         );
         assert_eq!(
             group.holds(Limits {
                 memory: Some(1),
-                cpu: None
+                cpu: None,
+                memory_of_all: None
             }),
             (false, true)
         );

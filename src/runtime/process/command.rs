@@ -13,7 +13,9 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use rustix::process::{Pid, Signal};
+use serde_json::json;
 
+use super::account::{Login, closed_part};
 use super::record::InstanceDir;
 use super::{failed, user};
 use crate::model::Component;
@@ -22,6 +24,7 @@ use crate::model::component::{Command as CommandSpec, Kind, PORT_VARIABLE, Workl
 use crate::runtime::files::SettingsFiles;
 use crate::runtime::names::HOSTS;
 use crate::runtime::{InstanceSpec, Owner, RuntimeError, supervisor};
+use crate::supervisor::user::{Account, PREFIX};
 
 /// The variables that an instance inherits from the daemon. Others may hold secrets of the daemon
 /// (tokens, credentials of SQS) or break programs (`LD_*`, `RUST_*`).
@@ -98,50 +101,45 @@ pub(super) enum Role {
     Beside,
 }
 
-/// The command, complete except for its output.
+/// The command, complete except for its output. `login` is its user, if that is not the daemon's.
 pub(super) fn build(
     spec: &InstanceSpec,
     owner: &Owner,
     address: SocketAddr,
-    home: &InstanceDir,
+    (home, login): (&InstanceDir, Option<&Login>),
     placed: &SettingsFiles,
     role: Role,
 ) -> Result<Command, RuntimeError> {
     let component = &spec.component;
     let wanted = command_of(component)?;
-    let cwd = wanted
-        .cwd
-        .as_ref()
-        .map_or_else(|| home.scratch(), PathBuf::from);
-    if !cwd.is_dir() {
-        return Err(failed(format!(
-            "working directory {} of component {} does not exist",
-            cwd.display(),
-            component.name
-        )));
-    }
+    let cwd = working_directory(component, wanted, home)?;
     let Some((name, arguments)) = wanted.argv.split_first() else {
         return Err(failed(format!(
             "component {} has an empty command",
             component.name
         )));
     };
-    let path = component
-        .env
-        .get("PATH")
-        .map(OsString::from)
-        .or_else(|| std::env::var_os("PATH"))
-        .unwrap_or_default();
-    let program = program(name, &path, &cwd)?;
+    let program = program(
+        name,
+        &search_path(component),
+        &cwd,
+        login.map(|login| &login.account),
+    )?;
     let is_supervised = supervisor::is_needed(component);
+    let has_hosts = !component.uses.is_empty() && supervisor::may_mount().is_ok();
+    let hosts = placed
+        .calls
+        .as_ref()
+        .filter(|_| has_hosts)
+        .map(|(_, folder)| folder.join(HOSTS));
     let calls = placed.calls.as_ref().map(|(names, folder)| {
-        let has_hosts = !component.uses.is_empty() && supervisor::may_mount().is_ok();
-        let hosts = has_hosts.then(|| folder.join(HOSTS));
         let folder = (role == Role::Instance).then_some(folder.as_path());
-        supervisor::calls(names, folder, hosts.as_deref())
+        // Mounts need root, so they come before the change of the user.
+        supervisor::calls(names, folder, hosts.as_deref().filter(|_| login.is_none()))
     });
-    let mut command = if is_supervised || calls.is_some() {
-        let mut command = Command::new(supervisor::of_this_machine());
+    let has_supervisor = is_supervised || calls.is_some();
+    let mut command = if has_supervisor {
+        let mut command = Command::new(supervisor_for(login));
         command.arg0("maelstrom-supervisor").arg(program);
         command
     } else {
@@ -162,9 +160,15 @@ pub(super) fn build(
         }
     }
     let own_tmp = supervisor::tmp_size(component).filter(|_| supervisor::may_mount().is_ok());
-    if own_tmp.is_some() {
-        // It may name a folder that only the /tmp of the machine has.
+    if own_tmp.is_some() || login.is_some() {
+        // It may name a folder that only the /tmp of the machine has, or only the daemon may use.
         command.env_remove("TMPDIR");
+    }
+    if let Some(Login { account, home }) = login {
+        command
+            .env("HOME", home)
+            .env("USER", &account.name)
+            .env("LOGNAME", &account.name);
     }
     // Rails and others refuse to start beside an instance whose file is in the same folder.
     command.env("PIDFILE", home.pid_file());
@@ -175,7 +179,7 @@ pub(super) fn build(
             listen: address,
             is_listening: component.kind == Kind::Job,
             exit_file: Some(&home.exit_file()),
-            own_tmp,
+            own_tmp: own_tmp.filter(|_| login.is_none()),
             // Those in the folders of this machine do not belong to the function.
             extensions: None,
         };
@@ -198,7 +202,94 @@ pub(super) fn build(
         .env("MAELSTROM_VERSION", &spec.version)
         .env("MAELSTROM_NODE_ID", owner.node.to_string())
         .env("MAELSTROM_CLUSTER_ID", owner.cluster.to_string());
-    Ok(command)
+    let Some(Login { account, .. }) = login else {
+        return Ok(command);
+    };
+    let arg0 = if has_supervisor {
+        "maelstrom-supervisor"
+    } else {
+        name
+    };
+    let config = json!({"kind": "exec_as", "user": account, "arg0": arg0, "own_tmp": own_tmp, "calls": {"hosts": hosts}});
+    Ok(behind_supervisor(&command, &config.to_string()))
+}
+
+fn working_directory(
+    component: &Component,
+    wanted: &CommandSpec,
+    home: &InstanceDir,
+) -> Result<PathBuf, RuntimeError> {
+    let cwd = wanted
+        .cwd
+        .as_ref()
+        .map_or_else(|| home.scratch(), PathBuf::from);
+    if !cwd.is_dir() {
+        let (cwd, name) = (cwd.display(), &component.name);
+        return Err(failed(format!(
+            "working directory {cwd} of component {name} does not exist"
+        )));
+    }
+    Ok(cwd)
+}
+
+/// The program of the supervisor, for a command that [`build`] starts as this user.
+pub(super) fn supervisor_for(login: Option<&Login>) -> PathBuf {
+    login.map_or_else(supervisor::of_this_machine, |_| supervisor::ITSELF.into())
+}
+
+/// Lets a supervisor with these settings start the command. It gets only the variables by which we find our processes.
+fn behind_supervisor(inner: &Command, config: &str) -> Command {
+    let mut outer = Command::new(supervisor::of_this_machine());
+    outer
+        .arg0("maelstrom-supervisor")
+        .arg(inner.get_program())
+        .args(inner.get_args());
+    outer.current_dir(inner.get_current_dir().unwrap_or_else(|| Path::new("/")));
+    outer.stdin(Stdio::null()).process_group(0).env_clear();
+    for (name, value) in inner
+        .get_envs()
+        .filter_map(|(name, value)| Some((name, value?)))
+    {
+        if [
+            "MAELSTROM_INSTANCE_ID",
+            "MAELSTROM_NODE_ID",
+            "MAELSTROM_CLUSTER_ID",
+        ]
+        .iter()
+        .any(|ours| name == *ours)
+        {
+            outer.env(name, value);
+        }
+        outer.env(OsString::from_iter([PREFIX.as_ref(), name]), value);
+    }
+    outer.env(supervisor::VARIABLE, config);
+    outer
+}
+
+fn search_path(component: &Component) -> OsString {
+    let own = component.env.get("PATH").map(OsString::from);
+    own.or_else(|| std::env::var_os("PATH")).unwrap_or_default()
+}
+
+/// Says as whom a program runs, and names the first file of its command that this user cannot read.
+pub(super) fn notes(component: &Component, wanted: &CommandSpec, account: &Account) -> Vec<String> {
+    let cwd = Path::new(wanted.cwd.as_deref().unwrap_or("/"));
+    let program = wanted
+        .argv
+        .first()
+        .and_then(|name| program(name, &search_path(component), cwd, Some(account)).ok());
+    let arguments = wanted.argv.iter().skip(1).map(|word| cwd.join(word));
+    let mut files = [cwd.to_owned()].into_iter().chain(program).chain(arguments);
+    let closed = files
+        .find_map(|file| closed_part(account, &file))
+        .map(|part| account.refusal(&part));
+    [format!(
+        "it runs as user {}; --user names another one",
+        account.name
+    )]
+    .into_iter()
+    .chain(closed)
+    .collect()
 }
 
 /// Sets the variables that tell the program where its settings files are.
@@ -236,8 +327,13 @@ pub(super) async fn run(mut command: Command, limit: Duration) -> Result<(), Str
     }
 }
 
-/// Finds the file to execute, as a shell would.
-fn program(name: &str, path: &OsString, cwd: &Path) -> Result<PathBuf, RuntimeError> {
+/// Finds the file to execute, as a shell of its user would.
+fn program(
+    name: &str,
+    path: &OsString,
+    cwd: &Path,
+    user: Option<&Account>,
+) -> Result<PathBuf, RuntimeError> {
     let executable = |file: &Path| {
         file.is_file() && rustix::fs::access(file, rustix::fs::Access::EXEC_OK).is_ok()
     };
@@ -256,9 +352,14 @@ fn program(name: &str, path: &OsString, cwd: &Path) -> Result<PathBuf, RuntimeEr
             ))),
         };
     }
+    let mut files =
+        Vec::from_iter(std::env::split_paths(path).map(|directory| directory.join(name)));
+    if let Some(user) = user {
+        // The PATH of root may begin with folders in /root.
+        files.sort_by_cached_key(|file| !file.is_file() || closed_part(user, file).is_some());
+    }
     let mut refused = None;
-    for directory in std::env::split_paths(path) {
-        let file = directory.join(name);
+    for file in files {
         if executable(&file) {
             return Ok(file);
         }
@@ -317,7 +418,7 @@ mod tests {
     #[test]
     fn a_program_in_the_folder_of_its_application_is_named() {
         let dir = tempfile::tempdir().expect("a folder");
-        let refused = || program("flask", &"/nowhere".into(), dir.path());
+        let refused = || program("flask", &"/nowhere".into(), dir.path(), None);
         let reason = refused().expect_err("not found").reason;
         assert!(reason.ends_with("is not in PATH (/nowhere)"), "{reason}");
         let folder = dir.path().join(".venv/bin");

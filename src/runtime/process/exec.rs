@@ -8,9 +8,9 @@ use std::process::Stdio;
 use std::sync::Arc;
 
 use super::{Inner, command, file_limit, tree};
+use crate::runtime::InstanceSpec;
 use crate::runtime::disk::on_disk;
 use crate::runtime::exec::{Pipes, arguments};
-use crate::runtime::{InstanceSpec, supervisor};
 use crate::session::Exec;
 
 pub(super) async fn start(
@@ -19,9 +19,8 @@ pub(super) async fn start(
     address: SocketAddr,
     exec: &Exec,
 ) -> Result<Pipes, String> {
-    let program = supervisor::of_this_machine().display().to_string();
-    let (inner, spec, argv) = (Arc::clone(inner), spec.clone(), arguments(&program, exec));
-    let spawned = on_disk(move || spawn(&inner, &spec, address, argv)).await;
+    let (inner, spec, exec) = (Arc::clone(inner), spec.clone(), exec.clone());
+    let spawned = on_disk(move || spawn(&inner, &spec, address, &exec)).await;
     let ours = spawned.ok_or("the start panicked")??;
     let ours = ours
         .set_nonblocking(true)
@@ -38,10 +37,12 @@ fn spawn(
     inner: &Inner,
     spec: &InstanceSpec,
     address: SocketAddr,
-    argv: Vec<String>,
+    exec: &Exec,
 ) -> Result<UnixStream, String> {
     let running = inner.get(&spec.id).ok_or("its process is gone")?;
-    let mut command = inner.beside(spec, address, argv)?;
+    let mut command = inner.beside(spec, address, |login| {
+        arguments(&command::supervisor_for(login).display().to_string(), exec)
+    })?;
     let pair = UnixStream::pair().and_then(|(ours, one)| Ok((ours, one.try_clone()?, one)));
     let (ours, output, input) = pair.map_err(|error| error.to_string())?;
     let newest = u64::try_from(output.as_raw_fd()).unwrap_or(u64::MAX);

@@ -1,22 +1,25 @@
 //! The directory `data_dir/instances/<id>/` of each instance, by which a daemon that was killed
 //! finds it again. It has `record` (written here), `log/` with the output, `position` up to which
-//! the output was read, and `scratch/` as a working directory.
+//! the output was read, and `scratch/` as a working directory. A program of another user cannot enter it, so `own` leads to a
+//! folder of that user for all that the program writes.
 //!
 //! Nothing is synced to disk: a record is only useful while its process runs, and a machine that
 //! loses its page cache has lost the process too. A directory without a record is left from an
 //! interrupted start.
 
 use std::fs;
-use std::io::{self, Write as _};
+use std::io::{self, Read as _, Write as _};
 use std::net::SocketAddr;
-use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _, chown, symlink};
 use std::path::{Path, PathBuf};
 
+use rustix::fs::{Mode, OFlags};
 use serde::{Deserialize, Serialize};
 
-use super::tree;
+use super::{account, tree};
 use crate::id::InstanceId;
 use crate::runtime::Owner;
+use crate::supervisor::user::Account;
 
 /// Identifies the process of an instance.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -59,17 +62,29 @@ impl InstanceDir {
         Self(instances.join(id.as_str()))
     }
 
-    /// Creates the directory for the daemon's user alone.
-    pub(super) fn create(&self, scratch: bool) -> io::Result<()> {
+    /// Creates the directory for the daemon's user alone, and that for the `user` of the program.
+    pub(super) fn create(&self, scratch: bool, user: Option<&Account>) -> io::Result<()> {
         let mut builder = fs::DirBuilder::new();
         builder.mode(0o700);
         builder.create(&self.0)?;
         builder.create(self.log())?;
-        if scratch {
-            builder.create(self.scratch())
-        } else {
-            Ok(())
+        if user.is_some() {
+            let own = account::instances()?.join(self.0.file_name().unwrap_or_default());
+            symlink(&own, self.0.join("own"))?;
+            builder.create(own)?;
         }
+        // The inner one first: afterwards its user may put a link there.
+        let folders = scratch.then(|| self.scratch()).into_iter();
+        for folder in folders.chain(user.map(|_| self.own())) {
+            builder.recursive(true).create(&folder)?;
+            user.map_or(Ok(()), |user| chown(folder, Some(user.uid), Some(user.gid)))?;
+        }
+        Ok(())
+    }
+
+    /// The folder in which the program writes.
+    fn own(&self) -> PathBuf {
+        fs::read_link(self.0.join("own")).unwrap_or_else(|_| self.0.clone())
     }
 
     pub(super) fn log(&self) -> PathBuf {
@@ -77,22 +92,25 @@ impl InstanceDir {
     }
 
     pub(super) fn scratch(&self) -> PathBuf {
-        self.0.join("scratch")
+        self.own().join("scratch")
     }
 
     /// The file that a program may use to see whether it runs already.
     pub(super) fn pid_file(&self) -> PathBuf {
-        self.0.join("program.pid")
+        self.own().join("program.pid")
     }
 
     /// The file to which the supervisor writes the exit code of a job.
     pub(super) fn exit_file(&self) -> PathBuf {
-        self.0.join("exit")
+        self.own().join("exit")
     }
 
     /// The exit code of a job that has ended. A daemon that did not start it learns it only here.
     pub(super) fn exit_code(&self) -> Option<i32> {
-        let text = fs::read_to_string(self.exit_file()).ok()?;
+        // The program may have put anything there, also a pipe or a link.
+        let flags = OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+        let file = rustix::fs::open(self.exit_file(), flags, Mode::empty()).ok()?;
+        let text = io::read_to_string(fs::File::from(file).take(16)).ok()?;
         text.trim().parse().ok()
     }
 
@@ -123,10 +141,12 @@ impl InstanceDir {
 
     /// Removes the directory. It is not an error if it is missing.
     pub(super) fn remove(&self) -> io::Result<()> {
-        match fs::remove_dir_all(&self.0) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-            _ => Ok(()),
-        }
+        [&self.own(), &self.0]
+            .into_iter()
+            .try_for_each(|folder| match fs::remove_dir_all(folder) {
+                Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+                _ => Ok(()),
+            })
     }
 }
 

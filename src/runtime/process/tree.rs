@@ -79,7 +79,7 @@ fn proportional_memory(pid: i32) -> Option<u64> {
 }
 
 /// A process, its children, their children and so on.
-pub(super) fn with_descendants(pid: i32) -> Vec<i32> {
+pub(in crate::runtime) fn with_descendants(pid: i32) -> Vec<i32> {
     let mut found = vec![pid];
     let mut next = 0;
     while let Some(pid) = found.get(next).copied() {
@@ -122,7 +122,7 @@ pub(super) fn boot_id() -> String {
 
 /// The instance and owner that the environment of a process names. `None` if the variables are
 /// missing or we may not read them.
-pub(super) fn instance_env(pid: i32) -> Option<(InstanceId, Owner)> {
+pub(in crate::runtime) fn instance_env(pid: i32) -> Option<(InstanceId, Owner)> {
     let environ = fs::read(format!("/proc/{pid}/environ")).ok()?;
     let get = |name: &[u8]| {
         let value = environ

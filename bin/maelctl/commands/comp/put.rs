@@ -296,7 +296,8 @@ struct Container {
     /// Volume or path to mount; added to those that it has
     #[arg(long = "volume", short, value_name = "SRC:DST[:ro]")]
     volumes: Vec<String>,
-    /// User in the container, by name or number
+    /// Its user, by name or number. For a program also `own`, a user for it alone [default: that of the image; for
+    /// a program the owner of --cwd, or else `own`]
     #[arg(long, value_name = "USER[:GROUP]")]
     user: Option<String>,
     /// Host name of the container
@@ -308,6 +309,9 @@ struct Container {
     /// Give it all capabilities and all devices of its node
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     privileged: Option<String>,
+    /// Let it mount Docker's socket or the data directory of its node, and so control the whole cluster
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    host_access: Option<String>,
     /// Linux capability that it gets, such as NET_ADMIN
     #[arg(long, value_name = "NAME")]
     cap_add: Vec<String>,
@@ -586,7 +590,7 @@ mod tests {
                     --stop-signal SIGINT --stop-grace 3s --entrypoint /bin/x --init --pull always \
                     --volume /a:/b:ro --network n --log-driver local --log-opt max-size=1m --label a=b --constraint zone=a \
                     --uses db,cache=redis --expose 9090 --protocol http --health-command true --cwd /app --port-variable false \
-                    --global=false --user 1000 --hostname h --read-only --privileged --cap-add NET_ADMIN --cap-drop ALL \
+                    --global=false --user 1000 --hostname h --read-only --privileged --host-access --cap-add NET_ADMIN --cap-drop ALL \
                     --security-opt no-new-privileges --ulimit nofile=10:20 --sysctl a.b=1 --shm-size 1MiB --pids-limit 9 \
                     --add-host a:192.0.2.1 --device /dev/fuse";
         let args = Line::try_parse_from(line.split_whitespace())

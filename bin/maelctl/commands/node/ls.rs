@@ -65,6 +65,7 @@ pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
         .wide("RESERVED", |node| {
             optional(node.memory.map(|memory| bytes(memory.reserved)))
         })
+        .wide("LABELS", super::label::all)
         .wide("HTTP", |node| &node.address)
         .wide("ID", |node| &node.id)
         .column("VERSION", |node| &node.version)

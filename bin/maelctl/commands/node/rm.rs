@@ -9,8 +9,9 @@ use crate::exit::Failure;
 #[derive(Debug, clap::Args)]
 #[command(
     before_help = "Examples:\n  maelctl node rm node2\n",
-    after_help = "The node must be in state `down` or `left`. Its ID cannot join again. To use the \
-                  machine again, start maelstromd with an empty data directory: components whose \
+    after_help = "The node must be in state `down` or `left`. Its ID cannot join again, and earlier join \
+                  tokens end. If others may have its disk, also run `maelctl cluster rotate`. To use the \
+                  machine again, join with an empty data directory and a new token: components whose \
                   volumes are still there return to it. Until then they start nowhere, so that \
                   none runs without its data."
 )]

@@ -28,6 +28,7 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
             format!("{} for {}", node.state, age(node.since_ms)),
         )
         .field("mode", node.mode)
+        .field("labels", super::label::all(&node))
         .field("peer address", &node.peer);
     if !node.answered {
         let note = "the node did not answer, so the other values are unknown";
@@ -36,6 +37,7 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
     }
     details
         .field("http address", &node.address)
+        .field("api address", node.api.as_deref().unwrap_or_default())
         .field("version", &node.version)
         .field("age", age(node.age_ms))
         .field(

@@ -12,7 +12,7 @@ use crate::config::Acme;
 use crate::daemon::api::ApiContext;
 use crate::daemon::clock::Clock;
 use crate::daemon::registry::edit::EditError;
-use crate::daemon::registry::rows::certificates::save;
+use crate::daemon::registry::rows::certificates::{is_exposed, save};
 use crate::daemon::registry::rows::tls_keys::{TicketKeys, TlsKey as _};
 use crate::time::Backoff;
 
@@ -63,7 +63,13 @@ async fn turn(
     change_tickets(context).await?;
     let next = {
         let records = &context.catalog.read().certificates.0;
-        let next = certificates::next(wanted, records, Clock::wall());
+        let (key, now) = (&context.catalog.cluster_key, Clock::wall());
+        let next = certificates::next(wanted, records, now).or_else(|| {
+            let mut used = records.iter().filter(|(name, _)| wanted.contains(*name));
+            let (name, _) =
+                used.find(|(name, one)| is_exposed(key, name, one) && one.may_replace(now))?;
+            Some((name.clone(), Step::Order))
+        });
         next.map(|(name, step)| (records.get(&name).cloned(), name, step))
     };
     let (Some((before, name, step)), Some(authority)) = (next, authority) else {

@@ -102,8 +102,9 @@ impl ApiContext {
             before.value.unmask(&mut doc);
         }
         let (doc, unpinned) = pin(&self.runtime, &self.catalog, name, doc).await;
-        let component = Component::parse(name, &doc)
+        let mut component = Component::parse(name, &doc)
             .map_err(|invalid| ApiError::fields(&format!("component {name}"), invalid))?;
+        self.complete(&mut component)?;
         if spec.runs && component.kind != Kind::Job {
             return Err(ApiError::invalid(format!(
                 "runs: component {name} is no job"

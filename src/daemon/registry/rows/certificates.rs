@@ -3,15 +3,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use base64::Engine as _;
-use base64::prelude::BASE64_STANDARD;
-
-use super::{Definitions, Rows, json_row, row, values};
+use super::{Definitions, Rows, json_row, values};
 use crate::certificates::{self, Certificate, Record};
 use crate::crdt::{Kind, Register};
 use crate::daemon::registry::audit::{AuditEntry, verb};
 use crate::daemon::registry::edit::{Edit, EditError, Edited, not_found};
-use crate::daemon::registry::secrets::ClusterKey;
+use crate::daemon::registry::secrets::{ClusterKey, row_of};
 use crate::model::event_kind::EventKind;
 use crate::timeline::Subject;
 
@@ -44,18 +41,23 @@ impl Definitions {
 /// Encrypts a key or an order for the record of a name.
 pub(crate) fn seal(key: &ClusterKey, name: &str, secret: &[u8]) -> Result<String, String> {
     let place = CertificateRows::key(&name.to_owned()).map_err(|error| error.to_string())?;
-    let sealed = key
-        .encrypt(&place, secret)
-        .map_err(|error| format!("its key {error}"))?;
-    Ok(BASE64_STANDARD.encode(sealed.bytes))
+    key.seal(&place, secret)
+        .map_err(|error| format!("its key {error}"))
 }
 
 /// The reverse of [`seal`].
 pub(crate) fn unseal(key: &ClusterKey, name: &str, sealed: &str) -> Result<Vec<u8>, String> {
     let place = CertificateRows::key(&name.to_owned()).map_err(|error| error.to_string())?;
-    let sealed = row(BASE64_STANDARD.decode(sealed).unwrap_or_default());
-    key.decrypt(&place, &sealed)
+    key.decrypt(&place, &row_of(sealed))
         .map_err(|error| format!("its key {error}"))
+}
+
+/// Whether whoever had an earlier secret of the cluster may have the key of the certificate.
+pub(crate) fn is_exposed(key: &ClusterKey, name: &String, record: &Record) -> bool {
+    let both = CertificateRows::key(name)
+        .ok()
+        .zip(record.certificate.as_ref());
+    both.is_some_and(|(place, certificate)| key.is_exposed(&place, &row_of(&certificate.key)))
 }
 
 /// Stores the certificate of a user.

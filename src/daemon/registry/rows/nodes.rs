@@ -12,6 +12,7 @@ use crate::daemon::registry::edit::{Edit, EditError, Edited};
 use crate::id::{ComponentName, NodeId};
 use crate::model::event_kind::EventKind;
 use crate::model::node_mode::NodeMode;
+use crate::time::Wall;
 use crate::timeline::Subject;
 
 /// What operators have set for the nodes that are not active.
@@ -22,6 +23,9 @@ pub(crate) struct NodeRow {
     /// The node was removed for good.
     #[serde(default)]
     removed: bool,
+    /// When that was. Join tokens of before have ended.
+    #[serde(default)]
+    removed_at: Wall,
     #[serde(default)]
     pub(crate) mode: NodeMode,
     /// While the node is drained, it keeps what no other node can run.
@@ -41,12 +45,16 @@ impl Rows for NodeRows {
     fn read(_: &NodeId, register: &Register) -> Option<NodeRow> {
         // A row that cannot be read is of a later release. It counts as the default.
         let parse = |row: &Row| serde_json::from_slice::<NodeRow>(&row.bytes).unwrap_or_default();
-        let mut rows = register
+        let rows = register
             .siblings()
             .iter()
             .filter_map(|one| one.row.as_ref());
         Some(NodeRow {
-            removed: rows.any(|row| parse(row).removed),
+            removed: rows.clone().any(|row| parse(row).removed),
+            removed_at: rows
+                .map(|row| parse(row).removed_at)
+                .max()
+                .unwrap_or_default(),
             ..register.winner().map(parse).unwrap_or_default()
         })
     }
@@ -72,6 +80,15 @@ impl NodeRows {
         removed.map(|(node, _)| *node).collect()
     }
 
+    /// When a node was last removed.
+    pub(crate) fn last_removal(&self) -> Wall {
+        self.0
+            .values()
+            .map(|row| row.removed_at)
+            .max()
+            .unwrap_or_default()
+    }
+
     /// The modes of all nodes that are not active.
     pub(crate) fn modes(&self) -> NodeModes {
         let all = self.0.iter().map(|(node, row)| (*node, *row));
@@ -82,10 +99,10 @@ impl NodeRows {
 
 /// Removes a node for good, as `maelctl node rm` does. `name` is for the event log.
 pub(crate) fn remove(node: NodeId, name: String) -> Edit {
-    Edit::new(move |_, _| {
-        let text = "it cannot join again with its ID";
+    Edit::new(move |_, now| {
+        let text = "it cannot join again with its ID, and all earlier join tokens have ended";
         let entry = AuditEntry::new(EventKind::Removed, Subject::Node(name), None, text);
-        Ok(Edited::of([NodeRows::write(&node, Some(removed_row()))?]).logged(entry))
+        Ok(Edited::of([NodeRows::write(&node, Some(removed_row(now)))?]).logged(entry))
     })
 }
 
@@ -115,9 +132,10 @@ pub(crate) fn set_mode(node: NodeId, name: String, mode: NodeMode, keeps_bound: 
     })
 }
 
-fn removed_row() -> Row {
+fn removed_row(now: Wall) -> Row {
     json_row(&NodeRow {
         removed: true,
+        removed_at: now,
         ..NodeRow::default()
     })
 }
@@ -127,6 +145,7 @@ fn mode_row(mode: NodeMode, keeps_bound: bool) -> Option<Row> {
     (mode != NodeMode::Active).then(|| {
         json_row(&NodeRow {
             removed: false,
+            removed_at: Wall(0),
             mode,
             keeps_bound: keeps_bound && mode == NodeMode::Draining,
         })
@@ -199,7 +218,13 @@ mod tests {
         let mut registry = registry();
         let name = NodeId(7).to_string();
         registry
-            .put(Kind::NODE, &name, removed_row(), Expect::Any, Wall(1))
+            .put(
+                Kind::NODE,
+                &name,
+                removed_row(Wall(1)),
+                Expect::Any,
+                Wall(1),
+            )
             .expect("written");
         let later = Dot {
             at: Hlc(u64::from(u32::MAX)),

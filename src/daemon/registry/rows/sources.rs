@@ -7,7 +7,7 @@ use std::sync::Arc;
 use super::{Definitions, Entry, Rows, entry, json_row, runs};
 use crate::crdt::{Expect, Kind, Register, Write};
 use crate::daemon::listeners::TCP_SOURCES_MAX;
-use crate::daemon::registry::audit::{AuditEntry, verb};
+use crate::daemon::registry::audit::{AuditEntry, changed_fields, verb};
 use crate::daemon::registry::edit::{Edit, EditError, Edited, not_found};
 use crate::daemon::registry::workers;
 use crate::id::{ComponentName, SourceName};
@@ -126,13 +126,26 @@ impl SourceRows {
 /// Creates or replaces an event source.
 pub(crate) fn put(source: Source, expect: Expect) -> Edit {
     Edit::new(move |definitions, now| {
-        let created = !definitions.sources.contains_key(&source.name);
+        let before = definitions.sources.get(&source.name);
+        let created = before.is_none();
+        let fields = before.map(|before| changed_fields(&flat(&before.value), &flat(&source)));
+        let text = format!("{}{}", verb(created), fields.unwrap_or_default());
         let edited = replaced(definitions, &source, expect, now)?;
         Ok(Edited {
             created,
-            ..edited.logged(audit(EventKind::Put, &source, verb(created)))
+            ..edited.logged(audit(EventKind::Put, &source, &text))
         })
     })
+}
+
+/// The document of a source, with fields such as `http.host` in place of its section.
+fn flat(source: &Source) -> serde_json::Value {
+    let (mut doc, kind) = (source.to_doc(), source.trigger.name());
+    let section = doc[kind].take();
+    for (field, value) in section.as_object().into_iter().flatten() {
+        doc[format!("{kind}.{field}")] = value.clone();
+    }
+    doc
 }
 
 /// Switches an event source on or off.

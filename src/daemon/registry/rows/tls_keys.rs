@@ -33,10 +33,13 @@ impl Rows for TlsKeyRows {
 pub(crate) trait TlsKey: Serialize + DeserializeOwned {
     const NAME: &'static str;
 
-    /// `None` if there is none that this node can read.
+    /// `None` if there is none that this node can read, or it is of before a rotation and must be replaced.
     fn load(catalog: &Catalog) -> Option<Self> {
         let row = catalog.read().tls_keys.0.get(Self::NAME)?.clone();
         let place = TlsKeyRows::key(&Self::NAME.to_owned()).ok()?;
+        if catalog.cluster_key.is_exposed(&place, &row) {
+            return None;
+        }
         serde_json::from_slice(&catalog.cluster_key.decrypt(&place, &row).ok()?).ok()
     }
 

@@ -2,7 +2,7 @@
 
 use super::ComponentRows;
 use crate::crdt::{Expect, Write};
-use crate::daemon::registry::audit::{AuditEntry, verb};
+use crate::daemon::registry::audit::{AuditEntry, changed_fields, verb};
 use crate::daemon::registry::edit::{Edit, EditError, Edited};
 use crate::daemon::registry::rows::{
     Definitions, OrderRows, RevisionRows, Rows as _, SettingRows, homes, json_row, orders,
@@ -50,7 +50,7 @@ impl From<Put> for Edit {
             let before = definitions.component(name).map(|entry| &*entry.value);
             let warnings = before.and_then(|before| component.left_data(before));
             let created = before.is_none();
-            let fields = before.map(|before| changed_fields(before, &component));
+            let fields = before.map(|before| changed_fields(&before.to_doc(), &component.to_doc()));
             let text = format!("{}{}", verb(created), fields.unwrap_or_default());
             let entry = AuditEntry::put(definitions, name, text);
             Ok(Edited {
@@ -60,20 +60,6 @@ impl From<Put> for Edit {
             })
         })
     }
-}
-
-/// The names of the fields that differ, for the event log: ` env, image`. Values may be secret.
-fn changed_fields(before: &Component, after: &Component) -> String {
-    let (before, after) = (before.to_doc(), after.to_doc());
-    let all = [&before, &after]
-        .into_iter()
-        .filter_map(|doc| doc.as_object())
-        .flatten();
-    let changed = all
-        .map(|(field, _)| field)
-        .filter(|field| before[field] != after[field]);
-    let names = std::collections::BTreeSet::from_iter(changed.map(|field| format!(" {field}")));
-    Vec::from_iter(names).join(",")
 }
 
 /// Restores an earlier definition: that of a revision, or the last one that did not fail.

@@ -1,0 +1,79 @@
+//! `maelctl cluster`: the secret that all nodes share.
+
+use std::time::Duration;
+
+use clap::Subcommand;
+use maelstrom::admin::api::{RotationSpec, RotationView};
+
+use crate::cli;
+use crate::context::Context;
+use crate::exit::Failure;
+
+/// How long, and in how many steps, the command waits for nodes that are there.
+const PAUSE: Duration = Duration::from_millis(250);
+const PAUSES: u32 = 16;
+
+const ROTATE_AFTER: &str = "\
+    No request fails and no instance restarts. Join tokens and copies of data directories of before then let nobody in, \
+    and certificates are ordered anew. Tokens of the admin API stay. Remove a machine that was lost first \
+    (maelctl node rm): as long as the old secret is valid, whoever has it can get the new one.";
+
+#[derive(Debug, Subcommand)]
+#[command(
+    before_help = "Examples:\n  maelctl cluster rotate\n  maelctl cluster rotation\n",
+    disable_help_subcommand = true
+)]
+pub(crate) enum Cluster {
+    /// Replace the secret of the cluster while everything runs
+    #[command(before_help = "Examples:\n  maelctl cluster rotate\n  maelctl cluster rotate --grace 10m\n", after_help = ROTATE_AFTER)]
+    Rotate {
+        /// How long the old secret waits for nodes that are away; later they need `maelstromd join` [default: 24h]
+        #[arg(long, value_name = "DURATION", env = "MAEL_ROTATION_GRACE", value_parser = cli::duration)]
+        grace: Option<Duration>,
+    },
+    /// Show how far the last rotation is, and which secrets are still of before it
+    #[command(before_help = "Examples:\n  maelctl cluster rotation\n")]
+    Rotation,
+}
+
+pub(crate) async fn run(command: Cluster, context: &Context) -> Result<(), Failure> {
+    let view = match command {
+        Cluster::Rotation => context.client.rotation().await?,
+        Cluster::Rotate { grace } => {
+            let grace_ms = grace.map(|grace| u64::try_from(grace.as_millis()).unwrap_or(u64::MAX));
+            let mut view = context.client.rotate(&RotationSpec { grace_ms }).await?;
+            for _ in 0..PAUSES {
+                if view.deadline.is_some() {
+                    tokio::time::sleep(PAUSE).await;
+                    view = context.client.rotation().await?;
+                }
+            }
+            view
+        }
+    };
+    context.show(&view, view.number, describe(&view, context))
+}
+
+fn describe(view: &RotationView, context: &Context) -> String {
+    let (number, away) = (view.number, view.waiting_for.join(", "));
+    let mut text = match &view.deadline {
+        None if number == 0 => "the secret of the cluster was never rotated".to_owned(),
+        None if away.is_empty() => {
+            format!("secret {number} is in use, and all earlier ones have ended")
+        }
+        None => format!(
+            "secret {number} is in use, and all earlier ones have ended\nnot reached: {away}; a node that has missed \
+             the rotation needs `maelstromd join`"
+        ),
+        Some(deadline) => format!(
+            "secret {number} is in use; the earlier one is still valid, for {} at most\nwaiting for: {away}; \
+             `maelctl node rm` ends the wait for a node that is lost",
+            context.until(deadline)
+        ),
+    };
+    if !view.exposed.is_empty() {
+        text.push_str("\n\nWhoever has copied a data directory before knows these. Change them, and put the new values:");
+        text.extend(view.exposed.iter().map(|one| format!("\n  {one}")));
+    }
+    text
+}

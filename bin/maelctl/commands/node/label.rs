@@ -1,0 +1,84 @@
+//! `maelctl node label` and `maelctl node rename`.
+
+use maelstrom::admin::api::{NodeChange, NodeView};
+
+use crate::cli;
+use crate::context::Context;
+use crate::exit::Failure;
+
+#[derive(Debug, clap::Args)]
+#[command(
+    before_help = "Examples:\n  maelctl node label node2 zone=a disk=ssd\n  maelctl node label node2 disk-\n",
+    after_help = "Components ask for labels with --constraint. What is set here takes precedence over the settings of the node."
+)]
+pub(crate) struct Label {
+    /// Name or ID of the node
+    #[arg(value_parser = cli::name)]
+    name: String,
+    /// KEY=VALUE sets a label, and KEY- removes one
+    #[arg(required = true, value_name = "KEY=VALUE", value_parser = label)]
+    labels: Vec<(String, Option<String>)>,
+}
+
+#[derive(Debug, clap::Args)]
+#[command(
+    before_help = "Examples:\n  maelctl node rename ip-10-0-0-5 db1\n",
+    after_help = "Components that are bound to the node stay there. Its logs and events have the new name after its next reload."
+)]
+pub(crate) struct Rename {
+    /// Name or ID of the node
+    #[arg(value_parser = cli::name)]
+    name: String,
+    /// Its new name
+    #[arg(value_parser = cli::name)]
+    new: String,
+}
+
+fn label(text: &str) -> Result<(String, Option<String>), &'static str> {
+    let set = text
+        .split_once('=')
+        .map(|(key, value)| (key.to_owned(), Some(value.to_owned())));
+    set.or_else(|| Some((text.strip_suffix('-')?.to_owned(), None)))
+        .ok_or("must be KEY=VALUE, or KEY- to remove it")
+}
+
+/// The labels of a node in one word.
+pub(super) fn all(node: &NodeView) -> String {
+    Vec::from_iter(
+        node.labels
+            .iter()
+            .map(|(key, value)| format!("{key}={value}")),
+    )
+    .join(",")
+}
+
+pub(crate) async fn run(Label { name, labels }: Label, context: &Context) -> Result<(), Failure> {
+    let change = NodeChange {
+        name: None,
+        labels: labels.into_iter().collect(),
+    };
+    let node = context.client.change_node(&name, &change).await?;
+    let labels = if node.labels.is_empty() {
+        "no labels".to_owned()
+    } else {
+        all(&node)
+    };
+    context.show(
+        &node,
+        &node.name,
+        format!("node {} has {labels}", node.name),
+    )
+}
+
+pub(crate) async fn rename(Rename { name, new }: Rename, context: &Context) -> Result<(), Failure> {
+    let change = NodeChange {
+        name: Some(new),
+        ..NodeChange::default()
+    };
+    let node = context.client.change_node(&name, &change).await?;
+    context.show(
+        &node,
+        &node.name,
+        format!("node {name} is now {}", node.name),
+    )
+}

@@ -1,0 +1,126 @@
+//! `maelctl token`: the tokens with which people and CI use the admin API from other machines.
+
+use std::time::Duration;
+
+use clap::Subcommand;
+use maelstrom::admin::api::{ApiToken, Role, TokenSpec};
+
+use crate::cli;
+use crate::context::Context;
+use crate::exit::Failure;
+
+const CREATE_EXAMPLES: &str = "\
+Examples:
+  maelctl token create ci --role deploy --only 'shop*' --for 90d
+  MAEL_TOKEN=... maelctl comp set shop --image shop:8 --wait      in CI, with nothing else
+  maelctl token create ann --role admin --for 365d
+";
+
+const CREATE_AFTER: &str = "\
+    The token is printed once. It has the addresses of the nodes that serve the API to the network \
+    (maelstromd serve --api).";
+
+#[derive(Debug, Subcommand)]
+#[command(
+    before_help = "Examples:\n  maelctl token create ci --role deploy --only 'shop*'\n  maelctl token revoke ci\n",
+    disable_help_subcommand = true
+)]
+pub(crate) enum Token {
+    /// Create a token and print it
+    #[command(before_help = CREATE_EXAMPLES, after_help = CREATE_AFTER)]
+    Create {
+        /// Who uses it; the events show this name
+        #[arg(value_parser = cli::name)]
+        name: String,
+        /// `view` reads, but no secrets. `deploy` also changes and runs components that have no power over their
+        /// nodes. `admin` may do everything
+        #[arg(long, value_parser = role)]
+        role: Role,
+        /// Only components, volumes and projects with these names; a * at the end stands for any rest
+        #[arg(long, value_name = "PATTERN", value_delimiter = ',')]
+        only: Vec<String>,
+        /// How long it is valid
+        #[arg(long = "for", value_name = "DURATION", default_value = "90d", value_parser = cli::duration)]
+        life: Duration,
+        /// Where its holder reaches a node, if that is another address than the node knows
+        #[arg(long = "address", value_name = "HOST:PORT", value_delimiter = ',')]
+        addresses: Vec<String>,
+    },
+    /// List tokens
+    #[command(alias = "list", before_help = "Examples:\n  maelctl token ls\n")]
+    Ls,
+    /// End tokens, and their open connections
+    #[command(alias = "rm", before_help = "Examples:\n  maelctl token revoke ann\n")]
+    Revoke {
+        /// Names of the tokens
+        #[arg(required = true, value_name = "NAME", value_parser = cli::name)]
+        names: Vec<String>,
+    },
+}
+
+fn role(text: &str) -> Result<Role, &'static str> {
+    serde_json::from_value(text.into()).map_err(|_| "must be view, deploy or admin")
+}
+
+pub(crate) async fn run(command: Token, context: &Context) -> Result<(), Failure> {
+    match command {
+        Token::Create {
+            name,
+            role,
+            only,
+            life,
+            addresses,
+        } => {
+            let valid_ms = u64::try_from(life.as_millis()).unwrap_or(u64::MAX);
+            let view = context
+                .client
+                .create_token(
+                    &name,
+                    &TokenSpec {
+                        role,
+                        only,
+                        valid_ms,
+                        addresses,
+                    },
+                )
+                .await?;
+            let token = view.token.clone().unwrap_or_default();
+            if token.parse::<ApiToken>()?.addresses.is_empty() {
+                context.say(
+                    "warning: the token has no address, because no node serves the API to the network; start one with \
+                     --api '[::]:8374' and create the token again, or use it with --node",
+                );
+            }
+            context.say(&format!(
+                "token {name} is valid until {}, and is shown only now; use it as MAEL_TOKEN",
+                view.expires_at
+            ));
+            context.show(&view, &name, token)
+        }
+        Token::Ls => {
+            let list = context.client.tokens().await?;
+            let table = context
+                .table(&list.items, |one| &one.name)
+                .column("NAME", |one| &one.name)
+                .column("ROLE", |one| one.role)
+                .column("ONLY", |one| one.only.join(","))
+                .column("EXPIRES", |one| {
+                    if one.expired {
+                        "expired".to_owned()
+                    } else {
+                        context.until(&one.expires_at)
+                    }
+                })
+                .column("AGE", |one| context.ago(&one.created_at))
+                .column("CREATED BY", |one| &one.created_by);
+            context.list(&list, &table, "no tokens")
+        }
+        Token::Revoke { names } => {
+            let revoke = async |name: &String| {
+                let view = context.client.revoke_token(name).await?;
+                context.show(&view, name, format!("token {name} revoked"))
+            };
+            context.each(&names, revoke).await
+        }
+    }
+}

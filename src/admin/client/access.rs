@@ -1,0 +1,66 @@
+//! The requests about tokens, the secret of the cluster, and the labels of nodes.
+
+use http::Method;
+use serde_json::json;
+
+use super::{Client, ClientError};
+use crate::admin::api::{
+    Expect, List, NodeChange, NodeView, RotationSpec, RotationView, TokenSpec, TokenView,
+};
+
+/// A method for each request. All of them fail with a [`ClientError`].
+impl Client {
+    pub async fn tokens(&self) -> Result<List<TokenView>, ClientError> {
+        self.get(&["tokens"], &()).await
+    }
+
+    pub async fn create_token(
+        &self,
+        name: &str,
+        spec: &TokenSpec,
+    ) -> Result<TokenView, ClientError> {
+        self.edit(
+            Method::POST,
+            &["tokens", name],
+            &(),
+            json!(spec).to_string(),
+            &Expect::Any,
+        )
+        .await
+    }
+
+    pub async fn revoke_token(&self, name: &str) -> Result<TokenView, ClientError> {
+        self.edit(Method::DELETE, &["tokens", name], &(), "", &Expect::Any)
+            .await
+    }
+
+    pub async fn rotation(&self) -> Result<RotationView, ClientError> {
+        self.get(&["rotation"], &()).await
+    }
+
+    pub async fn rotate(&self, spec: &RotationSpec) -> Result<RotationView, ClientError> {
+        self.edit(
+            Method::POST,
+            &["rotation"],
+            &(),
+            json!(spec).to_string(),
+            &Expect::Any,
+        )
+        .await
+    }
+
+    pub async fn change_node(
+        &self,
+        name: &str,
+        change: &NodeChange,
+    ) -> Result<NodeView, ClientError> {
+        self.edit(
+            Method::PATCH,
+            &["nodes", name],
+            &(),
+            json!(change).to_string(),
+            &Expect::Any,
+        )
+        .await
+    }
+}

@@ -1,0 +1,205 @@
+//! Who has sent a request to the admin API, and whether that caller may use its endpoint. Each node decides alone.
+//!
+//! [`endpoints`] has the role that each endpoint needs. [`definitions`] says what a definition may contain.
+
+mod definitions;
+mod endpoints;
+mod tls;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::extract::{Request, State};
+use axum::middleware::Next;
+use axum::response::Response;
+use http::HeaderMap;
+use http::header::AUTHORIZATION;
+use ring::digest::{SHA256, digest};
+
+use super::{ApiContext, Context};
+use crate::admin::api::{ApiError, ApiToken, Code, Role};
+use crate::admin::server::{Origin, Remote};
+use crate::daemon::clock::Clock;
+use crate::daemon::cluster::event_log::AUTHOR;
+use crate::daemon::registry::rows::tokens::Grant;
+use crate::supervisor::peer;
+use crate::telemetry;
+
+pub(super) use tls::server_config;
+
+/// How often the token of an open connection is checked again.
+const RECHECK: Duration = Duration::from_secs(1);
+
+tokio::task_local! {
+    static CALLER: Caller;
+}
+
+/// What the sender of a request may do.
+#[derive(Debug, Clone)]
+pub(super) struct Caller {
+    /// The name of its token and what that allows. `None` for a user of this machine, who may do everything.
+    token: Option<(String, Arc<Grant>)>,
+}
+
+impl Caller {
+    /// The caller of the request that this task serves. A task that a handler spawns has none, and must not ask.
+    pub(super) fn current() -> Result<Self, ApiError> {
+        CALLER
+            .try_with(Clone::clone)
+            .map_err(|_| ApiError::new(Code::Internal, "the caller is unknown"))
+    }
+
+    fn role(&self) -> Role {
+        self.token
+            .as_ref()
+            .map_or(Role::Admin, |(_, grant)| grant.role)
+    }
+
+    fn patterns(&self) -> &[String] {
+        self.token.as_ref().map_or(&[], |(_, grant)| &grant.only)
+    }
+
+    /// Whether the name of a component, volume or project is one of its own.
+    pub(super) fn has(&self, name: &str) -> bool {
+        let matches = |pattern: &String| {
+            pattern
+                .strip_suffix('*')
+                .map_or(name == pattern, |start| name.starts_with(start))
+        };
+        self.patterns().is_empty() || self.patterns().iter().any(matches)
+    }
+
+    fn has_all(&self) -> bool {
+        self.has("")
+    }
+
+    /// `what` continues "may not".
+    fn refuse(&self, what: &str) -> ApiError {
+        let name = self.token.as_ref().map_or("", |(name, _)| name);
+        let only =
+            Some(format!(", only {}", self.patterns().join(","))).filter(|_| !self.has_all());
+        let message = format!(
+            "token {name} (role {}{}) may not {what}",
+            self.role(),
+            only.unwrap_or_default()
+        );
+        ApiError::new(Code::Unauthorized, message)
+    }
+
+    fn require(&self, kind: &str, name: &str) -> Result<(), ApiError> {
+        self.has(name)
+            .then_some(())
+            .ok_or_else(|| self.refuse(&format!("use {kind} {name}")))
+    }
+}
+
+pub(super) fn hash(secret: &[u8; 32]) -> Vec<u8> {
+    digest(&SHA256, secret).as_ref().to_vec()
+}
+
+/// Middleware that refuses what the caller may not do, and lets handlers and the event log know the caller.
+pub(super) async fn check(
+    State(context): Context,
+    request: Request,
+    next: Next,
+) -> Result<Response, ApiError> {
+    let remote = request.extensions().get::<Remote>().cloned();
+    let remote =
+        remote.ok_or_else(|| ApiError::new(Code::Internal, "the connection is unknown"))?;
+    let (caller, author) = context.identify(remote.origin, request.headers())?;
+    let action = context.authorize(&caller, request.method(), request.uri())?;
+    if let Some((name, grant)) = caller.token.clone() {
+        let (context, end) = (Arc::clone(&context), remote.end.clone());
+        let watch = async move {
+            while context.catalog.read().tokens.0.get(&name) == Some(&grant)
+                && Clock::wall() < grant.expires
+            {
+                tokio::time::sleep(RECHECK).await;
+            }
+            end.cancel();
+        };
+        telemetry::spawn("token", remote.end.run_until_cancelled_owned(watch));
+    }
+    let answer = async {
+        let response = next.run(request).await;
+        if let Some(action) = action.filter(|_| response.status().as_u16() < 300) {
+            action.log(&context.event_log);
+        }
+        response
+    };
+    Ok(CALLER.scope(caller, AUTHOR.scope(author, answer)).await)
+}
+
+impl ApiContext {
+    /// The caller, and its name in the event log.
+    fn identify(&self, origin: Origin, headers: &HeaderMap) -> Result<(Caller, String), ApiError> {
+        let refuse = |message: String| ApiError::new(Code::Unauthorized, message);
+        let get_one = "`maelctl token create` on a node makes one; put it into MAEL_TOKEN";
+        let user = match origin {
+            Origin::Socket(user) => user,
+            Origin::Tcp { peer, local } => peer::user_of(peer, local).ok(),
+            Origin::Tls(_) => None,
+        };
+        let from = match origin {
+            Origin::Tls(peer) => peer.ip().to_canonical().to_string(),
+            Origin::Socket(_) | Origin::Tcp { .. } => user_name(user),
+        };
+        let Some(header) = headers.get(AUTHORIZATION) else {
+            let is_ours =
+                user.is_some_and(|user| [0, rustix::process::geteuid().as_raw()].contains(&user));
+            return match origin {
+                Origin::Tls(_) => Err(refuse("this port needs a token".to_owned()).hint(get_one)),
+                Origin::Tcp { .. } if !is_ours => {
+                    let message = format!(
+                        "this port answers only root, the user of the node and tokens, and not {from}"
+                    );
+                    Err(refuse(message).hint(
+                        "use sudo, a token, or the socket of the node as a member of its group",
+                    ))
+                }
+                // The mode of the socket has decided.
+                Origin::Socket(_) | Origin::Tcp { .. } => Ok((Caller { token: None }, from)),
+            };
+        };
+        let text = header.to_str().unwrap_or_default();
+        let hash = hash(
+            &text
+                .strip_prefix("Bearer ")
+                .unwrap_or_default()
+                .parse::<ApiToken>()?
+                .secret,
+        );
+        let definitions = self.catalog.read();
+        let found = definitions
+            .tokens
+            .0
+            .iter()
+            .find(|(_, grant)| grant.hash == hash);
+        let unknown = || {
+            refuse("the token was revoked, or is not one of this cluster".to_owned()).hint(get_one)
+        };
+        let (name, grant) = found.ok_or_else(unknown)?;
+        if grant.expires <= Clock::wall() {
+            return Err(
+                refuse(format!("token {name} has expired at {}", grant.expires)).hint(get_one),
+            );
+        }
+        let token = Some((name.clone(), Arc::clone(grant)));
+        Ok((Caller { token }, format!("token {name} from {from}")))
+    }
+}
+
+/// Every program reads this file, so it is in the cache of the system.
+fn user_name(user: Option<u32>) -> String {
+    let Some(id) = user.map(|id| id.to_string()) else {
+        return "an unknown user".to_owned();
+    };
+    let users = std::fs::read_to_string("/etc/passwd").unwrap_or_default();
+    let line = users
+        .lines()
+        .find(|line| line.split(':').nth(2) == Some(&id));
+    format!(
+        "user {}",
+        line.and_then(|line| line.split(':').next()).unwrap_or(&id)
+    )
+}

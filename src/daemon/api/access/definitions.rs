@@ -1,0 +1,419 @@
+//! What the definitions of a caller may contain. A token with the role `deploy` gets no power over a node, and nothing
+//! that belongs to other names than its own.
+
+use std::path::Path;
+
+use http::Method;
+
+use super::Caller;
+use crate::admin::api::{ApiError, Role};
+use crate::daemon::api::{ApiContext, change};
+use crate::daemon::registry::rows::Definitions;
+use crate::daemon::registry::rows::releases::Content;
+use crate::id::ComponentName;
+use crate::model::cfg::{CfgKey, CfgName};
+use crate::model::component::{Command, User, Workload};
+use crate::model::source::Trigger;
+use crate::model::{Component, Source};
+use crate::rollout::release::Members;
+
+/// Where the sockets of container engines usually are.
+const ENGINES: [&str; 3] = [
+    "/run/docker.sock",
+    "/var/run/docker.sock",
+    "/run/containerd",
+];
+
+/// The first port that any user may open.
+const FIRST_FREE_PORT: u16 = 1024;
+
+fn program(component: &Component) -> Option<&Command> {
+    match &component.workload {
+        Workload::Command(program) => Some(program),
+        Workload::Image(_) => None,
+    }
+}
+
+/// The components that a component calls or has run.
+fn callees(component: &Component) -> impl Iterator<Item = &ComponentName> {
+    let used = component.uses.iter().map(|one| &one.component);
+    used.chain(&component.before).chain(&component.dead_letter)
+}
+
+impl ApiContext {
+    /// Completes a definition that the caller has sent: a program gets its user, and a password is encrypted. A
+    /// program of an earlier release keeps the user of its node, because its files belong to that user.
+    pub(in crate::daemon::api) fn complete(&self, new: &mut Component) -> Result<(), ApiError> {
+        let old = self.catalog.read().component(&new.name).cloned();
+        let old = old.as_ref().map(|old| &*old.value);
+        if let Workload::Command(Command {
+            user: user @ None,
+            cwd,
+            ..
+        }) = &mut new.workload
+        {
+            *user = match (old.and_then(program), Caller::current()?.role()) {
+                (
+                    Some(
+                        old @ Command {
+                            user: None | Some(User::Own),
+                            ..
+                        },
+                    ),
+                    _,
+                ) => old.user.clone(),
+                (Some(old), Role::View | Role::Deploy)
+                    if old.user != Some(User::Auto) || old.cwd == *cwd =>
+                {
+                    old.user.clone()
+                }
+                (_, Role::View | Role::Deploy) => Some(User::Own),
+                (_, Role::Admin) => Some(User::Auto),
+            };
+        }
+        self.check_host_access(new, old)?;
+        self.catalog.seal_login(new).map_err(change::refusal)
+    }
+
+    /// Refuses a new mount that gives away the cluster, unless the definition says that it is meant.
+    fn check_host_access(&self, new: &Component, old: Option<&Component>) -> Result<(), ApiError> {
+        if !matches!(&new.workload, Workload::Image(image) if !image.container.host_access && !image.container.privileged)
+        {
+            return Ok(());
+        }
+        let engines = ENGINES.iter().map(Path::new).chain(self.engine.as_deref());
+        let closed =
+            Vec::from_iter(engines.map(|path| (path, "the socket of the container engine")));
+        let closed = [
+            &closed[..],
+            &[
+                (&*self.data_dir, "the data directory of the node"),
+                (&*self.socket, "the socket of the node"),
+            ],
+        ]
+        .concat();
+        for path in new
+            .host_paths()
+            .filter(|path| old.is_none_or(|old| old.host_paths().all(|had| had != *path)))
+        {
+            if let Some((_, what)) = closed
+                .iter()
+                .find(|(one, _)| one.starts_with(path) || Path::new(path).starts_with(one))
+            {
+                let message = format!(
+                    "component {}: the mount of {path} has {what}, and with it the whole cluster",
+                    new.name
+                );
+                return Err(ApiError::invalid(message).hint("if that is meant, add --host-access; in a compose file `x-maelstrom: {host_access: true}`"));
+            }
+        }
+        Ok(())
+    }
+
+    fn may_have(&self, caller: &Caller, component: &Component) -> Result<(), ApiError> {
+        let has_users = self
+            .view
+            .status()
+            .nodes
+            .values()
+            .all(|node| !node.shares_user);
+        let Some(privilege) = component.privilege(has_users) else {
+            return Ok(());
+        };
+        let name = &component.name;
+        let hint = match program(component) {
+            Some(_) => format!(
+                "that needs the role admin, who can also change it: `maelctl comp set {name} --user own`"
+            ),
+            None => "that needs the role admin".to_owned(),
+        };
+        Err(caller
+            .refuse(&format!("change or run component {name} with {privilege}"))
+            .hint(hint))
+    }
+
+    /// Whether the caller may change a component and send it commands. Whoever can do that has its privileges.
+    pub(super) fn may_use(&self, caller: &Caller, name: &ComponentName) -> Result<(), ApiError> {
+        caller.require("component", name.as_str())?;
+        let current = self.catalog.read().component(name).cloned();
+        current.map_or(Ok(()), |current| self.may_have(caller, &current.value))
+    }
+
+    pub(super) fn may_use_setting(
+        &self,
+        caller: &Caller,
+        method: &Method,
+        owner: Option<&ComponentName>,
+        name: &str,
+    ) -> Result<(), ApiError> {
+        let Ok(name) = name.parse::<CfgName>() else {
+            return Ok(());
+        };
+        let users = Vec::from_iter(self.catalog.read().settings.named_by(&name).cloned());
+        match owner {
+            None if !caller.has_all() => Err(caller
+                .refuse("use a setting for all components")
+                .hint("add --component NAME")),
+            None if method != Method::GET => {
+                users.iter().try_for_each(|user| self.may_use(caller, user))
+            }
+            // The component would get the shared setting of that name.
+            Some(owner)
+                if method == Method::DELETE && !caller.has_all() && users.contains(owner) =>
+            {
+                Err(caller.refuse(&format!("remove {name} while component {owner} names it")))
+            }
+            None | Some(_) => Ok(()),
+        }
+    }
+
+    /// Whether the caller may put this definition alone.
+    pub(in crate::daemon::api) fn may_put(&self, new: &Component) -> Result<(), ApiError> {
+        self.may_put_with(&Caller::current()?, new, |definitions, key| {
+            definitions.settings.get(key).is_some()
+        })
+    }
+
+    /// `is_own` says whether the component will have a setting of its own.
+    fn may_put_with(
+        &self,
+        caller: &Caller,
+        new: &Component,
+        is_own: impl Fn(&Definitions, &CfgKey) -> bool,
+    ) -> Result<(), ApiError> {
+        if caller.role() == Role::Admin {
+            return Ok(());
+        }
+        self.may_use(caller, &new.name)?;
+        self.may_have(caller, new)?;
+        // A job may run before the change.
+        new.before
+            .iter()
+            .try_for_each(|job| self.may_use(caller, job))?;
+        let definitions = self.catalog.read();
+        let old = definitions.component(&new.name).map(|entry| &*entry.value);
+        if let Some(program) = program(new).filter(|new| new.user != Some(User::Own)) {
+            // With `auto`, the folder chooses the user.
+            let is_kept = |old: &Command| {
+                old.user == program.user && (old.user != Some(User::Auto) || old.cwd == program.cwd)
+            };
+            if !old.and_then(self::program).is_some_and(is_kept) {
+                let hint = format!(
+                    "use --user own, or let an admin name the user once: `maelctl comp set {} --user USER`",
+                    new.name
+                );
+                return Err(caller
+                    .refuse("choose the user of a program, also not by its folder")
+                    .hint(hint));
+            }
+        }
+        let ours = || {
+            definitions
+                .components()
+                .map(|entry| &*entry.value)
+                .filter(|one| caller.has(one.name.as_str()))
+        };
+        let had =
+            |name: &str| ours().any(|one| one.named_volumes().any(|volume| volume.source == name));
+        let volumes = new
+            .volumes
+            .iter()
+            .filter(|volume| volume.kind == crate::model::component::VolumeKind::Volume);
+        volumes
+            .filter(|volume| !had(&volume.source))
+            .try_for_each(|volume| caller.require("volume", &volume.source))?;
+        let is_called =
+            |name: &ComponentName| ours().any(|one| callees(one).any(|callee| callee == name));
+        callees(new)
+            .filter(|name| !is_called(name))
+            .try_for_each(|name| caller.require("component", name.as_str()))?;
+        for name in new
+            .cfg
+            .iter()
+            .map(|one| &one.name)
+            .filter(|_| !caller.has_all())
+        {
+            let [own, shared] = [Some(new.name.clone()), None].map(|component| CfgKey {
+                component,
+                name: name.clone(),
+            });
+            if !is_own(&definitions, &own)
+                && !definitions
+                    .settings
+                    .users(&shared)
+                    .any(|user| caller.has(user.as_str()))
+            {
+                let hint = format!(
+                    "first give it one of its own: `maelctl cfg put {name}=VALUE --component {}`",
+                    new.name
+                );
+                return Err(caller
+                    .refuse(&format!(
+                        "use the shared setting {name}, which none of its components has"
+                    ))
+                    .hint(hint));
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether the caller may put an event source.
+    pub(in crate::daemon::api) fn may_put_source(&self, new: &Source) -> Result<(), ApiError> {
+        let caller = Caller::current()?;
+        if caller.role() == Role::Admin {
+            return Ok(());
+        }
+        let old = self
+            .catalog
+            .read()
+            .sources
+            .get(&new.name)
+            .map(|old| old.value.component.clone());
+        old.iter()
+            .chain([&new.component])
+            .try_for_each(|name| self.may_use(&caller, name))?;
+        if let Trigger::Once(once) = &new.trigger {
+            return once
+                .dead_letter
+                .iter()
+                .try_for_each(|name| self.may_use(&caller, name));
+        }
+        let definitions = self.catalog.read();
+        let all = definitions.sources.values().map(|entry| &*entry.value);
+        let (ours, others): (Vec<_>, Vec<_>) =
+            all.partition(|one| caller.has(one.component.as_str()));
+        let any = |sources: &[&Source], is: &dyn Fn(&Trigger) -> bool| {
+            sources.iter().any(|one| is(&one.trigger))
+        };
+        let refused = match &new.trigger {
+            Trigger::Http(new) => {
+                // The source that gets these requests now. If there is none, the host belongs to whoever has it.
+                let routes =
+                    definitions
+                        .sources
+                        .values()
+                        .filter_map(|one| match &one.value.trigger {
+                            Trigger::Http(http) => {
+                                covers(http.host.as_deref(), new.host.as_deref())
+                                    .then_some((http, &one.value.component))
+                            }
+                            Trigger::Tcp(_)
+                            | Trigger::Cron(_)
+                            | Trigger::Sqs(_)
+                            | Trigger::Once(_) => None,
+                        });
+                let mut routes = Vec::from_iter(
+                    routes.map(|(http, component)| (http, caller.has(component.as_str()))),
+                );
+                routes.sort_by_key(|(http, is_own)| {
+                    (
+                        http.host == new.host,
+                        http.host.as_ref().map(String::len),
+                        http.path.len(),
+                        !is_own,
+                    )
+                });
+                let (is_own, is_taken) = match routes
+                    .iter()
+                    .rfind(|(http, _)| is_below(&new.path, &http.path))
+                {
+                    Some((_, is_own)) => (*is_own, !is_own),
+                    None => (false, routes.iter().any(|(_, is_own)| !is_own)),
+                };
+                let is_wide = !is_own
+                    && !caller.has_all()
+                    && new.host.as_ref().is_none_or(|host| host.starts_with('*'));
+                (is_taken || is_wide)
+                    .then(|| format!("use the host {}", new.host.as_deref().unwrap_or("*")))
+            }
+            Trigger::Tcp(new) => {
+                let is_own = any(
+                    &ours,
+                    &|one| matches!(one, Trigger::Tcp(one) if one.listen == new.listen),
+                );
+                let is_taken = any(
+                    &others,
+                    &|one| matches!(one, Trigger::Tcp(one) if one.listen == new.listen),
+                );
+                let is_low = new.listen.is_some_and(|port| port.get() < FIRST_FREE_PORT);
+                ((is_low || is_taken) && !is_own).then(|| "open this port".to_owned())
+            }
+            Trigger::Sqs(new) => {
+                let is_same = |one: &Trigger| matches!(one, Trigger::Sqs(one) if (&one.queue, one.prefix, &one.endpoint, &one.region) == (&new.queue, new.prefix, &new.endpoint, &new.region));
+                (!any(&ours, &is_same)).then(|| {
+                    format!(
+                        "read the queue {} with the credentials of the nodes",
+                        new.queue
+                    )
+                })
+            }
+            Trigger::Cron(_) | Trigger::Once(_) => None,
+        };
+        refused.map_or(Ok(()), |what| {
+            Err(caller
+                .refuse(&what)
+                .hint("an admin can put the source once; then this token may change it"))
+        })
+    }
+
+    /// Whether the caller may bring a project that has these members into a state; or remove it, if that is empty.
+    pub(in crate::daemon::api) fn may_release(
+        &self,
+        members: &Members,
+        target: &Content,
+    ) -> Result<(), ApiError> {
+        let caller = Caller::current()?;
+        if caller.role() == Role::Admin {
+            return Ok(());
+        }
+        let owners = Vec::from_iter(members.sources.iter().filter_map(|name| {
+            Some(
+                self.catalog
+                    .read()
+                    .sources
+                    .get(name)?
+                    .value
+                    .component
+                    .clone(),
+            )
+        }));
+        members
+            .components
+            .iter()
+            .chain(&owners)
+            .try_for_each(|name| self.may_use(&caller, name))?;
+        target
+            .seeds
+            .keys()
+            .try_for_each(|volume| caller.require("volume", volume))?;
+        for (name, wanted) in &target.components {
+            let new = self.catalog.read().wanted(name, wanted);
+            let new =
+                new.map_err(|invalid| ApiError::fields(&format!("component {name}"), invalid))?;
+            self.may_put_with(&caller, &new, |definitions, key| {
+                let stays = definitions.settings.get(key).is_some()
+                    && !members.settings.contains(&key.row_name());
+                stays || wanted.settings.contains_key(key.name.as_str())
+            })?;
+        }
+        target.sources.iter().try_for_each(|(name, doc)| {
+            let source = Source::parse(name, doc)
+                .map_err(|invalid| ApiError::fields(&format!("source {name}"), invalid));
+            self.may_put_source(&source?)
+        })
+    }
+}
+
+/// Whether a source for the host `pattern` gets requests for `host`. A source without a host has none of its own.
+fn covers(pattern: Option<&str>, host: Option<&str>) -> bool {
+    let domain = pattern.and_then(|pattern| pattern.strip_prefix('*'));
+    pattern == host
+        || domain
+            .zip(host)
+            .is_some_and(|(domain, host)| host.ends_with(domain))
+}
+
+fn is_below(path: &str, parent: &str) -> bool {
+    path.strip_prefix(parent.trim_end_matches('/'))
+        .is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+}

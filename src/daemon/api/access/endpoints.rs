@@ -1,0 +1,273 @@
+//! The role that each endpoint needs, and what the name in its path stands for. An endpoint that is missing here is for
+//! `admin`, and a test fails.
+
+use std::collections::BTreeMap;
+
+use http::{Method, Uri};
+use percent_encoding::percent_decode_str;
+
+use super::Caller;
+use crate::admin::api::Role::{Admin, Deploy, View};
+use crate::admin::api::{ApiError, Role};
+use crate::daemon::api::ApiContext;
+use crate::daemon::cluster::event_log::EventLog;
+use crate::id::{ComponentName, InstanceId};
+use crate::model::event_kind::EventKind;
+use crate::timeline::Subject;
+use About::{Cluster, Component, Instance, Logs, Project, Session, Setting, Source};
+
+/// What a request is about. A token for some names reaches only what belongs to them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum About {
+    /// Nothing that has an owner; or a list, which its handler filters.
+    Cluster,
+    Component,
+    Instance,
+    /// A component, or else an instance.
+    Session,
+    Source,
+    /// A setting of the component in the query, or a shared one.
+    Setting,
+    /// The components in the query.
+    Logs,
+    Project,
+}
+
+/// Methods, the path below `/v1/`, the least role, and what the request is about.
+#[rustfmt::skip]
+const ENDPOINTS: &[(&str, &str, Role, About)] = &[
+    ("GET", "alerts", View, Cluster),
+    ("PUT DELETE", "alerts/{name}", Admin, Cluster),
+    ("POST", "alerts/{name}/test", Admin, Cluster),
+    ("GET", "backup", Admin, Cluster),
+    ("POST", "blobs/missing", Deploy, Cluster),
+    ("PUT", "blobs/{name}", Deploy, Cluster),
+    // Only the client of a call knows its id.
+    ("GET DELETE", "calls/{name}", Deploy, Cluster),
+    ("GET", "certificates", View, Cluster),
+    ("PUT DELETE", "certificates/{name}", Admin, Cluster),
+    ("GET", "cfg", View, Cluster),
+    ("GET", "cfg/{name}", View, Setting),
+    ("PUT DELETE", "cfg/{name}", Deploy, Setting),
+    ("GET", "components", View, Cluster),
+    ("GET", "components/{name}", View, Component),
+    ("PUT PATCH DELETE", "components/{name}", Deploy, Component),
+    ("POST", "components/{name}/connect", Deploy, Component),
+    ("POST", "components/{name}/forget-files", Deploy, Component),
+    ("GET", "components/{name}/plan", View, Component),
+    ("GET", "components/{name}/revisions", View, Component),
+    ("GET", "components/{name}/rollout", View, Component),
+    ("POST", "components/{name}/start", Deploy, Component),
+    ("POST DELETE", "components/{name}/stop", Deploy, Component),
+    ("POST", "components/{name}/undo", Deploy, Component),
+    ("GET", "events", View, Cluster),
+    ("POST", "exec/{name}", Deploy, Session),
+    ("GET", "history", View, Cluster),
+    ("GET", "instances", View, Cluster),
+    ("POST", "instances/{name}/stop", Deploy, Instance),
+    ("POST", "invoke/{name}", Deploy, Component),
+    ("GET", "live", View, Cluster),
+    ("GET", "logs", View, Logs),
+    ("GET", "logs/{name}", View, Component),
+    ("GET", "nodes", View, Cluster),
+    ("GET", "nodes/{name}", View, Cluster),
+    ("PATCH DELETE", "nodes/{name}", Admin, Cluster),
+    ("POST", "nodes/{name}/cordon", Admin, Cluster),
+    ("POST", "nodes/{name}/drain", Admin, Cluster),
+    ("POST", "nodes/{name}/uncordon", Admin, Cluster),
+    ("GET", "openapi.json", View, Cluster),
+    ("GET", "overview", View, Cluster),
+    ("GET", "projects", View, Cluster),
+    ("GET", "projects/{name}", View, Project),
+    ("PUT DELETE", "projects/{name}", Deploy, Project),
+    ("GET", "projects/{name}/spec", View, Project),
+    ("POST", "projects/{name}/undo", Deploy, Project),
+    ("GET", "queues", View, Cluster),
+    // They use the credentials of the node.
+    ("POST", "queues/{name}/peek", Admin, Cluster),
+    ("POST", "queues/{name}/purge", Admin, Cluster),
+    ("POST", "queues/{name}/redrive", Admin, Cluster),
+    ("GET", "rates", View, Cluster),
+    ("GET POST", "rotation", Admin, Cluster),
+    ("GET", "sources", View, Cluster),
+    ("GET", "sources/{name}", View, Source),
+    ("PUT DELETE", "sources/{name}", Deploy, Source),
+    ("POST", "sources/{name}/disable", Deploy, Source),
+    ("POST", "sources/{name}/enable", Deploy, Source),
+    ("GET", "sources/{name}/next", View, Source),
+    ("POST", "sources/{name}/run", Deploy, Source),
+    ("GET", "sources/{name}/runs", View, Source),
+    ("GET", "tokens", Admin, Cluster),
+    ("POST DELETE", "tokens/{name}", Admin, Cluster),
+    ("GET", "version", View, Cluster),
+    ("GET", "volumes", View, Cluster),
+    ("DELETE", "volumes/{name}", Admin, Cluster),
+    ("GET", "volumes/{name}/move", View, Cluster),
+    ("POST", "volumes/{name}/move", Admin, Cluster),
+];
+
+/// What the event log says of a request that changes no definition.
+#[derive(Debug)]
+pub(super) struct Action(Subject, Option<ComponentName>, &'static str);
+
+impl Action {
+    pub(super) fn log(self, event_log: &EventLog) {
+        event_log.note(EventKind::Action, self.0, self.1.as_ref(), self.2);
+    }
+}
+
+/// The pattern that a path has, with its row, and the name in it.
+fn find(method: &Method, path: &str) -> Option<(&'static str, Role, About, String)> {
+    let parts = Vec::from_iter(path.strip_prefix("/v1/")?.split('/'));
+    let fits = |pattern: &str| {
+        pattern.split('/').count() == parts.len()
+            && pattern
+                .split('/')
+                .zip(&parts)
+                .all(|(wanted, part)| wanted == *part || wanted == "{name}")
+    };
+    let mut rows = ENDPOINTS.iter();
+    let (_, pattern, role, about) = rows.find(|(methods, pattern, ..)| {
+        methods.split(' ').any(|one| method == one) && fits(pattern)
+    })?;
+    let name = percent_decode_str(parts.get(1).unwrap_or(&""))
+        .decode_utf8_lossy()
+        .into_owned();
+    Some((pattern, *role, *about, name))
+}
+
+impl ApiContext {
+    /// Refuses a request that is not for this caller. Returns its entry for the event log, unless an edit writes that.
+    pub(super) fn authorize(
+        &self,
+        caller: &Caller,
+        method: &Method,
+        uri: &Uri,
+    ) -> Result<Option<Action>, ApiError> {
+        let path = uri.path();
+        let is_page = method == Method::GET && !path.starts_with("/v1");
+        let other = (
+            "",
+            if is_page { View } else { Admin },
+            Cluster,
+            String::new(),
+        );
+        let (pattern, role, about, name) = find(method, path).unwrap_or(other);
+        if caller.role() < role {
+            return Err(caller
+                .refuse(&format!("{method} {path:.200}"))
+                .hint(format!("that needs the role {role}")));
+        }
+        // No handler takes a parameter that is given twice.
+        let query: BTreeMap<String, String> =
+            serde_urlencoded::from_str(uri.query().unwrap_or_default()).unwrap_or_default();
+        let component = self.component_of(about, &name, &query);
+        if caller.role() < Admin {
+            let is_change = role > View;
+            match (&component, about) {
+                (Some(component), _) if is_change => self.may_use(caller, component)?,
+                (Some(component), _) => caller.require("component", component.as_str())?,
+                (None, Project) => caller.require("project", &name)?,
+                (None, Logs) => {
+                    let all = query.get("components").map_or("", String::as_str);
+                    let hint = |error: ApiError| error.hint("name your components");
+                    all.split(',')
+                        .try_for_each(|one| caller.require("the logs of", one))
+                        .map_err(hint)?;
+                }
+                // The handler refuses a name that is none, and checks a new source.
+                (None, Cluster | Component | Instance | Session | Source | Setting) => {}
+            }
+            if about == Setting {
+                self.may_use_setting(caller, method, component.as_ref(), &name)?;
+            }
+        }
+        let own = || {
+            Subject::Component(
+                component
+                    .as_ref()
+                    .map(ToString::to_string)
+                    .unwrap_or_default(),
+            )
+        };
+        let (subject, text) = match pattern {
+            "backup" => (
+                Subject::Node(self.name.to_string()),
+                "a backup was downloaded",
+            ),
+            "components/{name}/connect" => (own(), "a port was forwarded"),
+            "components/{name}/forget-files" => (own(), "the kept files were removed"),
+            "exec/{name}" => (own(), "a session was opened"),
+            "instances/{name}/stop" => (Subject::Instance(name), "it was told to stop"),
+            "queues/{name}/purge" => (Subject::Queue(name), "purged"),
+            "queues/{name}/redrive" => (Subject::Queue(name), "its dead letters were moved back"),
+            "sources/{name}/run" => (Subject::Source(name), "a run was started"),
+            "volumes/{name}" => (Subject::Volume(name), "removed"),
+            "volumes/{name}/move" if role > View => (Subject::Volume(name), "a move was started"),
+            _ => return Ok(None),
+        };
+        Ok(Some(Action(subject, component, text)))
+    }
+
+    /// The component that a request concerns.
+    fn component_of(
+        &self,
+        about: About,
+        name: &str,
+        query: &BTreeMap<String, String>,
+    ) -> Option<ComponentName> {
+        let of_instance = || Some(name.parse::<InstanceId>().ok()?.component());
+        match about {
+            Component => name.parse().ok(),
+            Instance => of_instance(),
+            Session => {
+                let known = name
+                    .parse()
+                    .ok()
+                    .filter(|name| self.catalog.read().component(name).is_some());
+                known.or_else(of_instance).or_else(|| name.parse().ok())
+            }
+            Source => Some(
+                self.catalog
+                    .read()
+                    .sources
+                    .get(&name.parse().ok()?)?
+                    .value
+                    .component
+                    .clone(),
+            ),
+            Setting => query.get("component")?.parse().ok(),
+            Cluster | Logs | Project => None,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    #[test]
+    fn every_endpoint_has_one_role() {
+        let (_, document) = crate::daemon::api::routes().split_for_parts();
+        let paths = serde_json::to_value(document.paths).expect("JSON");
+        let mut served = BTreeSet::new();
+        for (path, item) in paths.as_object().expect("paths") {
+            let methods = item
+                .as_object()
+                .expect("methods")
+                .keys()
+                .filter(|key| *key != "parameters");
+            served.extend(methods.map(|method| format!("{} {path}", method.to_uppercase())));
+        }
+        let listed = ENDPOINTS.iter().flat_map(|(methods, path, ..)| {
+            methods
+                .split(' ')
+                .map(move |method| format!("{method} /v1/{path}"))
+        });
+        let mut listed = Vec::from_iter(listed);
+        listed.sort();
+        assert_eq!(listed, Vec::from_iter(served));
+    }
+}

@@ -1,0 +1,65 @@
+//! The certificates of the admin API beyond loopback. Each secret of the cluster has an authority for them, and a client
+//! asks for that of its token. So a rotation ends no token, and only tokens of before trust an earlier authority.
+
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use rustls::server::{ClientHello, NoServerSessionStorage, ResolvesServerCert};
+use rustls::sign::CertifiedKey;
+
+use crate::daemon::registry::catalog::Catalog;
+use crate::transport::token::Secret;
+use crate::transport::trust::api_certificate;
+
+/// A certificate with the name that clients ask for.
+type Named = (String, Arc<CertifiedKey>);
+
+struct Certificates {
+    catalog: Arc<Catalog>,
+    /// By secret.
+    made: Mutex<BTreeMap<[u8; 32], Named>>,
+}
+
+impl std::fmt::Debug for Certificates {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Certificates").finish_non_exhaustive()
+    }
+}
+
+impl ResolvesServerCert for Certificates {
+    /// A client that names no authority gets the newest one.
+    fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        let keyring = self.catalog.cluster_key.keyring.borrow().clone();
+        let mut made = self.made.lock().unwrap_or_else(PoisonError::into_inner);
+        for generation in keyring.all() {
+            if let Entry::Vacant(place) = made.entry(generation.secret) {
+                let (authority, pair) =
+                    api_certificate(&Secret::from_bytes(generation.secret)).ok()?;
+                place.insert((authority.api_name(), Arc::new(pair)));
+            }
+        }
+        let named = made
+            .values()
+            .find(|(name, _)| Some(&**name) == hello.server_name());
+        named
+            .or_else(|| made.get(&keyring.newest().secret))
+            .map(|(_, pair)| Arc::clone(pair))
+    }
+}
+
+pub(in crate::daemon::api) fn server_config(catalog: Arc<Catalog>) -> Arc<rustls::ServerConfig> {
+    let provider = rustls::crypto::ring::default_provider().into();
+    let builder = rustls::ServerConfig::builder_with_provider(provider)
+        .with_protocol_versions(&[&rustls::version::TLS13]);
+    let mut config = builder
+        .unwrap_or_else(|_| unreachable!("ring has TLS 1.3"))
+        .with_no_client_auth()
+        .with_cert_resolver(Arc::new(Certificates {
+            catalog,
+            made: Mutex::default(),
+        }));
+    config.session_storage = Arc::new(NoServerSessionStorage {});
+    config.send_tls13_tickets = 0;
+    Arc::new(config)
+}

@@ -1,0 +1,147 @@
+//! Tokens of the admin API: created, listed and revoked.
+
+use std::time::Duration;
+
+use axum::extract::State;
+
+use super::{Answer, Context, access};
+use crate::admin::api::{ApiError, ApiToken, Code, List, Role, TokenSpec, TokenView, rfc3339};
+use crate::admin::server::{Document, Json, Name, Query};
+use crate::config::host_port;
+use crate::daemon::clock::Clock;
+use crate::daemon::cluster::event_log::AUTHOR;
+use crate::daemon::registry::rows::tokens::{self, Grant};
+use crate::id::check_name;
+use crate::transport::token::Secret;
+use crate::transport::trust::api_certificate;
+
+/// How long a token may be valid.
+const LIVES: std::ops::RangeInclusive<Duration> =
+    Duration::from_secs(1)..=Duration::from_hours(10 * 365 * 24);
+
+/// The most patterns of a token, and the most addresses in it.
+const PATTERNS_MAX: usize = 64;
+const ADDRESSES_MAX: usize = 5;
+
+/// Lists the tokens by name.
+#[utoipa::path(get, path = "/v1/tokens", responses((status = 200, body = List<TokenView>)))]
+pub(super) async fn list_tokens(State(context): Context, _: Query<()>) -> Answer<List<TokenView>> {
+    let definitions = context.catalog.read();
+    Ok(context.list(
+        definitions
+            .tokens
+            .0
+            .iter()
+            .map(|(name, grant)| view(name, grant))
+            .collect(),
+    ))
+}
+
+/// Creates a token. Only this answer has it.
+#[utoipa::path(post, path = "/v1/tokens/{name}", request_body = TokenSpec, responses((status = 200, body = TokenView)))]
+pub(super) async fn create_token(
+    State(context): Context,
+    Name(name): Name<String>,
+    _: Query<()>,
+    document: Document,
+) -> Answer<TokenView> {
+    let spec: TokenSpec = document.read()?;
+    check(&name, &spec)?;
+    let mut addresses = spec.addresses;
+    if addresses.is_empty() {
+        addresses.extend(
+            context
+                .nodes()
+                .await?
+                .into_iter()
+                .filter_map(|node| node.api)
+                .take(ADDRESSES_MAX),
+        );
+    }
+    let internal = |error: &dyn std::fmt::Display| ApiError::new(Code::Internal, error.to_string());
+    let newest = Secret::from_bytes(context.catalog.cluster_key.keyring.borrow().newest().secret);
+    let token = ApiToken {
+        secret: *Secret::generate()
+            .map_err(|error| internal(&error))?
+            .as_bytes(),
+        authority: api_certificate(&newest)
+            .map_err(|error| internal(&error))?
+            .0,
+        addresses,
+    };
+    let created = Clock::wall();
+    let grant = Grant {
+        hash: access::hash(&token.secret),
+        role: spec.role,
+        only: spec.only,
+        created,
+        expires: created.after(Duration::from_millis(spec.valid_ms)),
+        by: AUTHOR.try_with(Clone::clone).unwrap_or_default(),
+    };
+    let view = TokenView {
+        token: Some(token.to_string()),
+        ..view(&name, &grant)
+    };
+    context.edit(tokens::create(name, grant)).await?;
+    Ok(Json(view))
+}
+
+/// Revokes a token, and cuts its open connections. A node that is cut off learns of it when it is back.
+#[utoipa::path(delete, path = "/v1/tokens/{name}", responses((status = 200, body = TokenView)))]
+pub(super) async fn revoke_token(
+    State(context): Context,
+    Name(name): Name<String>,
+    _: Query<()>,
+) -> Answer<TokenView> {
+    let view = context
+        .catalog
+        .read()
+        .tokens
+        .0
+        .get(&name)
+        .map(|grant| view(&name, grant));
+    context.edit(tokens::revoke(name.clone())).await?;
+    view.map(Json)
+        .ok_or_else(|| ApiError::not_found("token", &name, None))
+}
+
+fn check(name: &str, spec: &TokenSpec) -> Result<(), ApiError> {
+    check_name(name).map_err(|error| ApiError::invalid(format!("name {name:.80?} {error}")))?;
+    let is_pattern =
+        |text: &&String| *text == "*" || check_name(text.strip_suffix('*').unwrap_or(text)).is_ok();
+    let problem = if let Some(wrong) = spec.only.iter().find(|text| !is_pattern(text)) {
+        format!("only: {wrong:.80} is not a name, or the beginning of names with a * after it")
+    } else if spec.only.len() > PATTERNS_MAX {
+        format!(
+            "only: has {} patterns; allowed: {PATTERNS_MAX}",
+            spec.only.len()
+        )
+    } else if spec.role == Role::Admin && !spec.only.is_empty() {
+        "only: an admin can reach all names anyway; use the role deploy or view".to_owned()
+    } else if !LIVES.contains(&Duration::from_millis(spec.valid_ms)) {
+        "a token is valid for 1s to 3650d".to_owned()
+    } else if spec.addresses.len() > ADDRESSES_MAX
+        || spec
+            .addresses
+            .iter()
+            .any(|one| one.contains(',') || host_port(one).is_err())
+    {
+        format!("addresses: allowed are up to {ADDRESSES_MAX} of the form HOST:PORT")
+    } else {
+        return Ok(());
+    };
+    Err(ApiError::invalid(problem))
+}
+
+fn view(name: &str, grant: &Grant) -> TokenView {
+    TokenView {
+        name: name.to_owned(),
+        role: grant.role,
+        only: grant.only.clone(),
+        created_at: rfc3339(grant.created),
+        created_by: grant.by.clone(),
+        expires_at: rfc3339(grant.expires),
+        expired: grant.expires <= Clock::wall(),
+        token: None,
+    }
+}

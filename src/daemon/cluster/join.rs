@@ -1,0 +1,135 @@
+//! How a machine gets the secret of a cluster for a join token: at its first start, or by `maelstromd join`.
+//!
+//! That command leaves the secret in a file, which the next start takes, because a daemon may have the store open.
+
+use std::io;
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::Path;
+use std::time::Duration;
+
+use rustix::process::{Pid, Signal};
+
+use super::identity::IdentityError;
+use super::join_token::{self, TOKEN};
+use crate::daemon::DaemonError;
+use crate::store::Store;
+use crate::time::Backoff;
+use crate::transport::join::{AnyToken, JoinError, JoinToken};
+use crate::transport::token::Token;
+
+/// The file in the data directory that `maelstromd join` leaves.
+const JOINED: &str = "joined";
+
+/// How long the seeds are tried. A service manager then starts the node again, and a person sees the reason.
+const PATIENCE: Duration = Duration::from_secs(30);
+const PAUSES: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(3));
+
+/// How long a running node may take to replace its process, and how often that is checked.
+const RELOAD_TIMEOUT: Duration = Duration::from_secs(120);
+const RELOAD_CHECK: Duration = Duration::from_millis(50);
+
+/// Asks the nodes at `more` and those in the token, until one answers.
+pub(super) async fn redeem(token: &JoinToken, more: &[String]) -> Result<Token, IdentityError> {
+    let seeds = Vec::from_iter(more.iter().chain(&token.seeds).cloned());
+    let mut problem = "the token has no address; add --join HOST:PORT".to_owned();
+    let ask = async {
+        let mut failures = 0;
+        loop {
+            for seed in &seeds {
+                let found = tokio::net::lookup_host(seed).await;
+                let found = found.inspect_err(|error| problem = format!("{seed}: {error}"));
+                for address in Vec::from_iter(found.into_iter().flatten()) {
+                    match token.redeem(address).await {
+                        Err(JoinError::Unreachable(why)) => {
+                            tracing::warn!(
+                                seed,
+                                why,
+                                "cannot join through this node yet; retrying"
+                            );
+                            problem = format!("{seed}: {why}");
+                        }
+                        answer => return answer,
+                    }
+                }
+            }
+            failures += 1;
+            tokio::time::sleep(PAUSES.pause(failures, fastrand::u64(..))).await;
+        }
+    };
+    let answer = tokio::time::timeout(PATIENCE, ask).await;
+    let secret = answer.map_err(|_| JoinError::Unreachable(problem))??;
+    Ok(Token {
+        cluster: token.cluster,
+        secret,
+        seeds,
+    })
+}
+
+/// What `maelstromd join` has left, if anything.
+pub(super) fn joined(data_dir: &Path) -> Option<Token> {
+    join_token::read(data_dir, JOINED).ok()
+}
+
+/// Removes that, when the store has it or must not take it.
+pub(super) fn forget_joined(data_dir: &Path) {
+    let _ = std::fs::remove_file(data_dir.join(JOINED));
+}
+
+/// Makes the node of a data directory a member of the cluster of a token; or a member again, if it has missed a
+/// rotation. A daemon that runs there is reloaded. Returns whether one runs. `more` are further addresses of nodes.
+///
+/// # Errors
+/// No node accepts the token, or the data directory is in use for another cluster.
+pub fn join(data_dir: &Path, token: &AnyToken, more: &[String]) -> Result<bool, DaemonError> {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build();
+    let runtime = runtime.map_err(DaemonError::io("start"))?;
+    runtime.block_on(async {
+        let io = DaemonError::io(format!("write to {}", data_dir.display()));
+        let made = std::fs::DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(data_dir);
+        // Before the token is used up.
+        made.and_then(|()| tempfile::tempfile_in(data_dir))
+            .map_err(&io)?;
+        let token = match token {
+            AnyToken::Join(token) => redeem(token, more).await?,
+            AnyToken::Secret(token) => Token {
+                seeds: [more, &token.seeds].concat(),
+                ..token.clone()
+            },
+        };
+        join_token::write(data_dir, JOINED, &token).map_err(&io)?;
+        let Some(daemon) =
+            Store::holder(data_dir).and_then(|id| Pid::from_raw(id.try_into().ok()?))
+        else {
+            return Ok(false);
+        };
+        let not_reloaded = DaemonError::io("reload the node");
+        rustix::process::kill_process(daemon, Signal::USR2)
+            .map_err(|error| not_reloaded(error.into()))?;
+        let taken = async {
+            while joined(data_dir).is_some() {
+                tokio::time::sleep(RELOAD_CHECK).await;
+            }
+        };
+        let late = |_| {
+            not_reloaded(io::Error::other(
+                "its log says why; it joins at its next start",
+            ))
+        };
+        tokio::time::timeout(RELOAD_TIMEOUT, taken)
+            .await
+            .map_err(late)?;
+        match join_token::read(data_dir, TOKEN)?.cluster {
+            own if own == token.cluster => Ok(true),
+            own => Err(IdentityError::OtherCluster {
+                own,
+                other: token.cluster,
+            }
+            .into()),
+        }
+    })
+}

@@ -1,0 +1,115 @@
+//! As whom a program runs, and which fields of a definition give a component power over its node.
+//!
+//! Knows nothing of the users that a machine has.
+
+use std::str::FromStr;
+
+use serde_json::Value;
+
+use crate::model::component::{Component, Image, LogOptions, VolumeKind, Workload};
+use crate::model::fields::Written;
+use crate::model::invalid::Refusal;
+
+/// The user of a program.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum User {
+    /// The owner of its working directory, unless that is root; else like [`Self::Own`]. It is the user of the daemon
+    /// where that is not root, or is told so.
+    Auto,
+    /// A user for this component alone.
+    Own,
+    /// A user of the node and perhaps a group, each by name or number.
+    Named(String, Option<String>),
+}
+
+impl FromStr for User {
+    type Err = Refusal;
+
+    fn from_str(text: &str) -> Result<Self, Refusal> {
+        let is_name = |name: &str| {
+            let is_plain = |b: u8| b.is_ascii_alphanumeric() || b"._-@".contains(&b);
+            (1..=64).contains(&name.len()) && !name.starts_with('-') && name.bytes().all(is_plain)
+        };
+        match (text, text.split_once(':')) {
+            ("auto", _) => Ok(Self::Auto),
+            ("own", _) => Ok(Self::Own),
+            (user, None) if is_name(user) => Ok(Self::Named(user.to_owned(), None)),
+            (_, Some((user, group))) if is_name(user) && is_name(group) => {
+                Ok(Self::Named(user.to_owned(), Some(group.to_owned())))
+            }
+            _ => Err(Refusal::new(
+                "is not a user",
+                "auto, own, USER or USER:GROUP",
+            )),
+        }
+    }
+}
+
+impl Written for User {
+    fn written(&self) -> Value {
+        match self {
+            Self::Auto => "auto".into(),
+            Self::Own => "own".into(),
+            Self::Named(user, None) => user.as_str().into(),
+            Self::Named(user, Some(group)) => format!("{user}:{group}").into(),
+        }
+    }
+}
+
+impl Component {
+    /// What in this definition reaches beyond the component on its node, for a sentence. `None` if nothing does.
+    /// `has_users`: whether all nodes give [`User::Auto`] another user than their own.
+    pub fn privilege(&self, has_users: bool) -> Option<&'static str> {
+        let is_root = |name: &str| name == "root" || name.parse() == Ok(0_u32);
+        let image = match &self.workload {
+            Workload::Image(image) => image,
+            Workload::Command(program) => {
+                return match &program.user {
+                    None => Some("the user of its node"),
+                    Some(User::Auto) => (!has_users).then_some("the user of its node"),
+                    Some(User::Own) => None,
+                    Some(User::Named(user, group)) => (is_root(user)
+                        || group.as_deref().is_some_and(is_root))
+                    .then_some("the user root"),
+                };
+            }
+        };
+        let Image { container, .. } = image;
+        let is_stricter = |option: &String| {
+            [
+                "no-new-privileges",
+                "no-new-privileges:true",
+                "no-new-privileges=true",
+            ]
+            .contains(&&**option)
+        };
+        let all = [
+            (
+                self.host_paths().next().is_some(),
+                "a mount of a path of its node",
+            ),
+            (self.network.is_some(), "a network of its node"),
+            (container.privileged, "privileged"),
+            (!container.cap_add.is_empty(), "cap_add"),
+            (!container.devices.is_empty(), "devices"),
+            (
+                !container.security_opt.iter().all(is_stricter),
+                "security_opt",
+            ),
+            (
+                self.log != LogOptions::default(),
+                "a log driver or its options",
+            ),
+        ];
+        all.into_iter().find_map(|(has, what)| has.then_some(what))
+    }
+
+    /// The paths of its node that it mounts.
+    pub fn host_paths(&self) -> impl Iterator<Item = &str> {
+        let binds = self
+            .volumes
+            .iter()
+            .filter(|volume| volume.kind == VolumeKind::Bind);
+        binds.map(|volume| &*volume.source)
+    }
+}

@@ -1,0 +1,89 @@
+//! The step from root to the user of a program.
+//!
+//! Until then this process must not obey the variables of the component: `LD_PRELOAD` would run its code as root. So
+//! each has a prefix, which is removed for the program.
+
+use std::ffi::OsStr;
+use std::io;
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+use std::process::Command;
+
+use rustix::fs::{Access, access};
+use rustix::process::{Gid, Uid};
+use rustix::thread;
+use serde::{Deserialize, Serialize};
+
+/// Begins the names of the variables that are meant for the program.
+pub const PREFIX: &str = "MAELSTROM_FOR_";
+
+/// A user of this machine.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Account {
+    pub name: String,
+    pub uid: u32,
+    pub gid: u32,
+    /// Further groups.
+    pub groups: Vec<u32>,
+}
+
+impl Account {
+    /// Makes this process one of that user for good. Must be called before there is a second thread.
+    pub(super) fn enter(&self, program: &Path) -> io::Result<()> {
+        let folder = std::env::current_dir()?;
+        let (uid, gid) = (Uid::from_raw(self.uid), Gid::from_raw(self.gid));
+        thread::set_thread_groups(&Vec::from_iter(
+            self.groups.iter().copied().map(Gid::from_raw),
+        ))?;
+        thread::set_thread_res_gid(gid, gid, gid)?;
+        thread::set_thread_res_uid(uid, uid, uid)?;
+        thread::set_no_new_privs(true)?;
+        // Root has entered the folder, perhaps through one that is closed to this user.
+        let is_closed =
+            |path: &Path| access(path, Access::EXEC_OK) == Err(rustix::io::Errno::ACCESS);
+        let program = program
+            .canonicalize()
+            .unwrap_or_else(|_| program.to_owned());
+        let closed = [&folder, &program]
+            .into_iter()
+            .find_map(|path| first_closed(path, is_closed));
+        closed.map_or(Ok(()), |path| Err(io::Error::other(self.refusal(path))))
+    }
+
+    /// Says that this user cannot use a file or folder, and what to do.
+    pub fn refusal(&self, path: &Path) -> String {
+        let (owner, mode) = path
+            .metadata()
+            .map_or((0, 0), |found| (found.uid(), found.mode() & 0o7777));
+        let verb = if path.is_dir() { "enter" } else { "use" };
+        let owner = if owner == 0 {
+            "root".to_owned()
+        } else {
+            owner.to_string()
+        };
+        format!(
+            "user {} may not {verb} {} (mode {mode:04o}); open it to all users, or run the program with --user {owner}",
+            self.name,
+            path.display()
+        )
+    }
+}
+
+/// The first part of a path, from the root on, that is closed.
+pub fn first_closed(path: &Path, is_closed: impl Fn(&Path) -> bool) -> Option<&Path> {
+    Vec::from_iter(path.ancestors())
+        .into_iter()
+        .rev()
+        .find(|part| is_closed(part))
+}
+
+/// Gives a command the variables that are meant for it, and no others.
+pub(super) fn pass_variables(command: &mut Command) {
+    command.env_clear();
+    for (name, value) in std::env::vars_os() {
+        if let Some(name) = name.as_bytes().strip_prefix(PREFIX.as_bytes()) {
+            command.env(OsStr::from_bytes(name), value);
+        }
+    }
+}
