@@ -1,10 +1,11 @@
-//! Runs the commands of `docs/applications.md` exactly as they are written, with Debian's programs.
+//! Runs the commands of `docs/applications.md` exactly as they are written, with Debian's programs. A node that is
+//! root gives each another user.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
 
 use crate::support::cluster::dir;
-use crate::support::daemon::{Daemon, free_port};
+use crate::support::daemon::free_port;
 
 /// How the output of each example begins.
 const GREETING: &str = "Hello from ";
@@ -40,7 +41,7 @@ fn every_example_of_the_page_on_ordinary_applications_answers() {
     if !has_applications() {
         return;
     }
-    let node = Daemon::start("process");
+    let node = crate::users::node("applications");
     let examples = examples();
     assert_eq!(examples.len(), 6, "{examples:?}");
     let programs = Path::new(env!("CARGO_BIN_EXE_maelctl"))

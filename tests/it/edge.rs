@@ -11,7 +11,7 @@ use serde_json::json;
 
 use crate::support::daemon::{Daemon, exchange, free_port};
 use crate::support::maelctl::{code_and_text, maelctl_at};
-use crate::support::sample;
+use crate::support::{is_root, sample};
 
 fn maelctl(node: &Daemon, line: &str) -> String {
     let (code, text) = code_and_text(node, &Vec::from_iter(line.split(' ')));
@@ -149,6 +149,29 @@ fn a_client_gets_an_error_id_and_only_an_operator_the_reason() {
 }
 
 #[test]
+fn silent_connections_lock_nobody_out_of_the_invoke_api() {
+    let address = format!("127.0.0.1:{}", free_port());
+    let node = Daemon::start_in(
+        crate::support::cluster::dir("silent-invoke"),
+        "process",
+        &["--lambda-api", &address],
+    );
+    node.until("it accepts", || TcpStream::connect(&address).is_ok());
+    let silent =
+        Vec::from_iter((0..400).map(|_| TcpStream::connect(&address).expect("it accepts")));
+    let stream = TcpStream::connect(&address).expect("it accepts");
+    let request =
+        crate::support::daemon::request("POST", "/2015-03-31/functions/none/invocations", "{}");
+    assert_eq!(exchange(stream, &request).0, 404);
+    let last = silent.last().expect("a connection");
+    last.set_nonblocking(true).expect("an option");
+    assert!(
+        last.peek(&mut [0]).is_err(),
+        "the call did not wait for their timeout"
+    );
+}
+
+#[test]
 fn silent_connections_lock_nobody_out_of_the_admin_api() {
     let node = Daemon::start("process");
     let silent =
@@ -185,14 +208,6 @@ impl Stranger {
                 .expect("it starts"),
         )
     }
-}
-
-fn is_root() -> bool {
-    let is_root = rustix::process::geteuid().is_root();
-    if !is_root {
-        eprintln!("!!!! NOT RUN: it needs root");
-    }
-    is_root
 }
 
 impl Drop for Stranger {

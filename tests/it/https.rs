@@ -1,5 +1,5 @@
-//! https on real nodes: certificates of Debian's test CA `pebble` and of one's own, as curl and OpenSSL see them.
-//! And everything that holds for HTTP, over TLS.
+//! https on real nodes: certificates of Debian's test CA `pebble` and of one's own, as curl, OpenSSL and
+//! Chromium see them. And everything that holds for HTTP, over TLS.
 
 #![allow(clippy::print_stderr, reason = "a test says if it cannot run")]
 
@@ -198,6 +198,23 @@ impl Lab {
         )
     }
 
+    /// The page that a browser shows which trusts only the root of the CA.
+    fn chromium(&self, node: &Daemon, name: &str) -> String {
+        let script = format!(
+            "mkdir -p .pki/nssdb; certutil -d sql:.pki/nssdb -A -t C,, -n pebble -i root.pem; timeout 120 chromium \
+             --headless --no-sandbox --no-proxy-server --host-resolver-rules='MAP {name} {}, MAP * ~NOTFOUND' \
+             --dump-dom https://{name}:{}/",
+            node.http.ip(),
+            self.ports[0]
+        );
+        output(
+            Command::new("sh")
+                .args(["-c", &script])
+                .current_dir(&self.folder)
+                .env("HOME", self.folder.path()),
+        )
+    }
+
     fn until_served(&self, name: &str, root: &str) {
         for node in &self.cluster.nodes {
             self.cluster
@@ -307,6 +324,37 @@ fn all_nodes_serve_one_certificate_although_the_ca_was_away_and_the_orderer_dies
     let node = &lab.cluster.nodes[2];
     node.signal("USR2");
     let _successor = Successor::of(node);
+    lab.until_served("shop.test", "root.pem");
+    for node in &lab.cluster.nodes {
+        let page = lab.chromium(node, "shop.test").to_lowercase();
+        assert!(page.contains("x-forwarded-proto: https"), "{page}");
+    }
+}
+
+#[test]
+fn after_a_rotation_no_node_serves_a_certificate_whose_key_a_copy_of_before_has() {
+    let Some(mut lab) = Lab::start("rotated-certificate", 2) else {
+        return;
+    };
+    lab.set_dns(&["shop.test"]);
+    lab.start_ca(86_400);
+    lab.route("shop.test");
+    lab.until_served("shop.test", "root.pem");
+    let key = |node: &Daemon| {
+        let address = format!("{}:{}", node.http.ip(), lab.ports[0]);
+        let script = format!(
+            "openssl s_client -servername shop.test -connect {address} 2>&1 | openssl x509 -noout -pubkey"
+        );
+        Some(output(Command::new("sh").args(["-c", &script])))
+            .filter(|key| key.contains("PUBLIC KEY"))
+    };
+    let before = key(&lab.cluster.nodes[0]).expect("a key");
+    lab.maelctl("cluster rotate", 0);
+    for node in &lab.cluster.nodes {
+        lab.cluster.until("it has a new key", || {
+            key(node).expect("https goes on") != before
+        });
+    }
     lab.until_served("shop.test", "root.pem");
 }
 

@@ -12,6 +12,7 @@
 #[path = "../support/mod.rs"]
 mod support;
 
+mod access;
 mod affinity;
 mod alerts;
 mod applications;
@@ -47,6 +48,7 @@ mod queue_ctl;
 mod queue_faults;
 mod restarts;
 mod rollout;
+mod rotation;
 mod runtime_docker;
 mod runtime_process;
 mod shop;
@@ -58,6 +60,7 @@ mod supervisor;
 mod timeline;
 mod transport;
 mod upgrade;
+mod users;
 mod volumes;
 mod week;
 mod workers;

@@ -61,3 +61,10 @@ fn outcome(output: &Output) -> Outcome {
         text(&output.stderr),
     )
 }
+
+/// Runs a line of words that have no spaces, and asserts the exit code. Returns stdout followed by stderr.
+pub fn expect(code: i32, node: &Daemon, line: &str) -> String {
+    let (found, text) = code_and_text(node, &Vec::from_iter(line.split_whitespace()));
+    assert_eq!(found, code, "{line}: {text}");
+    text
+}

@@ -17,3 +17,17 @@ pub mod visitors;
 pub mod witness;
 
 pub use cluster::{daemon, relay, sample};
+
+/// Whether the tests run as root. If not, the test says so and ends.
+#[expect(clippy::print_stderr, reason = "says what did not run")]
+pub fn is_root() -> bool {
+    let is_root = rustix::process::geteuid().is_root();
+    if !is_root {
+        assert!(
+            std::env::var_os("MAELSTROM_TEST_ROOT").is_none(),
+            "the tests do not run as root"
+        );
+        eprintln!("!!!! NOT RUN: it needs root");
+    }
+    is_root
+}

@@ -1,0 +1,342 @@
+//! Who may do what with the admin API: tokens over TLS, their roles and names, and who the events name.
+
+use std::net::TcpStream;
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+use serde_json::{Value, json};
+
+use crate::support::cluster::dir;
+use crate::support::daemon::{Daemon, exchange, request};
+use crate::support::laptop::{assert_has, outcome};
+use crate::support::maelctl::{expect, maelctl_at};
+
+/// The methods and paths that a token below `admin` must be refused. It is written down a second time here, so that
+/// a role cannot be lowered by one line.
+const ONLY_ADMIN: &str = "PUT alerts/x, DELETE alerts/x, POST alerts/x/test, GET backup, PUT certificates/x, \
+    DELETE certificates/x, PATCH nodes/x, DELETE nodes/x, POST nodes/x/cordon, POST nodes/x/drain, \
+    POST nodes/x/uncordon, POST queues/x/peek, POST queues/x/purge, POST queues/x/redrive, GET rotation, \
+    POST rotation, GET tokens, POST tokens/x, DELETE tokens/x, DELETE volumes/x, POST volumes/x/move";
+
+fn token(node: &Daemon, name: &str, role: &str, only: &[&str]) -> String {
+    let spec = json!({"role": role, "only": only, "valid_ms": 3_600_000}).to_string();
+    let (_, view) = node.api("POST", &format!("/v1/tokens/{name}"), &spec);
+    let view: Value = serde_json::from_str(&view).expect("JSON");
+    view["token"].as_str().expect("a token").to_owned()
+}
+
+/// A request to the loopback port.
+fn with_token(token: &str, method: &str, path: &str, body: &str) -> String {
+    let header = format!("\r\nAuthorization: Bearer {token}\r\n");
+    request(method, &format!("/v1/{path}"), body).replacen("\r\n", &header, 1)
+}
+
+fn call(node: &Daemon, token: &str, line: &str, body: &Value) -> (u16, String) {
+    let (method, path) = line.split_once(' ').expect("two words");
+    let body = if body.is_null() {
+        String::new()
+    } else {
+        body.to_string()
+    };
+    exchange(
+        TcpStream::connect(node.api).expect("it accepts"),
+        &with_token(token, method, path, &body),
+    )
+}
+
+/// `maelctl` on another machine, which has nothing but the token.
+fn remote(token: &str, line: &str) -> Command {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_maelctl"));
+    command
+        .env_clear()
+        .env("HOME", "/nonexistent")
+        .env("MAEL_TOKEN", token);
+    command.args(line.split_whitespace());
+    command
+}
+
+#[test]
+fn each_endpoint_answers_the_roles_that_it_is_for_and_no_lower_one() {
+    let node = Daemon::start("process");
+    let tokens = ["view", "deploy", "admin"].map(|role| token(&node, role, role, &[]));
+    let document = node.get_json("/v1/openapi.json");
+    let mut only_admin = Vec::from_iter(ONLY_ADMIN.split(", "));
+    for (path, item) in document["paths"].as_object().expect("paths") {
+        for method in item
+            .as_object()
+            .expect("methods")
+            .keys()
+            .filter(|key| *key != "parameters")
+        {
+            let line = format!(
+                "{} {}",
+                method.to_uppercase(),
+                path[4..].replace("{name}", "x")
+            );
+            let least = match only_admin.iter().position(|one| *one == line) {
+                Some(at) => (only_admin.swap_remove(at), 2).1,
+                None => usize::from(method != "get" || line == "GET calls/x"),
+            };
+            for (role, token) in tokens.iter().enumerate() {
+                // The parameter is unknown, so that no handler does anything.
+                let (status, body) = call(&node, token, &format!("{line}?unknown=1"), &Value::Null);
+                assert_eq!(
+                    body.contains("may not"),
+                    role < least,
+                    "{line}, role {role}: {status} {body}"
+                );
+            }
+        }
+    }
+    assert_eq!(only_admin, [""; 0]);
+}
+
+#[test]
+fn a_deploy_token_gets_no_power_over_a_node_and_nothing_of_other_names() {
+    let node = Daemon::start("process");
+    for line in [
+        "comp put bank --image bank:1 --pull never",
+        "comp put shop-root --command true --user root",
+        "es put bank -c bank --http-host bank.test",
+        "cfg put SHARED=hush --secret",
+    ] {
+        expect(0, &node, line);
+    }
+    let token = token(&node, "ci", "deploy", &["shop*"]);
+    let image =
+        |field: &str, value: Value| json!({"image": "shop:1", "pull": "never", field: value});
+    let host =
+        |host: &str, path: &str| json!({"component": "shop", "http": {"host": host, "path": path}});
+    for (line, body) in [
+        ("PUT components/shop", image("min", json!(0))),
+        ("PUT sources/shop", host("shop.test", "/")),
+    ] {
+        let (status, text) = call(&node, &token, line, &body);
+        assert!(status < 300, "{line}: {text}");
+    }
+    let put = "PUT components/shop";
+    for (line, body, why) in [
+        (
+            put,
+            json!({"command": ["id"], "user": "root"}),
+            "the user root",
+        ),
+        (
+            put,
+            json!({"command": ["id"], "user": "00"}),
+            "the user root",
+        ),
+        (
+            put,
+            json!({"command": ["id"], "user": "daemon"}),
+            "choose the user",
+        ),
+        (
+            put,
+            image("volumes", json!(["/etc:/etc"])),
+            "a path of its node",
+        ),
+        (
+            put,
+            image("volumes", json!(["bank-data:/data"])),
+            "volume bank-data",
+        ),
+        (
+            put,
+            image("network", json!("host")),
+            "a network of its node",
+        ),
+        (put, image("privileged", json!(true)), "privileged"),
+        (put, image("cap_add", json!(["SYS_ADMIN"])), "cap_add"),
+        (put, image("uses", json!(["bank"])), "component bank"),
+        (
+            put,
+            image("cfg", json!(["SHARED"])),
+            "shared setting SHARED",
+        ),
+        (
+            "PATCH components/shop",
+            json!({"privileged": true}),
+            "privileged",
+        ),
+        (
+            "PUT components/bank",
+            image("min", json!(0)),
+            "component bank",
+        ),
+        ("GET components/bank", Value::Null, "component bank"),
+        ("GET logs?components=shop,bank", Value::Null, "logs of bank"),
+        ("GET logs", Value::Null, "logs of"),
+        ("POST exec/shop-root", Value::Null, "the user root"),
+        ("DELETE cfg/SHARED", Value::Null, "for all components"),
+        (
+            "PUT sources/login",
+            host("bank.test", "/login"),
+            "host bank.test",
+        ),
+        (
+            "PUT sources/bank",
+            host("shop.test", "/bank"),
+            "component bank",
+        ),
+        ("PUT sources/all", host("*.test", "/"), "host *.test"),
+    ] {
+        let (_, text) = call(&node, &token, line, &body);
+        assert!(
+            text.contains("may not") && text.contains(why),
+            "{line} {body}: {text}"
+        );
+    }
+    for list in ["GET components", "GET sources", "GET cfg"] {
+        let (_, text) = call(&node, &token, list, &Value::Null);
+        assert!(
+            !text.contains("bank") && !text.contains("SHARED"),
+            "{list}: {text}"
+        );
+    }
+}
+
+#[test]
+fn ci_deploys_over_tls_with_one_variable_until_its_token_is_revoked() {
+    // A node on every address has TLS, also for clients of its own machine.
+    let start = |name: &str| {
+        let node = Daemon::start_changed(dir(name), "process", |command| {
+            let mut words = Vec::from_iter(
+                command
+                    .get_args()
+                    .map(|word| word.to_string_lossy().into_owned()),
+            );
+            let at = words
+                .iter()
+                .position(|word| word == "--api")
+                .expect("a flag")
+                + 1;
+            words[at] = words[at].replace("127.0.0.1", "0.0.0.0");
+            *command = Command::new(command.get_program());
+            command.args(words).stderr(Stdio::null());
+        });
+        let (socket, port) = (
+            format!("unix:{}", node.dir.join("maelstrom.sock").display()),
+            node.ports.api,
+        );
+        (node, socket, port)
+    };
+    let ((node, socket, port), (_other, _, other_port)) =
+        (start("tls-api"), start("tls-api-other"));
+    let local = |line: &str| {
+        let (code, output, errors) = maelctl_at(&socket, &Vec::from_iter(line.split(' ')));
+        assert_eq!(code, 0, "{line}: {errors}");
+        output
+    };
+    let token = local("token create ci --role deploy --only shop* --for 90d");
+    let run = |line: &str| outcome(&mut remote(token.trim(), line));
+    for line in [
+        "comp put shop --image shop:1 --pull never",
+        "comp set shop --env KEY=hush",
+    ] {
+        let (code, text) = run(line);
+        assert_eq!(code, 0, "{line}: {text}");
+    }
+    let events = local("events -o wide");
+    assert_has(
+        &events,
+        &["changed env", "(by token ci from 127.0.0.1)", "(by user "],
+    );
+    assert!(!events.contains("hush"), "{events}");
+    assert_has(
+        &run(&format!("--node https://127.0.0.1:{other_port} comp ls")).1,
+        &["no admin API of the token's cluster"],
+    );
+    let url = format!("https://127.0.0.1:{port}/v1/version");
+    assert_has(
+        &outcome(Command::new("curl").args(["-sk", "--noproxy", "*", &url])).1,
+        &["needs a token"],
+    );
+    assert!(!holds(&node.dir.join("registry.redb"), token.trim()));
+
+    let mut follower = remote(token.trim(), "events -f")
+        .stdout(Stdio::piped())
+        .spawn()
+        .expect("it runs");
+    std::io::Read::read_exact(follower.stdout.as_mut().expect("a pipe"), &mut [0])
+        .expect("an event");
+    local("token revoke ci");
+    assert_has(&run("comp ls").1, &["revoked"]);
+    node.until("the open connection is cut", || {
+        follower.try_wait().expect("our child").is_some()
+    });
+
+    let short = local("token create short --role view --for 1s");
+    node.until("it expires", || {
+        outcome(&mut remote(short.trim(), "comp ls"))
+            .1
+            .contains("has expired")
+    });
+}
+
+fn holds(file: &Path, text: &str) -> bool {
+    let bytes = std::fs::read(file).expect("a file");
+    bytes
+        .windows(text.len())
+        .any(|part| part == text.as_bytes())
+}
+
+#[test]
+fn no_file_has_the_password_of_an_image_registry_and_the_same_one_changes_nothing() {
+    let node = Daemon::start("process");
+    let document = json!({"image": "x:1", "pull": "never", "credentials": {"username": "u", "password": "Pa55word-XYZ"}});
+    let versions = [(); 2].map(|()| {
+        node.put("components", "private", &document.to_string());
+        node.get_json("/v1/components/private/revisions")["items"]
+            .as_array()
+            .map(Vec::len)
+    });
+    assert_eq!(versions, [Some(1); 2]);
+    assert!(holds(&node.dir.join("registry.redb"), "private"));
+    assert!(!holds(&node.dir.join("registry.redb"), "Pa55word-XYZ"));
+}
+
+#[test]
+fn a_mount_that_gives_away_the_cluster_needs_a_flag_of_its_own() {
+    let node = Daemon::start("process");
+    for path in [
+        "/var/run/docker.sock",
+        "/run",
+        "/",
+        &node.dir.display().to_string(),
+    ] {
+        let put = format!("comp put agent --image agent:1 --pull never --volume {path}:/there");
+        assert_has(&expect(1, &node, &put), &["--host-access"]);
+        expect(0, &node, &format!("{put} --host-access"));
+        expect(0, &node, "comp rm agent");
+    }
+}
+
+#[test]
+fn labels_and_a_name_that_are_set_by_command_place_instances_and_last() {
+    let node = Daemon::start_in(
+        dir("labels"),
+        "process",
+        &["--name", "old", "--label", "zone=a,disk=hdd"],
+    );
+    let document =
+        json!({"kind": "worker", "command": ["sleep", "1000"], "constraints": ["zone=b"]});
+    node.put("components", "picky", &document.to_string());
+    assert_has(
+        &expect(0, &node, "node label old zone=b disk-"),
+        &["node old has zone=b\n"],
+    );
+    node.until("the label places the instance", || {
+        node.states() == ["ready"]
+    });
+    expect(0, &node, "node rename old new");
+    let node = Daemon::start_in(
+        node.stop(),
+        "process",
+        &["--name", "old", "--label", "zone=a,disk=hdd"],
+    );
+    assert_eq!(
+        node.get_json("/v1/nodes/new")["labels"],
+        json!({"zone": "b"})
+    );
+}

@@ -1,0 +1,163 @@
+//! Programs run as users of their own, and reach nothing of their node or of each other.
+
+use std::os::unix::fs::{PermissionsExt as _, chown};
+use std::path::Path;
+
+use serde_json::json;
+
+use crate::support::cluster::dir;
+use crate::support::daemon::Daemon;
+use crate::support::is_root;
+use crate::support::laptop::assert_has;
+use crate::support::maelctl::{code_and_text, expect};
+
+/// A node with the default rule for users.
+pub(crate) fn node(test: &str) -> Daemon {
+    let node = Daemon::start_changed(dir(test), "process", |command| {
+        _ = command.env_remove("MAEL_RUN_AS")
+    });
+    // The test has made the folder. A daemon makes it like this.
+    std::fs::set_permissions(&node.dir, std::fs::Permissions::from_mode(0o700)).expect("closed");
+    node
+}
+
+/// The output of a script that runs as a job.
+fn run(node: &Daemon, name: &str, script: &str, more: &serde_json::Value) -> String {
+    let mut document =
+        json!({"kind": "job", "command": ["sh", "-c", format!("exec 2>&1; {script}; true")]});
+    maelstrom::model::component::merge(&mut document, more);
+    node.put("components", name, &document.to_string());
+    code_and_text(node, &["run", name]).1
+}
+
+#[test]
+fn a_program_reads_nothing_of_its_node_or_of_another_program_and_the_api_refuses_it() {
+    if !is_root() {
+        return;
+    }
+    let node = node("users");
+    expect(0, &node, "cfg put OWN=mine --secret");
+    let bank =
+        json!({"kind": "worker", "command": ["sleep", "1000"], "env": {"PASSWORD": "hunter2"}});
+    node.put("components", "users-bank", &bank.to_string());
+    node.until("the other program runs", || node.states() == ["ready"]);
+    let script = format!(
+        "id -un; grep -E 'CapEff|NoNewPrivs' /proc/self/status; echo $OWN; echo home $HOME; touch $HOME/a b && echo writes; \
+         echo again >/dev/stderr; cat /proc/*/environ 2>/dev/null | tr '\\0' '\\n' | grep ^PASSWORD; cat {0}/token; \
+         ls /var/lib/maelstrom-users/users-bank; curl -sS --noproxy '*' http://{1}/v1/version; \
+         curl -sS --unix-socket {0}/maelstrom.sock http://localhost/v1/version",
+        node.dir.display(),
+        node.api
+    );
+    let text = run(&node, "users-web", &script, &json!({"cfg": ["OWN"]}));
+    assert_has(
+        &text,
+        &[
+            "mael-users-web\n",
+            "CapEff:\t0000000000000000",
+            "NoNewPrivs:\t1",
+            "mine",
+            "writes",
+            "token: Permission denied",
+            "users-bank': Permission denied",
+            "answers only root",
+            "curl: (7)",
+        ],
+    );
+    assert!(
+        !text.contains("hunter2") && !text.contains("node_id"),
+        "{text}"
+    );
+    assert_has(
+        &expect(0, &node, "exec users-bank -- id -un"),
+        &["mael-users-bank"],
+    );
+}
+
+#[test]
+fn the_user_is_the_named_one_or_the_owner_of_the_folder_and_a_put_names_what_it_cannot_read() {
+    if !is_root() {
+        return;
+    }
+    let node = node("named-users");
+    let folder = tempfile::tempdir().expect("a folder");
+    let set_mode = |mode| {
+        std::fs::set_permissions(&folder, std::fs::Permissions::from_mode(mode)).expect("a mode")
+    };
+    set_mode(0o700);
+    let put = format!(
+        "comp put users-closed --kind job --command id --cwd {}",
+        folder.path().display()
+    );
+    let refusal = format!(
+        "user mael-users-closed may not enter {} (mode 0700)",
+        folder.path().display()
+    );
+    assert_has(
+        &expect(0, &node, &put),
+        &["runs as user mael-users-closed", &refusal],
+    );
+    let (code, text) = code_and_text(&node, &["run", "users-closed"]);
+    assert!(code != 0 && text.contains(&refusal), "{text}");
+
+    chown(&folder, Some(1), Some(1)).expect("owned");
+    for (name, more, user) in [
+        ("owner", json!({"cwd": folder.path()}), "uid=1(daemon)"),
+        (
+            "named",
+            json!({"user": "nobody:daemon"}),
+            "(nobody) gid=1(daemon)",
+        ),
+        ("root", json!({"user": "root"}), "uid=0(root)"),
+    ] {
+        assert_has(&run(&node, name, "id", &more), &[user]);
+    }
+}
+
+#[test]
+fn no_variable_of_a_component_acts_while_its_process_is_still_root() {
+    if !is_root() {
+        return;
+    }
+    let node = node("preload");
+    let folder = tempfile::tempdir().expect("a folder");
+    std::fs::set_permissions(&folder, std::fs::Permissions::from_mode(0o700)).expect("a mode");
+    // The loader writes this file for each program that it starts, if its user may.
+    let env = json!({"LD_DEBUG": "libs", "LD_DEBUG_OUTPUT": folder.path().join("log")});
+    assert_has(
+        &run(
+            &node,
+            "users-preload",
+            "echo $LD_DEBUG",
+            &json!({"env": env}),
+        ),
+        &["libs"],
+    );
+    assert_eq!(Path::read_dir(folder.path()).expect("a folder").count(), 0);
+}
+
+#[test]
+fn another_user_cannot_send_events_to_a_function() {
+    if !is_root() {
+        return;
+    }
+    let node = node("function-port");
+    let script = "while curl -s --noproxy '*' $AWS_LAMBDA_RUNTIME_API/2018-06-01/runtime/invocation/next; do :; done";
+    let function = json!({"kind": "function", "command": ["sh", "-c", script], "min": 1});
+    node.put("components", "users-function", &function.to_string());
+    node.until("it waits for an event", || node.states() == ["ready"]);
+    let address = node.instances()[0]["address"]
+        .as_str()
+        .expect("an address")
+        .to_owned();
+    let text = run(
+        &node,
+        "users-thief",
+        &format!("curl -sS --noproxy '*' -d 1 {address}"),
+        &json!({}),
+    );
+    assert!(
+        text.contains("curl: (52)") || text.contains("curl: (56)") || text.contains("curl: (55)"),
+        "{text}"
+    );
+}
