@@ -17,7 +17,7 @@ use maelstrom::rng::Rng;
 use super::clock::{self, wait};
 use super::nodes::{ANSWER, Node, send};
 use super::plan::{Episode, Kind, Strike};
-use super::stage::{Stage, faketime, lock};
+use super::stage::{Stage, alive, faketime, lock};
 
 /// How long before a disk is wiped writers stop using its node. By then all its writes have reached
 /// the others.
@@ -31,6 +31,10 @@ const ROLL: Duration = Duration::from_secs(2);
 
 /// How long the cluster may take to be complete again before the next node of a rolling restart.
 const REJOIN: Duration = Duration::from_secs(30);
+
+/// How long a rotation waits for nodes that are away, and how long a node that came later is watched.
+const GRACE: Duration = Duration::from_secs(20);
+const LOCKED_OUT: Duration = Duration::from_secs(4);
 
 /// The longest delay of a packet, as on a bad intercontinental line.
 const DELAY_MS: u64 = 400;
@@ -46,14 +50,17 @@ pub fn able(stage: &Stage, only: &[Kind]) -> Vec<(Kind, Vec<usize>)> {
     use clap::ValueEnum as _;
     let wanted = |kind: &&Kind| only.is_empty() || only.contains(kind);
     let all: Vec<usize> = (0..stage.nodes.len()).collect();
+    let with_programs = Vec::from_iter(
+        all.iter()
+            .copied()
+            .filter(|index| stage.engines[*index].is_none()),
+    );
     let places = |kind: Kind| match kind {
         Kind::Delay => stage.ground.behind_relays(),
         Kind::Disk => stage.disks.clone(),
-        Kind::Crash => all
-            .iter()
-            .copied()
-            .filter(|index| stage.engines[*index].is_none())
-            .collect(),
+        // One node must be left to run programs.
+        Kind::Rotate if with_programs.len() < 3 => Vec::new(),
+        Kind::Crash | Kind::Rotate => with_programs.clone(),
         Kind::Docker | Kind::Engine => all
             .iter()
             .copied()
@@ -99,7 +106,7 @@ fn carry_out_one(stage: &Stage, strike: &Strike) {
             names.join(", ")
         ));
     }
-    if strike.kind != Kind::Upgrade {
+    if !matches!(strike.kind, Kind::Upgrade | Kind::Rotate) {
         stage.fault(strike.kind.name(), &strike.nodes, from_ms);
     }
     stage.clock.say(&format!(
@@ -134,6 +141,7 @@ fn strike_at(stage: &Stage, strike: &Strike, nodes: &[&Node]) -> anyhow::Result<
         | Kind::Docker
         | Kind::Engine
         | Kind::Wipe
+        | Kind::Rotate
         | Kind::Clock => {
             // Lock all affected nodes, in the order of their indexes, so that no other thread
             // starts them meanwhile.
@@ -154,6 +162,7 @@ fn strike_nodes(stage: &Stage, strike: &Strike, nodes: &[&Node]) -> anyhow::Resu
         Kind::Kill => nodes.iter().for_each(|node| node.kill()),
         Kind::Pause => nodes.iter().for_each(|node| node.signal("STOP")),
         Kind::Restart => nodes.iter().for_each(|node| stop(stage, node)),
+        Kind::Rotate => return rotate(stage, strike, nodes),
         _ => {}
     }
     for node in nodes {
@@ -255,12 +264,56 @@ fn wipe(stage: &Stage, node: &Node, lasts: Duration) -> anyhow::Result<()> {
         )
     };
     let is_removed = clock::until(REJOIN, removed);
+    // The removal has ended the earlier token.
+    node.state().token = Some(other.token()?);
     node.start()?;
     node.spared.store(false, Ordering::Relaxed);
     ensure!(
         is_removed || clock::is_interrupted(),
         "{} would not remove the lost node {id}",
         other.name
+    );
+    Ok(())
+}
+
+/// Rotates the secret. The history has only the restarts, because the rotation itself may excuse nothing.
+fn rotate(stage: &Stage, strike: &Strike, nodes: &[&Node]) -> anyhow::Result<()> {
+    let other = stage
+        .nodes
+        .iter()
+        .find(|node| !strike.nodes.contains(&node.index));
+    let (&[in_time, late], Some(other)) = (nodes, other) else {
+        anyhow::bail!("it needs three nodes");
+    };
+    let from_ms = stage.clock.ms();
+    stop(stage, in_time);
+    stop(stage, late);
+    let spec = serde_json::json!({"grace_ms": GRACE.as_millis()}).to_string();
+    let answer = other.call("POST", "/v1/rotation", &spec, ANSWER);
+    wait(strike.lasts);
+    in_time.start()?;
+    stage.fault(Kind::Restart.name(), &[in_time.index], from_ms);
+    let has_ended = |node: &Node| {
+        node.get_json("/v1/rotation")
+            .is_some_and(|view| view["deadline"].is_null())
+    };
+    let others = || stage.nodes.iter().filter(|node| node.index != late.index);
+    let is_complete = clock::until(GRACE + REJOIN, || others().all(has_ended));
+    late.start()?;
+    wait(LOCKED_OUT);
+    let is_alone = alive(late, ANSWER) == Some(1);
+    stop(stage, late);
+    late.join(&other.token()?)?;
+    late.start()?;
+    let is_back = clock::until(REJOIN, || stage.all_see_all());
+    stage.fault(Kind::Restart.name(), &[late.index], from_ms);
+    ensure!(
+        matches!(answer, Ok((200, _))),
+        "the rotation was refused: {answer:?}"
+    );
+    ensure!(
+        (is_complete && is_alone && is_back) || clock::is_interrupted(),
+        "the old secret has ended: {is_complete}; the late node was kept out: {is_alone}; all are back: {is_back}"
     );
     Ok(())
 }

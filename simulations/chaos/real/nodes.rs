@@ -51,6 +51,7 @@ pub struct State {
     pub env: Vec<(String, String)>,
     /// Additional arguments with which the node joins the cluster.
     pub join: Vec<String>,
+    pub token: Option<String>,
 }
 
 impl Node {
@@ -68,6 +69,7 @@ impl Node {
             binary: binary.to_owned(),
             env: Vec::new(),
             join: Vec::new(),
+            token: None,
         };
         let (dir, log) = (root.join(&name), root.join(format!("{name}.log")));
         Self {
@@ -104,6 +106,7 @@ impl Node {
                 .args(["--name", &self.name])
                 .args(&self.flags)
                 .args(&state.join)
+                .args(state.token.iter().flat_map(|token| ["--token", token]))
                 .envs(state.env.iter().cloned());
             // In its own group, so that Ctrl-C in the terminal does not reach it.
             let child = command.process_group(0).spawn();
@@ -127,6 +130,38 @@ impl Node {
             self.name
         );
         Ok(())
+    }
+
+    /// A new join token of this node.
+    pub fn token(&self) -> anyhow::Result<String> {
+        self.run("token", "")
+    }
+
+    /// Lets this node in again, while it is stopped.
+    pub fn join(&self, token: &str) -> anyhow::Result<()> {
+        self.run("join", token).map(drop)
+    }
+
+    /// The output of a command of `maelstromd` on the machine of this node.
+    fn run(&self, command: &str, input: &str) -> anyhow::Result<String> {
+        let netns = self
+            .site
+            .netns
+            .iter()
+            .flat_map(|name| ["nsenter".to_owned(), format!("--net=/run/netns/{name}")]);
+        let output = Command::new("sh")
+            .args(["-c", r#"echo "$0" | "$@""#, input])
+            .args(netns)
+            .arg(self.state().binary.clone())
+            .args([command, "--data-dir"])
+            .arg(&self.dir)
+            .output()?;
+        ensure!(
+            output.status.success(),
+            "maelstromd {command}: {}",
+            String::from_utf8_lossy(&output.stderr)
+        );
+        Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
     }
 
     /// If the process ended without being asked, describes how. Reports that only once.

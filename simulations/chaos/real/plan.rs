@@ -52,6 +52,8 @@ pub enum Kind {
     Wipe,
     /// The daemon is restarted with a wrong time.
     Clock,
+    /// The secret of the cluster is rotated while two nodes are stopped. One returns in time, and one too late.
+    Rotate,
     /// All nodes are restarted gracefully, one after the other. If the run began with an older
     /// program, this starts the new one.
     Upgrade,
@@ -77,6 +79,7 @@ impl Kind {
             Self::Engine => "docker hangs",
             Self::Wipe => "wiped disk",
             Self::Clock => "clock shift",
+            Self::Rotate => "rotation",
             Self::Upgrade => "rolling restart",
         }
     }
@@ -103,7 +106,7 @@ impl Kind {
             Self::Pause => (300, 12_000),
             // Most of it comes after the nodes have found the way through a third one.
             Self::Link => (15_000, 30_000),
-            Self::Upgrade => (1_000, 3_000),
+            Self::Upgrade | Self::Rotate => (1_000, 3_000),
             _ => (4_000, 16_000),
         }
     }
@@ -111,7 +114,7 @@ impl Kind {
     /// Whether the fault must not overlap with another one. The guarantees for a lost disk assume
     /// that the other nodes are healthy.
     fn is_alone(self) -> bool {
-        matches!(self, Self::Wipe | Self::Upgrade)
+        matches!(self, Self::Wipe | Self::Rotate | Self::Upgrade)
     }
 }
 
@@ -187,7 +190,7 @@ impl Plan {
             Kind::Halves => self.nodes / 2,
             // The node in the middle, and one of the two sides.
             Kind::Bridge => 1 + (self.nodes - 1) / 2,
-            Kind::OneWay | Kind::Link => 2,
+            Kind::OneWay | Kind::Link | Kind::Rotate => 2,
             Kind::Loss | Kind::Delay | Kind::Upgrade => free.len(),
             // Sometimes several nodes, but never more than the smaller half, so that a majority
             // remains.

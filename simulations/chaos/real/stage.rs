@@ -194,22 +194,13 @@ impl Stage {
     fn form(&self) -> anyhow::Result<()> {
         let first = self.nodes.first().context("no nodes")?;
         first.start()?;
-        let output = Command::new(&self.binary)
-            .arg("token")
-            .arg("--data-dir")
-            .arg(&first.dir)
-            .output()?;
-        ensure!(
-            output.status.success(),
-            "no token: {}",
-            String::from_utf8_lossy(&output.stderr)
-        );
-        let token = String::from_utf8_lossy(&output.stdout).trim().to_owned();
+        let token = first.token()?;
         for node in &self.nodes {
             let others = (0..self.nodes.len()).filter(|other| *other != node.index);
             let seeds =
                 others.flat_map(|other| ["--join".to_owned(), self.ground.peer(other).to_string()]);
-            node.state().join = seeds.chain(["--token".to_owned(), token.clone()]).collect();
+            node.state().join = seeds.collect();
+            node.state().token = Some(token.clone());
         }
         for node in &self.nodes[1..] {
             node.start()?;
