@@ -5,7 +5,6 @@
 
 use std::collections::BTreeMap;
 use std::future::Future;
-use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -16,7 +15,7 @@ use hyper_util::rt::TokioIo;
 
 use crate::id::InstanceId;
 use crate::proxy::body::Payload;
-use crate::proxy::upstream::{ConnectError, Upstream, dial};
+use crate::proxy::upstream::{ConnectError, Destination, Upstream, dial};
 use crate::telemetry;
 use crate::time::Mono;
 
@@ -268,7 +267,7 @@ impl InstancePool {
     /// attempt.
     pub(crate) async fn shared(
         &self,
-        address: SocketAddr,
+        to: Destination,
         limit: Duration,
     ) -> Result<http2::SendRequest<Payload>, ConnectError> {
         let mut shared = self.shared.lock().await;
@@ -277,7 +276,7 @@ impl InstancePool {
         {
             return Ok(sender.clone());
         }
-        let stream = dial(address, limit).await?;
+        let (stream, address) = (dial(to, limit).await?, to.address());
         let (sender, connection) = http2::Builder::new(Spawner)
             .initial_stream_window_size(WINDOWS.0)
             .initial_connection_window_size(WINDOWS.1)

@@ -17,7 +17,7 @@ use http_body::{Body as _, Frame};
 use hyper::body::{Bytes, Incoming};
 use hyper::client::conn::{TrySendError, http1};
 use hyper_util::rt::TokioIo;
-use tokio::net::TcpStream;
+use tokio::net::{TcpSocket, TcpStream};
 use tokio::task::JoinHandle;
 
 use crate::proxy::body::Payload;
@@ -38,8 +38,49 @@ pub(crate) enum ConnectError {
     Handshake(SocketAddr, #[source] hyper::Error),
 }
 
-pub(crate) async fn dial(address: SocketAddr, limit: Duration) -> Result<TcpStream, ConnectError> {
-    match tokio::time::timeout(limit, TcpStream::connect(address)).await {
+/// The ID of the user `nobody`.
+const NOBODY: u32 = 65_534;
+
+/// A port of an instance.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Destination {
+    address: SocketAddr,
+    /// Only of the main port has the node checked that it belongs to the instance.
+    pub(crate) is_main: bool,
+}
+
+impl Destination {
+    /// `port` is another one than that of `main`, if the client has asked for that.
+    pub(crate) fn new(main: SocketAddr, port: Option<u16>) -> Self {
+        let address = port.map_or(main, |port| (main.ip(), port).into());
+        Self {
+            address,
+            is_main: address == main,
+        }
+    }
+
+    pub(crate) fn address(self) -> SocketAddr {
+        self.address
+    }
+
+    async fn connect(self) -> std::io::Result<TcpStream> {
+        if self.is_main || !rustix::process::geteuid().is_root() {
+            return TcpStream::connect(self.address).await;
+        }
+        // A definition may name the port of the admin API or of a supervisor, and these trust the sockets of root.
+        let socket = if self.address.is_ipv4() {
+            TcpSocket::new_v4()
+        } else {
+            TcpSocket::new_v6()
+        }?;
+        std::os::unix::fs::fchown(&socket, Some(NOBODY), None)?;
+        socket.connect(self.address).await
+    }
+}
+
+pub(crate) async fn dial(to: Destination, limit: Duration) -> Result<TcpStream, ConnectError> {
+    let address = to.address;
+    match tokio::time::timeout(limit, to.connect()).await {
         Ok(Ok(stream)) => {
             // The head and the first chunk are two writes. With Nagle's algorithm the second would
             // wait for a delayed ACK.
@@ -79,11 +120,8 @@ impl fmt::Debug for Upstream {
 }
 
 impl Upstream {
-    pub(crate) async fn open(
-        address: SocketAddr,
-        limit: Duration,
-    ) -> Result<Box<Self>, ConnectError> {
-        let stream = dial(address, limit).await?;
+    pub(crate) async fn open(to: Destination, limit: Duration) -> Result<Box<Self>, ConnectError> {
+        let stream = dial(to, limit).await?;
         // The same settings as for the client's connection.
         let mut builder = http1::Builder::new();
         builder.max_headers(FIELDS_MAX).preserve_header_case(true);
@@ -91,7 +129,8 @@ impl Upstream {
         let opened = builder
             .handshake(TokioIo::new(InstanceStream::new(stream)))
             .await;
-        let (sender, driver) = opened.map_err(|error| ConnectError::Handshake(address, error))?;
+        let (sender, driver) =
+            opened.map_err(|error| ConnectError::Handshake(to.address, error))?;
         Ok(Box::new(Self {
             sender,
             driver: Some(driver),
@@ -103,10 +142,10 @@ impl Upstream {
     /// Opens a connection that may switch its protocol. A task drives it, as hyper requires for
     /// upgrades.
     pub(crate) async fn open_to_upgrade(
-        address: SocketAddr,
+        to: Destination,
         limit: Duration,
     ) -> Result<Box<Self>, ConnectError> {
-        let mut this = Self::open(address, limit).await?;
+        let mut this = Self::open(to, limit).await?;
         if let Some(driver) = this.driver.take() {
             this.task = Some(Task::spawn(async move {
                 // The error also reaches the task that waits for the response or its body.

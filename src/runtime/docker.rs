@@ -335,7 +335,8 @@ impl Runtime for DockerRuntime {
                     .collect()
             };
             let checked =
-                tokio::task::spawn_blocking(move || listening::check_owner(address, pids)).await;
+                tokio::task::spawn_blocking(move || listening::check_owner(address, false, pids))
+                    .await;
             checked.map_err(|error| error.to_string())?
         })
     }

@@ -42,12 +42,13 @@ pub(super) fn of_processes(pids: &[Pid]) -> Vec<SocketAddr> {
 
 /// Checks that no stranger listens where the requests for an instance go: any user may open its port while
 /// the program is starting. `pids` are the processes of the instance. Root and the user of the daemon are no
-/// strangers, so that a program may have a helper open the port, as `docker run -p` does.
+/// strangers to an instance that has their rights, so that it may have a helper open the port, as `docker run -p` does.
 ///
 /// # Errors
 /// Says who listens there.
 pub(super) fn check_owner(
     address: SocketAddr,
+    has_own_user: bool,
     pids: impl FnOnce() -> Vec<Pid>,
 ) -> Result<(), String> {
     let mut there = listeners(None);
@@ -63,7 +64,7 @@ pub(super) fn check_owner(
         return Err(format!("nothing listens on {address} any more"));
     }
     let me = rustix::process::geteuid().as_raw();
-    there.retain(|one| ![0, me].contains(&one.user));
+    there.retain(|one| has_own_user || ![0, me].contains(&one.user));
     if there.is_empty() {
         return Ok(());
     }

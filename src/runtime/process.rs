@@ -911,8 +911,11 @@ impl Runtime for ProcessRuntime {
         Box::pin(async move {
             let running = self.0.get(id).ok_or("the program has ended")?;
             let inner = Arc::clone(&self.0);
-            let check =
-                move || listening::check_owner(address, || inner.tree_of(&running).members());
+            let check = move || {
+                listening::check_owner(address, running.home.has_user(), || {
+                    inner.tree_of(&running).members()
+                })
+            };
             let checked = tokio::task::spawn_blocking(check).await;
             checked.map_err(|error| error.to_string())?
         })

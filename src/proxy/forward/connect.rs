@@ -4,7 +4,6 @@
 //! No byte of the client is read before an instance has accepted, so every attempt is safe to repeat.
 
 use std::io;
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -27,7 +26,7 @@ use crate::proxy::hop::call::{self, HopRequest, Source};
 use crate::proxy::hop::wire::{RequestHead, ResponseHead};
 use crate::proxy::hop::{self, PeerStream};
 use crate::proxy::tcp::{self, Framed};
-use crate::proxy::upstream::dial;
+use crate::proxy::upstream::{Destination, dial};
 use crate::time::Backoff;
 
 /// Bytes of memory that a connection uses while it waits for an instance.
@@ -209,16 +208,15 @@ impl Carrier for TcpCarrier<'_> {
         // Above the limit of connections, it keeps the permit of a request.
         permit.become_connection(delivery.component.connections.get());
         let (admission, endpoint) = (&self.forwarder.admission, permit.endpoint());
-        let port = self.port.unwrap_or_else(|| endpoint.address.port());
-        let address = SocketAddr::new(endpoint.address.ip(), port);
-        let reason = match dial(address, CONNECT_TIMEOUT.min(delivery.remaining())).await {
+        let to = Destination::new(endpoint.address, self.port);
+        let reason = match dial(to, CONNECT_TIMEOUT.min(delivery.remaining())).await {
             Ok(instance) => {
                 tcp::keep_alive(&instance);
                 return Ok(Attempt::Answered(Way::Local(instance, permit)));
             }
             Err(error) => with_causes(&error),
         };
-        let is_main = address == endpoint.address;
+        let is_main = to.is_main;
         if is_main {
             admission.suspect(&endpoint.instance, &reason);
         }

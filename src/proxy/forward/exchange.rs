@@ -3,7 +3,6 @@
 //!
 //! Knows nothing of deadlines and retries.
 
-use std::net::SocketAddr;
 use std::pin::pin;
 use std::time::Duration;
 
@@ -17,7 +16,7 @@ use crate::model::Component;
 use crate::proxy::body::{Payload, Progress};
 use crate::proxy::headers;
 use crate::proxy::retry::AttemptError;
-use crate::proxy::upstream::{ConnectError, Link, Upstream};
+use crate::proxy::upstream::{ConnectError, Destination, Link, Upstream};
 
 /// If a new connection gets no response for this long, the instance may be waiting for another
 /// connection to be closed: Python's `HTTPServer` and others handle one after the other.
@@ -49,9 +48,8 @@ impl HttpCarrier<'_> {
         self.over_http1(permit, request, limit).await
     }
 
-    fn address(&self, permit: &Permit) -> SocketAddr {
-        let main = permit.endpoint().address;
-        self.port.map_or(main, |port| (main.ip(), port).into())
+    fn destination(&self, permit: &Permit) -> Destination {
+        Destination::new(permit.endpoint().address, self.port)
     }
 
     /// `limit` is the time for a new connection.
@@ -61,7 +59,7 @@ impl HttpCarrier<'_> {
         mut request: Request<Payload>,
         limit: Duration,
     ) -> Result<(Response<Incoming>, Link), AttemptError> {
-        let (admission, address) = (&*self.forwarder.admission, self.address(permit));
+        let (admission, to) = (&*self.forwarder.admission, self.destination(permit));
         let instance = &permit.endpoint().instance;
         let pool = self.forwarder.pool.instance(instance, self.port);
         // A connection that switches its protocol does not return to the pool, so a new one is
@@ -76,8 +74,8 @@ impl HttpCarrier<'_> {
             let reused = waiting.is_some();
             let opened = match waiting.take() {
                 Some(upstream) => Ok(upstream),
-                None if self.is_upgrade => Upstream::open_to_upgrade(address, limit).await,
-                None => Upstream::open(address, limit).await,
+                None if self.is_upgrade => Upstream::open_to_upgrade(to, limit).await,
+                None => Upstream::open(to, limit).await,
             };
             let mut upstream = match opened {
                 Ok(upstream) => upstream,
@@ -149,14 +147,14 @@ impl HttpCarrier<'_> {
         permit: &Permit,
         request: Request<Payload>,
     ) -> Result<(Response<Incoming>, Link), AttemptError> {
-        let (admission, address) = (&*self.forwarder.admission, self.address(permit));
+        let (admission, to) = (&*self.forwarder.admission, self.destination(permit));
         let pool = self
             .forwarder
             .pool
             .instance(&permit.endpoint().instance, self.port);
         let started = admission.now();
         let mut sender = match pool
-            .shared(address, self.forwarder.options.connect_timeout)
+            .shared(to, self.forwarder.options.connect_timeout)
             .await
         {
             Ok(sender) => sender,

@@ -82,6 +82,11 @@ impl InstanceDir {
         Ok(())
     }
 
+    /// Whether the program runs as another user than the daemon.
+    pub(super) fn has_user(&self) -> bool {
+        self.own() != self.0
+    }
+
     /// The folder in which the program writes.
     fn own(&self) -> PathBuf {
         fs::read_link(self.0.join("own")).unwrap_or_else(|_| self.0.clone())
