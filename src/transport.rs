@@ -438,6 +438,16 @@ impl Transport {
         });
     }
 
+    /// Closes the connections of all nodes but these.
+    pub fn close_others(&self, is_kept: impl Fn(NodeId) -> bool) {
+        let mut nodes = BTreeSet::from_iter(self.0.table().connected());
+        nodes.extend(self.0.data_links().iter().map(|link| link.node));
+        nodes
+            .into_iter()
+            .filter(|node| !is_kept(*node))
+            .for_each(|node| self.close(node));
+    }
+
     /// Closes all connections to a node. It may connect again.
     pub fn close(&self, node: NodeId) {
         let why = || Ending::Failed("this node no longer needs the connection".to_owned());
@@ -582,8 +592,7 @@ impl Transport {
         self.configure(&trust)
     }
 
-    /// Uses other secrets for later handshakes. Open connections stay: whoever has one can read the registry, and
-    /// so the new secret.
+    /// Uses other secrets for later handshakes. Open connections stay.
     ///
     /// # Errors
     /// TLS cannot be set up. The earlier secrets stay in use.

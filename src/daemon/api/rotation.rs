@@ -67,6 +67,7 @@ pub(super) async fn rotate(
 /// Gives the transport each new keyring, and completes rotations. Never returns.
 pub(super) async fn follow(context: Arc<ApiContext>) {
     let mut changes = context.catalog.cluster_key.keyring.subscribe();
+    let mut oldest = changes.borrow().live()[0].secret;
     changes.mark_changed();
     loop {
         let is_open = changes.borrow().deadline().is_some();
@@ -74,7 +75,8 @@ pub(super) async fn follow(context: Arc<ApiContext>) {
             biased;
             Ok(()) = changes.changed() => {
                 let keyring = changes.borrow_and_update().clone();
-                context.use_keyring(&keyring);
+                let before = std::mem::replace(&mut oldest, keyring.live()[0].secret);
+                context.use_keyring(&keyring, before != oldest);
             }
             () = tokio::time::sleep(CHECK), if is_open => context.complete_rotation().await,
         }
@@ -121,10 +123,20 @@ pub(super) async fn admit(context: Arc<ApiContext>) {
 }
 
 impl ApiContext {
-    fn use_keyring(&self, keyring: &Keyring) {
+    fn use_keyring(&self, keyring: &Keyring, has_ended_one: bool) {
         let trust = identity::trust(self.catalog.cluster_key.cluster, keyring, self.node);
         if let Err(error) = trust.and_then(|trust| self.cluster.transport.set_trust(trust)) {
             tracing::error!(%error, "cannot use the new secret of the cluster");
+        }
+        if has_ended_one {
+            // A member has the new secret. Whoever else is connected has shown only one that has ended.
+            let members = self.cluster.members.load();
+            self.cluster.transport.close_others(|node| {
+                members
+                    .all
+                    .iter()
+                    .any(|one| one.peer.node == node && one.state.is_live())
+            });
         }
         let (data_dir, catalog) = (self.data_dir.clone(), Arc::clone(&self.catalog));
         let write = move || {
