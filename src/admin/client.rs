@@ -521,7 +521,7 @@ mod tests {
 
     #[test]
     fn the_token_is_not_shown() {
-        let token = ApiToken {
+        let token = api::ApiToken {
             secret: [77; 32],
             authority: crate::model::authority::Authority([1; 32]),
             addresses: Vec::new(),

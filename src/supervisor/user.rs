@@ -63,7 +63,7 @@ impl Account {
             owner.to_string()
         };
         format!(
-            "user {} may not {verb} {} (mode {mode:04o}); open it to all users, or run the program with --user {owner}",
+            "user {} may not {verb} {} (mode {mode:04o}); open it, give it to another owner, or run the program with --user {owner}",
             self.name,
             path.display()
         )

@@ -99,6 +99,9 @@ fn a_deploy_token_gets_no_power_over_a_node_and_nothing_of_other_names() {
         "comp put shop-root --command true --user root",
         "es put bank -c bank --http-host bank.test",
         "cfg put SHARED=hush --secret",
+        "cfg put SHARED=own --component shop-shadow",
+        "comp put shop-agent --image agent:1 --pull never --privileged --volume shop-agent:/app",
+        "comp put shop-backup --kind job --command true --user root",
     ] {
         expect(0, &node, line);
     }
@@ -155,6 +158,26 @@ fn a_deploy_token_gets_no_power_over_a_node_and_nothing_of_other_names() {
             "shared setting SHARED",
         ),
         (
+            "PUT components/shop-shadow",
+            image("cfg", json!(["SHARED"])),
+            "shared setting SHARED",
+        ),
+        (
+            put,
+            image("volumes", json!(["shop-agent:/app"])),
+            "shop-agent with privileged",
+        ),
+        (
+            put,
+            image("uses", json!(["shop-backup"])),
+            "shop-backup with the user root",
+        ),
+        (
+            "PUT projects/shop",
+            json!({"components": {"bank": {"service": "x", "definition": {}}}}),
+            "component bank",
+        ),
+        (
             "PATCH components/shop",
             json!({"privileged": true}),
             "privileged",
@@ -190,7 +213,7 @@ fn a_deploy_token_gets_no_power_over_a_node_and_nothing_of_other_names() {
     for list in ["GET components", "GET sources", "GET cfg"] {
         let (_, text) = call(&node, &token, list, &Value::Null);
         assert!(
-            !text.contains("bank") && !text.contains("SHARED"),
+            !text.contains("bank") && !text.contains(r#""secret":true"#),
             "{list}: {text}"
         );
     }
@@ -272,6 +295,34 @@ fn ci_deploys_over_tls_with_one_variable_until_its_token_is_revoked() {
             .1
             .contains("has expired")
     });
+}
+
+#[test]
+fn the_tokens_that_somebody_has_created_end_with_their_own() {
+    let node = Daemon::start("process");
+    let create = |with: &str, name: &str| {
+        let (_, view) = call(
+            &node,
+            with,
+            &format!("POST tokens/{name}"),
+            &json!({"role": "admin", "valid_ms": 3_600_000}),
+        );
+        serde_json::from_str::<Value>(&view).expect("JSON")["token"]
+            .as_str()
+            .expect("a token")
+            .to_owned()
+    };
+    let [ann, bob] = ["ann", "bob"].map(|name| token(&node, name, "admin", &[]));
+    let spare = create(&create(&ann, "monitoring"), "spare");
+    assert_has(
+        &expect(0, &node, "token revoke ann"),
+        &["token monitoring revoked", "cluster rotate"],
+    );
+    assert_has(
+        &call(&node, &spare, "GET version", &Value::Null).1,
+        &["revoked"],
+    );
+    assert_eq!(call(&node, &bob, "GET version", &Value::Null).0, 200);
 }
 
 fn holds(file: &Path, text: &str) -> bool {

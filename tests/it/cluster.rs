@@ -315,6 +315,9 @@ fn a_new_node_needs_only_a_token_and_one_that_finds_no_peer_says_so_and_runs_no_
     let token = ["--token", &token];
     let joined = Daemon::start_at(dir("token-joined"), "process", Ports::free(), &token);
     cluster.until("it has joined", || count(&joined, "alive") == 2);
+    // A join token cannot be used without a node. The demo hands out the secret itself.
+    let secret = std::fs::read_to_string(cluster.nodes[0].dir.join("token")).expect("a file");
+    let token = ["--token", secret.trim()];
     drop((joined, cluster));
     let lonely = Daemon::start_at(dir("token-lonely"), "process", Ports::free(), &token);
     put(&lonely, "job");

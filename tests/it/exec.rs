@@ -203,7 +203,7 @@ fn sessions_in_containers_leave_nothing_behind_also_if_the_daemon_is_killed() {
     let name = format!("exec{}", std::process::id());
     let service = json!({
         "image": image.name, "pull": "never", "env": {"BIND": "0.0.0.0"}, "stop": {"grace": "1s"},
-        "volumes": [format!("{}:/data", daemon.dir.display())],
+        "volumes": [format!("{}:/data", daemon.dir.display())], "host_access": true,
     });
     daemon.put("components", &name, &service.to_string());
     let containers = || image::containers(&format!("maelstrom.component={name}")).len();

@@ -101,6 +101,18 @@ fn the_user_is_the_named_one_or_the_owner_of_the_folder_and_a_put_names_what_it_
     assert!(code != 0 && text.contains(&refusal), "{text}");
 
     chown(&folder, Some(1), Some(1)).expect("owned");
+    // Whoever owns this link could point it at the folder of any user.
+    let links = tempfile::tempdir().expect("a folder");
+    let link = links.path().join("current");
+    std::fs::set_permissions(&links, std::fs::Permissions::from_mode(0o755)).expect("a mode");
+    std::os::unix::fs::symlink(&folder, &link)
+        .and_then(|()| std::os::unix::fs::lchown(&link, Some(2), None))
+        .expect("a link");
+    let put = format!(
+        "comp put users-link --kind job --command id --cwd {}",
+        link.display()
+    );
+    assert_has(&expect(0, &node, &put), &["runs as user mael-users-link"]);
     for (name, more, user) in [
         ("owner", json!({"cwd": folder.path()}), "uid=1(daemon)"),
         (
@@ -160,4 +172,32 @@ fn another_user_cannot_send_events_to_a_function() {
         text.contains("curl: (52)") || text.contains("curl: (56)") || text.contains("curl: (55)"),
         "{text}"
     );
+}
+
+#[test]
+fn a_program_cannot_make_the_node_connect_to_the_admin_api_for_it() {
+    if !is_root() {
+        return;
+    }
+    let node = node("deputy");
+    let api = node.ports.api;
+    let server = "exec busybox httpd -f -p 127.0.0.1:$PORT";
+    let callee = json!({"command": ["sh", "-c", server], "expose": [api]});
+    node.put("components", "deputy", &callee.to_string());
+    let script =
+        format!("curl -sS --noproxy '*' -H 'Host: localhost' http://$DEPUTY_HOST:{api}/v1/tokens");
+    assert_has(
+        &run(
+            &node,
+            "deputy-caller",
+            &script,
+            &json!({"uses": ["deputy"]}),
+        ),
+        &["and not user nobody"],
+    );
+
+    let squatter = json!({"command": ["sleep", "1000"], "port": api, "start_timeout": "2s"});
+    node.put("components", "deputy-main", &squatter.to_string());
+    let (code, text) = code_and_text(&node, &["invoke", "deputy-main", "--path", "/v1/tokens"]);
+    assert!(code != 0 && !text.contains("items"), "{text}");
 }

@@ -48,6 +48,7 @@ pub(crate) async fn run(command: Cluster, context: &Context) -> Result<(), Failu
                     view = context.client.rotation().await?;
                 }
             }
+            context.say("note: make a new backup, and create the tokens of `maelctl token ls` again: both rest on the old secret");
             view
         }
     };
@@ -72,7 +73,7 @@ fn describe(view: &RotationView, context: &Context) -> String {
         ),
     };
     if !view.exposed.is_empty() {
-        text.push_str("\n\nWhoever has copied a data directory before knows these. Change them, and put the new values:");
+        text.push_str("\n\nWhoever has a backup or a data directory of before knows these. Change them, and put the new values:");
         text.extend(view.exposed.iter().map(|one| format!("\n  {one}")));
     }
     text

@@ -49,7 +49,7 @@ pub(crate) enum Token {
     /// List tokens
     #[command(alias = "list", before_help = "Examples:\n  maelctl token ls\n")]
     Ls,
-    /// End tokens, and their open connections
+    /// End tokens, those that were created with them, and their open connections
     #[command(alias = "rm", before_help = "Examples:\n  maelctl token revoke ann\n")]
     Revoke {
         /// Names of the tokens
@@ -88,7 +88,7 @@ pub(crate) async fn run(command: Token, context: &Context) -> Result<(), Failure
             if token.parse::<ApiToken>()?.addresses.is_empty() {
                 context.say(
                     "warning: the token has no address, because no node serves the API to the network; start one with \
-                     --api '[::]:8374' and create the token again, or use it with --node",
+                     --api '[::]:8374' and use the token with --node, or revoke it and create it again",
                 );
             }
             context.say(&format!(
@@ -118,7 +118,19 @@ pub(crate) async fn run(command: Token, context: &Context) -> Result<(), Failure
         Token::Revoke { names } => {
             let revoke = async |name: &String| {
                 let view = context.client.revoke_token(name).await?;
-                context.show(&view, name, format!("token {name} revoked"))
+                let others = view
+                    .also_revoked
+                    .iter()
+                    .map(|other| format!("\ntoken {other} revoked: {name} has created it"));
+                context.show(
+                    &view,
+                    name,
+                    format!("token {name} revoked{}", String::from_iter(others)),
+                )?;
+                if view.role == Role::Admin {
+                    context.say("note: an admin can have copied the secret of the cluster; `maelctl cluster rotate` replaces it");
+                }
+                Ok(())
             };
             context.each(&names, revoke).await
         }

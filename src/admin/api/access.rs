@@ -124,6 +124,9 @@ pub struct TokenView {
     /// The token itself, only in the answer that creates it. Send it as `Authorization: Bearer TOKEN`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub token: Option<String>,
+    /// The tokens that were created with this one, only in the answer that revokes them all.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub also_revoked: Vec<String>,
 }
 
 /// A rotation to begin.

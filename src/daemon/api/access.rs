@@ -49,6 +49,10 @@ impl Caller {
             .map_err(|_| ApiError::new(Code::Internal, "the caller is unknown"))
     }
 
+    pub(super) fn token_name(&self) -> Option<String> {
+        self.token.as_ref().map(|(name, _)| name.clone())
+    }
+
     fn role(&self) -> Role {
         self.token
             .as_ref()

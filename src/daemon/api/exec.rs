@@ -69,7 +69,10 @@ impl ApiContext {
         let found = self.best_instance(name, wanted.as_ref());
         let (node, instance) = match (found, wanted) {
             // Its node has the image, and the volumes of this very instance.
-            (Some((node, instance)), _) => (node, Some(instance)),
+            (Some((node, instance)), _) => {
+                self.may_enter(&component, &instance)?;
+                (node, Some(instance))
+            }
             (None, Some(wanted)) => {
                 let status = self.view.status();
                 let known = status.instance_reports(name).map(|one| one.id);

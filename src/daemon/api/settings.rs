@@ -162,11 +162,12 @@ impl ApiContext {
         if value.len() > VALUE_MAX {
             return Err(too_large(key, value.len()));
         }
-        let was_secret = {
-            let definitions = self.catalog.read();
-            let row = definitions.settings.get(key).and_then(Setting::row);
-            row.is_some_and(|row| secrets::shown(row).is_none())
-        };
+        let was_secret = self
+            .catalog
+            .read()
+            .settings
+            .get(key)
+            .is_some_and(Setting::is_secret);
         if !is_secret && !was_secret {
             return Ok((secrets::plain(value), None));
         }

@@ -77,6 +77,7 @@ pub(super) async fn create_token(
         created,
         expires: created.after(Duration::from_millis(spec.valid_ms)),
         by: AUTHOR.try_with(Clone::clone).unwrap_or_default(),
+        parent: access::Caller::current()?.token_name(),
     };
     let view = TokenView {
         token: Some(token.to_string()),
@@ -86,20 +87,21 @@ pub(super) async fn create_token(
     Ok(Json(view))
 }
 
-/// Revokes a token, and cuts its open connections. A node that is cut off learns of it when it is back.
+/// Revokes a token and those that were created with it, and cuts their open connections.
+/// A node that is cut off learns of it when it is back.
 #[utoipa::path(delete, path = "/v1/tokens/{name}", responses((status = 200, body = TokenView)))]
 pub(super) async fn revoke_token(
     State(context): Context,
     Name(name): Name<String>,
     _: Query<()>,
 ) -> Answer<TokenView> {
-    let view = context
-        .catalog
-        .read()
-        .tokens
-        .0
-        .get(&name)
-        .map(|grant| view(&name, grant));
+    let view = {
+        let all = &context.catalog.read().tokens;
+        all.0.get(&name).map(|grant| TokenView {
+            also_revoked: all.created_with(&name),
+            ..view(&name, grant)
+        })
+    };
     context.edit(tokens::revoke(name.clone())).await?;
     view.map(Json)
         .ok_or_else(|| ApiError::not_found("token", &name, None))
@@ -143,5 +145,6 @@ fn view(name: &str, grant: &Grant) -> TokenView {
         expires_at: rfc3339(grant.expires),
         expired: grant.expires <= Clock::wall(),
         token: None,
+        also_revoked: Vec::new(),
     }
 }

@@ -23,6 +23,9 @@ const USER_RECORDS: &str = "/run/userdb";
 /// The IDs that systemd's table leaves free.
 const IDS: std::ops::Range<u32> = 70_000..80_000;
 
+/// As many as the kernel follows in one path.
+const LINKS_MAX: usize = 40;
+
 /// The longest name that `ps`, `who` and systemd take.
 const NAME_MAX: usize = 31;
 
@@ -44,8 +47,7 @@ pub(super) fn choose(
     has_users: bool,
     may_create: bool,
 ) -> Result<Option<Login>, String> {
-    let owner =
-        || Some(fs::metadata(command.cwd.as_ref()?).ok()?.uid()).filter(|owner| *owner != 0);
+    let owner = || sole_owner(Path::new(command.cwd.as_ref()?));
     let me = rustix::process::geteuid().as_raw();
     let login = match &command.user {
         None => return Ok(None),
@@ -65,6 +67,33 @@ pub(super) fn choose(
             .map(Some)
             .map_err(|error| format!("cannot make a user in {HOMES}: {error}")),
     }
+}
+
+/// The owner of a folder, unless that is root. `None` also if a third user owns a folder or link on the way to it: that
+/// user could lead the path to the folder of anybody.
+fn sole_owner(folder: &Path) -> Option<u32> {
+    let owner = Some(fs::metadata(folder).ok()?.uid()).filter(|owner| *owner != 0)?;
+    let mut paths = vec![folder.to_owned()];
+    for _ in 0..LINKS_MAX {
+        let Some(path) = paths.pop() else {
+            return Some(owner);
+        };
+        for part in path.ancestors() {
+            let found = part
+                .symlink_metadata()
+                .ok()
+                .filter(|found| [0, owner].contains(&found.uid()))?;
+            if found.is_symlink() {
+                paths.push(
+                    part.parent()?
+                        .canonicalize()
+                        .ok()?
+                        .join(part.read_link().ok()?),
+                );
+            }
+        }
+    }
+    None
 }
 
 /// The fields of the entry of a user or group, by name or number. `getent` also knows those of LDAP and of systemd.
@@ -252,9 +281,6 @@ pub(super) fn closed_part(account: &Account, path: &Path) -> Option<PathBuf> {
             found.mode() >> shift & if found.is_dir() { 1 } else { 4 } == 0
         })
     };
-    let paths = [path.to_owned(), path.canonicalize().ok()?];
-    paths
-        .iter()
-        .find_map(|path| first_closed(path, is_closed))
-        .map(Path::to_owned)
+    let closed = |path: &Path| first_closed(path, is_closed).map(Path::to_owned);
+    closed(path).or_else(|| closed(&path.canonicalize().ok()?))
 }

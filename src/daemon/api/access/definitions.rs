@@ -10,9 +10,9 @@ use crate::admin::api::{ApiError, Role};
 use crate::daemon::api::{ApiContext, change};
 use crate::daemon::registry::rows::Definitions;
 use crate::daemon::registry::rows::releases::Content;
-use crate::id::ComponentName;
+use crate::id::{ComponentName, InstanceId};
 use crate::model::cfg::{CfgKey, CfgName};
-use crate::model::component::{Command, User, Workload};
+use crate::model::component::{Command, Kind, User, VolumeKind, Workload};
 use crate::model::source::Trigger;
 use crate::model::{Component, Source};
 use crate::rollout::release::Members;
@@ -139,6 +139,49 @@ impl ApiContext {
         current.map_or(Ok(()), |current| self.may_have(caller, &current.value))
     }
 
+    /// The same for the caller of this request, who may be an admin.
+    pub(in crate::daemon::api) fn may_change(&self, name: &ComponentName) -> Result<(), ApiError> {
+        let caller = Caller::current()?;
+        match caller.role() {
+            Role::Admin => Ok(()),
+            Role::View | Role::Deploy => self.may_use(&caller, name),
+        }
+    }
+
+    /// Whether the caller may run a command in an instance. One of an earlier revision may have privileges that the
+    /// definition has lost.
+    pub(in crate::daemon::api) fn may_enter(
+        &self,
+        component: &Component,
+        id: &InstanceId,
+    ) -> Result<(), ApiError> {
+        let (caller, status) = (Caller::current()?, self.view.status());
+        let current = self.catalog.read().fingerprint(component);
+        let mut reports = status.instance_reports(&component.name);
+        if caller.role() == Role::Admin
+            || reports.any(|one| one.id == id.as_str() && one.fingerprint == current)
+        {
+            return Ok(());
+        }
+        Err(caller
+            .refuse(&format!(
+                "enter instance {id}, which is of an earlier revision"
+            ))
+            .hint("name an instance of the current one; `maelctl ps` lists them"))
+    }
+
+    /// Whether the caller may write to a volume, which decides what the components that mount it do.
+    fn may_fill(
+        &self,
+        caller: &Caller,
+        definitions: &Definitions,
+        volume: &str,
+    ) -> Result<(), ApiError> {
+        let all = definitions.components().map(|entry| &*entry.value);
+        let mut users = all.filter(|one| one.volumes.iter().any(|mount| mount.source == volume));
+        users.try_for_each(|user| self.may_have(caller, user))
+    }
+
     pub(super) fn may_use_setting(
         &self,
         caller: &Caller,
@@ -218,7 +261,10 @@ impl ApiContext {
         let volumes = new
             .volumes
             .iter()
-            .filter(|volume| volume.kind == crate::model::component::VolumeKind::Volume);
+            .filter(|volume| volume.kind == VolumeKind::Volume);
+        volumes
+            .clone()
+            .try_for_each(|volume| self.may_fill(caller, &definitions, &volume.source))?;
         volumes
             .filter(|volume| !had(&volume.source))
             .try_for_each(|volume| caller.require("volume", &volume.source))?;
@@ -227,6 +273,15 @@ impl ApiContext {
         callees(new)
             .filter(|name| !is_called(name))
             .try_for_each(|name| caller.require("component", name.as_str()))?;
+        // A call runs a job with the caller's input.
+        let is_new =
+            |name: &&ComponentName| old.is_none_or(|old| callees(old).all(|had| had != *name));
+        let called = callees(new)
+            .filter(is_new)
+            .filter_map(|name| definitions.component(name));
+        called
+            .filter(|one| one.value.kind == Kind::Job)
+            .try_for_each(|job| self.may_have(caller, &job.value))?;
         for name in new
             .cfg
             .iter()
@@ -237,22 +292,35 @@ impl ApiContext {
                 component,
                 name: name.clone(),
             });
-            if !is_own(&definitions, &own)
-                && !definitions
-                    .settings
-                    .users(&shared)
-                    .any(|user| caller.has(user.as_str()))
+            if definitions
+                .settings
+                .users(&shared)
+                .any(|user| caller.has(user.as_str()))
             {
-                let hint = format!(
+                continue;
+            }
+            // Without its own setting, which can be removed at any time, the component would get the secret.
+            let is_named = old.is_some_and(|old| old.cfg.iter().any(|one| one.name == *name));
+            let hint = if definitions
+                .settings
+                .get(&shared)
+                .is_some_and(|one| one.is_secret())
+                && !is_named
+            {
+                "use another name, or let an admin put the component once".to_owned()
+            } else if is_own(&definitions, &own) {
+                continue;
+            } else {
+                format!(
                     "first give it one of its own: `maelctl cfg put {name}=VALUE --component {}`",
                     new.name
-                );
-                return Err(caller
-                    .refuse(&format!(
-                        "use the shared setting {name}, which none of its components has"
-                    ))
-                    .hint(hint));
-            }
+                )
+            };
+            return Err(caller
+                .refuse(&format!(
+                    "use the shared setting {name}, which none of its components has"
+                ))
+                .hint(hint));
         }
         Ok(())
     }
@@ -382,10 +450,10 @@ impl ApiContext {
             .iter()
             .chain(&owners)
             .try_for_each(|name| self.may_use(&caller, name))?;
-        target
-            .seeds
-            .keys()
-            .try_for_each(|volume| caller.require("volume", volume))?;
+        target.seeds.keys().try_for_each(|volume| {
+            caller.require("volume", volume)?;
+            self.may_fill(&caller, &self.catalog.read(), volume)
+        })?;
         for (name, wanted) in &target.components {
             let new = self.catalog.read().wanted(name, wanted);
             let new =

@@ -97,6 +97,8 @@ impl ApiContext {
         name: &ComponentName,
         spec: ComponentSpec,
     ) -> Result<(Wanted, Option<String>), ApiError> {
+        // Before its stored password is sent to a registry.
+        self.may_change(name)?;
         let mut doc = spec.definition;
         if let Some(before) = self.catalog.read().component(name) {
             before.value.unmask(&mut doc);

@@ -11,6 +11,7 @@ use crate::crdt::{Dot, Expect, Kind, Register, Row, Sibling, Version};
 use crate::daemon::registry::audit::{AuditEntry, verb};
 use crate::daemon::registry::catalog::Catalog;
 use crate::daemon::registry::edit::{Edit, EditError, Edited, not_found};
+use crate::daemon::registry::secrets;
 use crate::id::ComponentName;
 use crate::model::Component;
 use crate::model::cfg::{CfgKey, CfgName, CfgUse};
@@ -25,6 +26,10 @@ pub(crate) struct Setting(Register);
 impl Setting {
     pub(crate) fn row(&self) -> Option<&Row> {
         self.0.winner()
+    }
+
+    pub(crate) fn is_secret(&self) -> bool {
+        self.row().is_some_and(|row| secrets::shown(row).is_none())
     }
 
     pub(crate) fn version(&self) -> Version {
@@ -310,7 +315,6 @@ mod tests {
 
     use super::*;
     use crate::crdt::Hlc;
-    use crate::daemon::registry::secrets;
     use crate::id::NodeId;
 
     fn key(text: &str) -> CfgKey {

@@ -29,6 +29,8 @@ pub(crate) struct Grant {
     pub(crate) expires: Wall,
     /// Who has created it.
     pub(crate) by: String,
+    /// The name of the token with which it was created.
+    pub(crate) parent: Option<String>,
 }
 
 #[derive(Debug, Default)]
@@ -45,6 +47,26 @@ impl Rows for TokenRows {
 
     fn set(definitions: &mut Definitions, name: String, grant: Option<Arc<Grant>>) {
         super::set(&mut definitions.tokens.0, name, grant);
+    }
+}
+
+impl TokenRows {
+    /// The tokens that were created with this one, or with one of these. Its holder has seen them all.
+    pub(crate) fn created_with(&self, name: &str) -> Vec<String> {
+        let (mut found, mut next) = (vec![name.to_owned()], 0);
+        while let Some(parent) = found.get(next).cloned() {
+            let since = self.0.get(&parent).map_or(Wall(0), |grant| grant.created);
+            for (name, grant) in &self.0 {
+                if grant.parent.as_ref() == Some(&parent)
+                    && since <= grant.created
+                    && !found.contains(name)
+                {
+                    found.push(name.clone());
+                }
+            }
+            next += 1;
+        }
+        found.split_off(1)
     }
 }
 
@@ -80,18 +102,31 @@ pub(crate) fn create(name: String, grant: Grant) -> Edit {
     })
 }
 
+/// Ends a token, and those that were created with it.
 pub(crate) fn revoke(name: String) -> Edit {
     Edit::new(move |definitions, _| {
         let all = &definitions.tokens.0;
         if !all.contains_key(&name) {
             return Err(not_found("token", &name, all.keys().map(String::as_str)));
         }
-        let write = TokenRows::write(&name, None)?;
-        Ok(Edited::of([write]).logged(AuditEntry::new(
+        let others = definitions.tokens.created_with(&name);
+        let text = match others.is_empty() {
+            true => "revoked".to_owned(),
+            false => format!(
+                "revoked, with the tokens that it has created: {}",
+                others.join(", ")
+            ),
+        };
+        let writes = others
+            .iter()
+            .chain([&name])
+            .map(|name| TokenRows::write(name, None));
+        let edited = Edited::of(writes.collect::<Result<Vec<_>, _>>()?);
+        Ok(edited.logged(AuditEntry::new(
             EventKind::Removed,
             Subject::Token(name),
             None,
-            "revoked",
+            text,
         )))
     })
 }
