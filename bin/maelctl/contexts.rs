@@ -57,7 +57,7 @@ impl Access {
             .get(context.or(all.current.as_deref()).unwrap_or(DEFAULT));
         Ok(Self {
             nodes: all.nodes(context)?,
-            token: token.or(stored.cloned()),
+            token: token.or_else(|| stored.cloned()),
         })
     }
 }

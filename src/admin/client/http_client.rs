@@ -291,7 +291,11 @@ impl Client {
             Err(_) if status == StatusCode::UNAUTHORIZED || status == StatusCode::FORBIDDEN => {
                 Err(ApiError::new(
                     Code::Unauthorized,
-                    format!("node {} denied access: {status}", self.target()),
+                    format!(
+                        "node {} denied access ({status}): {:.300}",
+                        self.target(),
+                        String::from_utf8_lossy(&body).trim()
+                    ),
                 )
                 .into())
             }

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use axum::extract::{Request, State};
 use axum::middleware::Next;
-use axum::response::Response;
+use axum::response::{IntoResponse as _, Response};
 use http::HeaderMap;
 use http::header::AUTHORIZATION;
 use ring::digest::{SHA256, digest};
@@ -110,7 +110,22 @@ pub(super) async fn check(
     let remote = request.extensions().get::<Remote>().cloned();
     let remote =
         remote.ok_or_else(|| ApiError::new(Code::Internal, "the connection is unknown"))?;
-    let (caller, author) = context.identify(remote.origin, request.headers())?;
+    let (caller, author) = match context.identify(remote.origin, request.headers()) {
+        // This may be a person who opens the page in a browser.
+        Err(ApiError {
+            code,
+            message,
+            hint,
+            ..
+        }) if !request.headers().contains_key(AUTHORIZATION) => {
+            return Ok((
+                code.status(),
+                format!("{message}; {}\n", hint.unwrap_or_default()),
+            )
+                .into_response());
+        }
+        identified => identified?,
+    };
     let action = context.authorize(&caller, request.method(), request.uri())?;
     if let Some((name, grant)) = caller.token.clone() {
         let (context, end) = (Arc::clone(&context), remote.end.clone());
