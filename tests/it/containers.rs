@@ -300,3 +300,32 @@ fn an_image_whose_health_check_never_succeeds_is_reported_with_the_result_of_the
     let reason = "the health check exited with code 3";
     assert!(body.contains(reason), "{body}");
 }
+
+#[test]
+fn containers_have_a_bound_on_processes_and_share_the_memory_of_their_node() {
+    let Some(image) = TestImage::get() else {
+        return;
+    };
+    let node = Daemon::start_in(
+        crate::support::cluster::dir("bounded"),
+        "docker",
+        &["--memory", "64MiB"],
+    );
+    let document = json!({"image": image.name, "pull": "never", "env": {"BIND": "0.0.0.0"}, "memory": "16MiB", "stop": {"grace": "1s"}});
+    node.put("components", "bounded", &document.to_string());
+    node.put(
+        "sources",
+        "bounded",
+        &json!({"component": "bounded", "http": {"host": "bounded.localhost"}}).to_string(),
+    );
+    assert_eq!(node.ask("bounded.localhost", "/alloc?mb=8").0, 200);
+    let container = node.instances()[0]["handle"]
+        .as_str()
+        .expect("an ID")
+        .to_owned();
+    let shown = image::json("GET", &format!("/containers/{container}/json"), None);
+    assert_eq!(shown["HostConfig"]["PidsLimit"], 4096);
+    if crate::support::is_root() {
+        assert_eq!(node.ask("bounded.localhost", "/alloc?mb=512").0, 502);
+    }
+}
