@@ -1,7 +1,7 @@
 //! Two shops with the same names for their parts, on three nodes: Django, Postgres, Redis and two workers.
 //! Each daemon and each node is killed once, and upgraded once, while customers order.
 //!
-//! Runs Debian's programs: as programs of the nodes, and in containers that have the `/usr` of this machine.
+//! Runs Debian's programs: as programs of the nodes with users of their own, and in containers that have the `/usr` of this machine.
 
 use std::collections::BTreeSet;
 use std::net::{SocketAddr, TcpStream};
@@ -68,12 +68,11 @@ if __name__ == "__main__":
 /// Makes the files of Postgres at its first start, as its image does.
 const POSTGRES: &str = r#"
 bin=$(ls -d /usr/lib/postgresql/*/bin | tail -n 1)
-as="setpriv --reuid=postgres --regid=postgres --clear-groups"
 if [ ! -e "$DATA/ready" ]; then
-    install -d -o postgres -m 700 "$DATA" && $as "$bin/initdb" --no-sync --auth=trust "$DATA/pg" || exit
+    "$bin/initdb" --no-sync --auth=trust "$DATA/pg" || exit
     echo "host all all all trust" >>"$DATA/pg/pg_hba.conf" && touch "$DATA/ready"
 fi
-exec $as "$bin/postgres" -D "$DATA/pg" -h "$BIND" -p "$PORT" -k "" -c shared_buffers=8MB
+exec "$bin/postgres" -D "$DATA/pg" -h "$BIND" -p "$PORT" -k "" -c shared_buffers=8MB
 "#;
 
 /// A folder with the application, and with the data of the databases that are programs.
@@ -127,12 +126,24 @@ fn deploy(cluster: &Cluster, shop: &str, home: usize, folder: &Path, is_docker: 
     let ready = "pg_isready -h 127.0.0.1 -p $PORT";
     let mut db =
         json!({"port": postgres, "max": 1, "constraints": on(home), "stop": {"signal": "SIGINT"}});
-    if !is_docker {
+    let mut script = POSTGRES.to_owned();
+    if is_docker {
+        // The volume belongs to root at first.
+        script = format!(
+            "chown postgres $DATA; exec setpriv --reuid=postgres --regid=postgres --clear-groups sh -c '{script}'"
+        );
+    } else {
+        let made = Command::new("install")
+            .args(["-d", "-o", "postgres"])
+            .arg(folder.join(shop))
+            .status();
+        assert!(made.expect("it runs").success());
+        db["user"] = json!("postgres");
         // Nothing else tells the node that this is Postgres, which opens its port before it is ready.
         db["health"] =
             json!({"command": ["sh", "-c", format!("/usr/lib/postgresql/*/bin/{ready}")]});
     }
-    put("db", POSTGRES, db);
+    put("db", &script, db);
     put(
         "cache",
         "exec redis-server --bind $BIND --port $PORT --protected-mode no --save ''",
@@ -310,7 +321,7 @@ fn two_shops_of_programs_lose_no_order_and_no_call_while_nodes_die_and_are_upgra
     }
     let folder = Folder(dir("shop-of-programs"));
     play(
-        Cluster::start("shop-programs", 3),
+        Cluster::start_with("shop-programs", 3, &["--run-as", "auto"]),
         &folder,
         &|_, instances| {
             let groups = instances.iter().filter_map(|one| one["handle"].as_str());
