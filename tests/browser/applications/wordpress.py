@@ -20,6 +20,8 @@ define('DB_PASSWORD', '{password}');
 define('DB_HOST', '127.0.0.1:{port}');
 define('WP_HTTP_BLOCK_EXTERNAL', true);
 define('DISABLE_WP_CRON', true);
+// As in the wp-config.php of Debian and of the Docker image.
+if (($_SERVER['HTTP_X_FORWARDED_PROTO'] ?? '') == 'https') $_SERVER['HTTPS'] = 'on';
 define('ABSPATH', __DIR__ . '/');
 $table_prefix = 'wp_';
 require_once ABSPATH . 'wp-settings.php';
