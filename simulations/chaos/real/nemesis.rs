@@ -246,7 +246,7 @@ fn wipe(stage: &Stage, node: &Node, lasts: Duration) -> anyhow::Result<()> {
     node.spared.store(true, Ordering::Relaxed);
     wait(SPREAD);
     node.kill();
-    stage.clear(node);
+    stage.clear(node, &id);
     for entry in std::fs::read_dir(&node.dir)? {
         let path = entry?.path();
         if path.is_dir() {

@@ -307,9 +307,9 @@ impl Stage {
         self.processes().into_iter().filter(is_here).collect()
     }
 
-    /// Kills all instances of a node whose daemon is gone.
-    pub fn clear(&self, node: &Node) {
-        self.processes_of(node)
+    /// Kills all instances of a node whose daemon is gone, with their keepers. `id` is that of the node.
+    pub fn clear(&self, node: &Node, id: &str) {
+        processes_with(&format!("MAELSTROM_NODE_ID={id}"))
             .into_iter()
             .for_each(|pid| send(pid, "KILL"));
         if let Some(engine) = &self.engines[node.index] {
@@ -338,16 +338,7 @@ impl Stage {
 
     /// The processes of all components, recognized by the `LEDGER` variable of this run.
     pub fn processes(&self) -> Vec<u32> {
-        let mark = format!("LEDGER={}", self.ledger.notes().display());
-        let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();
-        let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
-        let is_ours = |pid: &u32| {
-            let environment = std::fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
-            environment
-                .split(|byte| *byte == 0)
-                .any(|entry| entry == mark.as_bytes())
-        };
-        pids.filter(is_ours).collect()
+        processes_with(&format!("LEDGER={}", self.ledger.notes().display()))
     }
 }
 
@@ -363,6 +354,19 @@ impl Drop for Stage {
         sweep(&self.root);
         let _ = std::fs::remove_file(testapp());
     }
+}
+
+/// The processes whose environment has this `NAME=VALUE`.
+fn processes_with(mark: &str) -> Vec<u32> {
+    let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();
+    let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+    let is_ours = |pid: &u32| {
+        let environment = std::fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
+        environment
+            .split(|byte| *byte == 0)
+            .any(|entry| entry == mark.as_bytes())
+    };
+    pids.filter(is_ours).collect()
 }
 
 /// How many nodes this one sees alive.
