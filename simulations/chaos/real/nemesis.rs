@@ -299,10 +299,17 @@ fn rotate(stage: &Stage, strike: &Strike, nodes: &[&Node]) -> anyhow::Result<()>
     };
     let others = || stage.nodes.iter().filter(|node| node.index != late.index);
     let is_complete = clock::until(GRACE + REJOIN, || others().all(has_ended));
-    late.start()?;
-    wait(LOCKED_OUT);
-    let is_alone = alive(late, ANSWER) == Some(1);
-    stop(stage, late);
+    // Every other time it is started before anybody thinks of the rotation, and serves alone.
+    let mut is_alone = true;
+    if strike.force % 2 == 1 {
+        stage
+            .clock
+            .say(&format!("{} starts with the old secret", late.name));
+        late.start()?;
+        wait(LOCKED_OUT);
+        is_alone = alive(late, ANSWER) == Some(1);
+        stop(stage, late);
+    }
     late.join(&other.token()?)?;
     late.start()?;
     let is_back = clock::until(REJOIN, || stage.all_see_all());
