@@ -257,7 +257,7 @@ impl Config {
 
     /// Whether programs that name no user run as other users than this node.
     pub fn has_users(&self) -> bool {
-        self.run_as == RunAs::Auto && rustix::process::geteuid().is_root()
+        self.run_as == RunAs::Auto && crate::supervisor::user::may_change()
     }
 
     /// The token of the cluster to join.

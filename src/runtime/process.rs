@@ -759,6 +759,11 @@ impl Runtime for ProcessRuntime {
     }
 
     fn confine(&self, confinement: Confinement) {
+        if rustix::process::geteuid().is_root() && !crate::supervisor::user::may_change() {
+            tracing::warn!(
+                "programs run as root, because this node lacks the capability SYS_PTRACE, SETUID or SETGID"
+            );
+        }
         _ = self.0.confinement.set(confinement);
     }
 

@@ -12,7 +12,7 @@ use std::process::Command;
 
 use rustix::fs::{Access, access};
 use rustix::process::{Gid, Uid};
-use rustix::thread;
+use rustix::thread::{self, CapabilitySet};
 use serde::{Deserialize, Serialize};
 
 /// Begins the names of the variables that are meant for the program.
@@ -68,6 +68,14 @@ impl Account {
             path.display()
         )
     }
+}
+
+/// Whether this process can start programs as other users, and still see their sockets and variables. Root in a
+/// container usually cannot, because it lacks `CAP_SYS_PTRACE`.
+pub fn may_change() -> bool {
+    let needed = CapabilitySet::SETUID | CapabilitySet::SETGID | CapabilitySet::SYS_PTRACE;
+    rustix::process::geteuid().is_root()
+        && thread::capabilities(None).is_ok_and(|sets| sets.effective.contains(needed))
 }
 
 /// The first part of a path, from the root on, that is closed.

@@ -13,7 +13,7 @@ use serde_json::json;
 use crate::hash::hash64;
 use crate::id::ComponentName;
 use crate::model::component::{Command, User};
-use crate::supervisor::user::{Account, first_closed};
+use crate::supervisor::user::{Account, first_closed, may_change};
 
 /// The parent of the home folders. They cannot be in the data directory, which only the daemon may enter.
 const HOMES: &str = "/var/lib/maelstrom-users";
@@ -59,8 +59,8 @@ pub(super) fn choose(
     };
     match login {
         Some(login) if login.account.uid == me => Ok(None),
-        _ if me != 0 => Err(format!(
-            "component {name} needs a user of its own or another one, but this node does not run as root"
+        _ if !may_change() => Err(format!(
+            "component {name} needs a user of its own or another one, but this node is not root, or lacks the capability SYS_PTRACE"
         )),
         Some(login) => Ok(Some(login)),
         None => own(name, may_create)
