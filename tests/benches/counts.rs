@@ -271,6 +271,8 @@ impl Node {
             // With the slow clock, the daemon must not wait for its connections when it stops.
             .args(["--drain-timeout", "1ms"])
             .args(more)
+            // The caller writes its address into a folder of this user.
+            .env("MAEL_RUN_AS", "root")
             .env("TOKIO_WORKER_THREADS", "1")
             .env("LD_PRELOAD", "/usr/$LIB/faketime/libfaketime.so.1")
             .env("FAKETIME", "+0 x0.02")
