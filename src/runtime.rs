@@ -434,6 +434,13 @@ pub trait Runtime: fmt::Debug + Send + Sync + 'static {
         Box::pin(async { Ok(()) })
     }
 
+    /// Keeps other machines from the port that an instance got from this node, if the instance listens there on
+    /// every address. Afterwards [`Runtime::listening`] shows whether that has worked.
+    fn restrict_port<'a>(&'a self, id: &'a InstanceId) -> BoxFuture<'a, ()> {
+        let _ = id;
+        Box::pin(async {})
+    }
+
     /// Runs the health check that the image of an instance defines, once. `None` if there is none;
     /// the error says how the check failed.
     fn check<'a>(&'a self, id: &'a InstanceId) -> BoxFuture<'a, Option<Result<(), String>>> {

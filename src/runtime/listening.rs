@@ -1,7 +1,7 @@
 //! The ports on which an instance listens, whether it accepts connections there, and what to do if
 //! requests are sent to another one: many programs ignore `PORT`.
 //!
-//! Starts and stops nothing.
+//! Starts and stops nothing, but keeps other machines from a port that only the node should use.
 
 mod sock_diag;
 
@@ -9,8 +9,9 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::io::{self, BufRead as _};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::os::fd::RawFd;
 
-use rustix::process::Pid;
+use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
 
 /// The state `TCP_LISTEN` in `/proc/net/tcp`.
 const LISTEN: &str = "0A";
@@ -27,6 +28,18 @@ struct Listener {
     inode: String,
     /// The ID of the user who opened it.
     user: u32,
+    /// Whether it is bound to the loopback interface. `/proc` does not tell.
+    is_on_loopback: bool,
+}
+
+impl Listener {
+    /// Its address, or 127.0.0.1 if it has every address of the loopback interface only.
+    fn reached_at(&self) -> SocketAddr {
+        match self.is_on_loopback && self.address.ip().is_unspecified() {
+            true => (Ipv4Addr::LOCALHOST, self.address.port()).into(),
+            false => self.address,
+        }
+    }
 }
 
 /// The addresses on which these processes listen. Processes that are gone, or that we may not
@@ -36,8 +49,37 @@ pub(super) fn of_processes(pids: &[Pid]) -> Vec<SocketAddr> {
     listeners(None)
         .into_iter()
         .filter(|listener| inodes.contains(&listener.inode))
-        .map(|listener| listener.address)
+        .map(|listener| listener.reached_at())
         .collect()
+}
+
+/// Binds the sockets with which these processes listen on `port` of every address to the loopback interface
+/// (`SO_BINDTODEVICE` in socket(7)). From then on the system refuses the connections of other machines.
+///
+/// # Errors
+/// The system does not hand out the socket of a process: that needs Linux 5.6 and the right to trace the process.
+pub(super) fn restrict_to_loopback(port: u16, pids: impl FnOnce() -> Vec<Pid>) -> io::Result<()> {
+    let is_open =
+        |one: &Listener| one.address.port() == port && one.reached_at().ip().is_unspecified();
+    let open = listeners(None).into_iter().filter(is_open);
+    let mut open: BTreeSet<String> = open.map(|one| one.inode).collect();
+    if open.is_empty() {
+        return Ok(());
+    }
+    for pid in pids() {
+        for (number, inode) in descriptors(pid) {
+            if !open.remove(&inode) {
+                continue;
+            }
+            let process = pidfd_open(pid, PidfdFlags::empty())?;
+            let socket = pidfd_getfd(process, number, PidfdGetfdFlags::empty())?;
+            // The process may have used the number for another socket meanwhile.
+            if rustix::fs::fstat(&socket)?.st_ino.to_string() == inode {
+                socket2::Socket::from(socket).bind_device(Some(b"lo"))?;
+            }
+        }
+    }
+    Ok(())
 }
 
 /// Checks that no stranger listens where the requests for an instance go: any user may open its port while
@@ -114,23 +156,18 @@ fn listeners(pid: Option<i64>) -> Vec<Listener> {
 }
 
 /// The inodes of the sockets that a process has open.
-fn sockets(pid: &Pid) -> Vec<String> {
-    let Ok(entries) = fs::read_dir(format!("/proc/{}/fd", pid.as_raw_nonzero())) else {
-        return Vec::new();
-    };
-    let links = entries
-        .flatten()
-        .filter_map(|entry| fs::read_link(entry.path()).ok());
-    links
-        .filter_map(|link| {
-            Some(
-                link.to_str()?
-                    .strip_prefix("socket:[")?
-                    .strip_suffix(']')?
-                    .to_owned(),
-            )
-        })
-        .collect()
+fn sockets(pid: &Pid) -> impl Iterator<Item = String> + use<> {
+    descriptors(*pid).map(|(_, inode)| inode)
+}
+
+/// The number and the inode of each socket that a process has open.
+fn descriptors(pid: Pid) -> impl Iterator<Item = (RawFd, String)> {
+    let entries = fs::read_dir(format!("/proc/{}/fd", pid.as_raw_nonzero()));
+    entries.into_iter().flatten().flatten().filter_map(|entry| {
+        let link = fs::read_link(entry.path()).ok()?;
+        let inode = link.to_str()?.strip_prefix("socket:[")?.strip_suffix(']')?;
+        Some((entry.file_name().to_str()?.parse().ok()?, inode.to_owned()))
+    })
 }
 
 /// The listening sockets according to `/proc`. They come first in these files, after a line of titles.
@@ -181,6 +218,7 @@ fn listener(line: &str) -> Option<Listener> {
         queued,
         inode,
         user,
+        is_on_loopback: false,
     })
 }
 

@@ -926,6 +926,20 @@ impl Runtime for ProcessRuntime {
         })
     }
 
+    fn restrict_port<'a>(&'a self, id: &'a InstanceId) -> BoxFuture<'a, ()> {
+        Box::pin(async move {
+            let Some(running) = self.0.get(id) else {
+                return;
+            };
+            let (inner, port) = (Arc::clone(&self.0), running.record.address.port());
+            let restrict =
+                move || listening::restrict_to_loopback(port, || inner.tree_of(&running).members());
+            if let Ok(Err(error)) = tokio::task::spawn_blocking(restrict).await {
+                tracing::debug!(instance = %id, %error, "cannot restrict its port to loopback");
+            }
+        })
+    }
+
     fn queued<'a>(&'a self, _: &'a InstanceId, port: u16) -> BoxFuture<'a, Option<u32>> {
         // The port belongs to this instance alone, in the network that we share.
         Box::pin(async move { listening::queued(None, port) })

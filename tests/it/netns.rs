@@ -5,7 +5,10 @@
 //! `support/netns.rs`.
 
 use std::collections::BTreeSet;
+use std::net::{SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
+
+use serde_json::json;
 
 use crate::support::cluster::{Cluster, component, count, put, states};
 use crate::support::netns::Hosts;
@@ -18,6 +21,52 @@ const WATCHED: Duration = Duration::from_secs(20);
 
 fn names(names: &[&str]) -> BTreeSet<String> {
     names.iter().map(|name| (*name).to_owned()).collect()
+}
+
+#[test]
+fn other_hosts_reach_a_program_that_listens_on_every_address_only_at_a_port_of_its_own_choice() {
+    let Some(hosts) = Hosts::build(2) else { return };
+    hosts.enter_switch().expect("the switch");
+    let cluster = Cluster::start_at("every-address", vec![hosts.site(0)]);
+    let node = &cluster.nodes[0];
+    let start = |name: &str, bind: &str, port: Option<u16>| {
+        let script = format!("exec python3 -m http.server --bind {bind} $PORT");
+        let mut document = json!({"command": ["sh", "-c", script], "cwd": "/usr", "min": 1});
+        if let Some(port) = port {
+            document["port"] = port.into();
+        }
+        node.put("components", name, &document.to_string());
+        let source = json!({"component": name, "http": {"host": name}});
+        node.put("sources", name, &source.to_string());
+        assert_eq!(node.get(name), 200);
+        let mut all = node.instances().into_iter();
+        let found = all
+            .find(|one| one["component"] == name)
+            .expect("an instance");
+        let address = found["address"].as_str().expect("an address");
+        let address: SocketAddr = address.parse().expect("an address");
+        SocketAddr::new(hosts.site(0).host, address.port())
+    };
+    let is_open = |at: SocketAddr| {
+        hosts
+            .on(1, move || TcpStream::connect(at).is_ok())
+            .expect("a host")
+    };
+    let is_named = |name: &str| {
+        node.get_json(&format!("/v1/components/{name}"))
+            .to_string()
+            .contains("exposed_on")
+    };
+
+    for (name, bind) in [("four", "0.0.0.0"), ("six", "::")] {
+        let outside = start(name, bind, None);
+        node.until("the port is closed to other hosts", || !is_open(outside));
+        assert_eq!(node.get(name), 200);
+    }
+    let outside = start("fixed", "0.0.0.0", Some(9000));
+    node.until("the open port is named", || is_named("fixed"));
+    assert!(is_open(outside));
+    assert!(!is_named("four") && !is_named("six"));
 }
 
 #[test]

@@ -1,5 +1,5 @@
-//! Instances in the network of the node that listen on every address. Other machines can reach them
-//! without a call, so the cluster is told.
+//! Instances in the network of the node that listen on every address. Other machines could reach them
+//! past the node. So a port that the node has chosen is restricted to loopback, and the cluster is told of any other.
 //!
 //! Such a program also cannot start while the node listens on the same port for its callers, at the
 //! addresses of their names. So the node gives up that port for as long as the program runs.
@@ -67,6 +67,9 @@ pub(crate) async fn inspect(
 ) {
     if !component.uses_host_network() || !matches!(component.kind, Kind::Service | Kind::Worker) {
         return;
+    }
+    if component.named_port().is_none() {
+        context.runtime.restrict_port(id).await;
     }
     // Of a container in the network of the node, only its main port is known.
     let main = || match component.kind {

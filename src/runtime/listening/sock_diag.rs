@@ -20,6 +20,9 @@ use super::Listener;
 /// The kernel sends at most this much at once.
 const BUFFER: usize = 32 * 1024;
 
+/// The index of the loopback interface in every network namespace.
+const LOOPBACK: u32 = 1;
+
 /// The listening sockets.
 ///
 /// # Errors
@@ -72,6 +75,7 @@ fn ask(family: u8, socket_id: SocketId) -> io::Result<Vec<Listener>> {
                     queued: header.recv_queue,
                     inode: header.inode.to_string(),
                     user: header.uid,
+                    is_on_loopback: id.interface_id == LOOPBACK,
                 });
             }
             // Each message begins at a multiple of four bytes.
