@@ -114,6 +114,7 @@ impl World {
                 must_not_forward: false,
                 waits_for_memory: false,
                 is_internal: false,
+                client: None,
                 instance: None,
             };
             self.fact(Fact::Wait(waiter));

@@ -6,6 +6,7 @@
 
 use std::fmt;
 use std::future::Future;
+use std::net::IpAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 
@@ -34,6 +35,8 @@ pub struct PermitRequest {
     pub is_internal: bool,
     /// The instance that the client had before, on this node.
     pub instance: Option<InstanceId>,
+    /// The address of that client, if it is known. For IPv6, that of its /64 network.
+    pub client: Option<IpAddr>,
 }
 
 /// The instance that gave an event a permit, or `None` if another node should take the event. Then

@@ -50,7 +50,7 @@ const TABLE: &[Row] = &[
           why: "the supervisor is a small program in every job and function: it takes nothing of the node along" },
     Row { floor: 4, modules: &["runtime"], floors: &[1], also: &["telemetry", "supervisor", "blobs"],
           why: "a runtime carries out: it knows nothing of requests, queues or the registry" },
-    Row { floor: 4, modules: &["proxy"], floors: &[1], also: &["telemetry", "admission", "router", "placement::dispatch", "connections::ActiveRequest"],
+    Row { floor: 4, modules: &["proxy"], floors: &[1], also: &["telemetry", "admission", "router", "placement::dispatch", "connections::ActiveRequest", "connections::Client"],
           why: "the proxy sends a request to the endpoint for which admission gave a permit; it knows no source" },
     Row { floor: 4, modules: &["source"], floors: &[1], also: &["telemetry", "connections", "admission", "router", "proxy", "schedule", "consumer", "certificates", "runtime::disk"],
           why: "a source finds the component in the routes and hands the event to the proxy; some carry out a schedule or read a queue" },

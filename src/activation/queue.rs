@@ -6,6 +6,7 @@
 //! neither can keep the other from the instances.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::time::Duration;
 
 use crate::id::InstanceId;
@@ -38,6 +39,8 @@ pub struct Waiter {
     pub is_internal: bool,
     /// The instance that its client had before.
     pub instance: Option<InstanceId>,
+    /// The address of that client, if it is known. For IPv6, that of its /64 network.
+    pub client: Option<IpAddr>,
 }
 
 /// Why an event was not queued: the bound that was reached, with its value.
@@ -109,13 +112,19 @@ impl Queue {
         self.bound.len() < self.order.len()
     }
 
-    /// The events that wait for a certain instance: when each arrived, its ticket, and the instance.
+    /// The events that wait for a certain instance: when each arrived, its ticket, and the instance. The client
+    /// with the fewest of them comes first, so that one who sends a flood to an instance delays only itself.
     pub fn bound(&self) -> Vec<(Mono, Ticket, InstanceId)> {
-        let waiter = |(arrival, instance): (&u64, &InstanceId)| {
-            let waiter = self.order.get(arrival)?;
-            Some((waiter.since, waiter.ticket, instance.clone()))
-        };
-        self.bound.iter().filter_map(waiter).collect()
+        let waiter = |(arrival, instance)| Some((self.order.get(arrival)?, instance));
+        let mut all: Vec<(&Waiter, &InstanceId)> = self.bound.iter().filter_map(waiter).collect();
+        let mut counts = BTreeMap::<_, usize>::new();
+        for (waiter, instance) in &all {
+            *counts.entry((waiter.client, *instance)).or_default() += 1;
+        }
+        all.sort_by_cached_key(|(waiter, instance)| counts.get(&(waiter.client, *instance)));
+        let all = all.into_iter();
+        all.map(|(waiter, instance)| (waiter.since, waiter.ticket, instance.clone()))
+            .collect()
     }
 
     /// When the oldest event that waits for a certain instance gives that up and takes any instance.
@@ -221,6 +230,7 @@ mod tests {
             must_not_forward: ticket.is_multiple_of(2),
             waits_for_memory: false,
             is_internal: false,
+            client: None,
             instance: None,
         }
     }

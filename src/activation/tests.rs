@@ -103,6 +103,7 @@ impl World {
             must_not_forward: false,
             waits_for_memory: false,
             is_internal: false,
+            client: None,
             instance: None,
         }));
     }
@@ -117,6 +118,7 @@ impl World {
             must_not_forward: false,
             waits_for_memory: false,
             is_internal: false,
+            client: None,
             instance: Some(instance.clone()),
         }));
     }

@@ -428,6 +428,7 @@ mod tests {
             must_not_forward: false,
             waits_for_memory: false,
             is_internal: false,
+            client: None,
             instance: None,
         };
         node.handle(name.clone(), Fact::Wait(waiter), now);
@@ -581,6 +582,7 @@ mod tests {
             must_not_forward: false,
             waits_for_memory: true,
             is_internal: false,
+            client: None,
             instance: None,
         };
         node.handle(other, Fact::Wait(waiter), now);

@@ -3,6 +3,7 @@
 //!
 //! Knows nothing of HTTP: a [`Carrier`] sends the event, and knows when that is safe to repeat.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -78,6 +79,8 @@ pub(super) struct Delivery<'a> {
     pub(super) is_connection: bool,
     /// The event comes from a schedule, a queue or an invocation.
     pub(super) is_internal: bool,
+    /// The client, if it comes back to an instance.
+    pub(super) client: Option<IpAddr>,
     /// Held while the event waits for a permit. TCP connections wait one after the other: a thousand of them
     /// need one instance, and a thousand waiting events would start many.
     pub(super) turn: Option<Arc<Mutex<()>>>,
@@ -106,6 +109,7 @@ impl<'a> Delivery<'a> {
             held: 0,
             is_connection: false,
             is_internal: false,
+            client: None,
             turn: None,
             failed: Vec::new(),
             not_taken: None,
@@ -242,6 +246,7 @@ impl<'a> Delivery<'a> {
             must_not_forward,
             waits_for_memory,
             is_internal: self.is_internal,
+            client: self.client,
             instance,
         };
         let work = async {

@@ -33,7 +33,7 @@ use crate::proxy::deliver::Outcome;
 use crate::proxy::headers::{self, ForwardingInfo};
 use crate::proxy::hop::Peers;
 use crate::proxy::kept_files::{FileRequest, KeptFiles};
-use crate::proxy::origin::Origin;
+use crate::proxy::origin::{Origin, TrustedProxies};
 use crate::proxy::pool::Pool;
 use crate::proxy::tcp::TcpConnections;
 use crate::proxy::upgrade::Tunnels;
@@ -64,6 +64,8 @@ pub struct Options {
     /// The pause before a retry that may reach the same instance again: time to check the health of
     /// a suspect instance.
     pub backoff: Duration,
+    /// The proxies to skip in `X-Forwarded-For` when clients that wait for one instance are told apart.
+    pub trusted_proxies: TrustedProxies,
 }
 
 impl Default for Options {
@@ -74,6 +76,7 @@ impl Default for Options {
             idle_per_instance: 256,
             tries: 3,
             backoff: Duration::from_millis(20),
+            trusted_proxies: TrustedProxies::default(),
         }
     }
 }
@@ -270,11 +273,12 @@ impl Forwarder {
         }
         let request = Request::from_parts(parts, payload);
         let limit = limit.unwrap_or(component.request_timeout);
-        let (mut delivery, mut carrier) = self.prepare(live, target.port, limit, &request);
         let dispatch = &mut match origin.is_call() {
             true => Dispatch::call(component).returning_to(visitor.instance.clone()),
             false => Dispatch::new(Scope::Cluster, visitor.instance.clone()),
         };
+        let (mut delivery, mut carrier) =
+            self.prepare(live, target.port, limit, &request, dispatch);
         let is_visit = component.kind == Kind::Service && !is_grpc && !origin.is_internal();
         let mut outcome = delivery.run(&mut carrier, dispatch, request).await;
         if let Ok(Outcome::Answered(first)) = &mut outcome

@@ -204,6 +204,7 @@ impl EventSender {
             must_not_forward: true,
             waits_for_memory: false,
             is_internal: true,
+            client: None,
             instance: None,
         };
         Permit::acquire(self.forwarder.admission(), permit_request)

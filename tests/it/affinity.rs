@@ -1,11 +1,13 @@
 //! Pages that stay open while instances come and go: a client comes back to its instance through
 //! every node, and finds the files of its version.
 
+use std::io::Write as _;
 use std::net::{SocketAddr, TcpStream};
 
 use serde_json::json;
 
 use crate::support::cluster::Cluster;
+use crate::support::cluster::daemon::exchange;
 use crate::support::sample::testapp;
 
 const COOKIE: &str = "maelstrom-instance-shop=";
@@ -16,7 +18,7 @@ fn get(entrance: SocketAddr, cookie: &str) -> (String, Option<String>) {
     let request = format!(
         "GET / HTTP/1.1\r\nHost: shop.localhost\r\nConnection: close\r\nCookie: {cookie}\r\n\r\n"
     );
-    std::io::Write::write_all(&mut stream, request.as_bytes()).expect("sent");
+    stream.write_all(request.as_bytes()).expect("sent");
     let mut answer = String::new();
     std::io::Read::read_to_string(&mut stream, &mut answer).expect("an answer");
     assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
@@ -58,6 +60,49 @@ fn a_client_comes_back_to_its_instance_through_every_node_until_that_one_is_gone
         assert_eq!(set.is_some(), is_new, "{answer}");
         is_new
     });
+}
+
+#[test]
+fn a_client_that_floods_an_instance_by_its_cookie_waits_behind_other_clients() {
+    let cluster = Cluster::start("flood", 2);
+    let node = &cluster.nodes[0];
+    let shop = json!({
+        "command": [testapp()], "affinity": "cookie", "concurrency": 1, "min": 1, "max": 1, "constraints": ["node=n0"],
+    });
+    node.put("components", "shop", &shop.to_string());
+    let source = json!({"component": "shop", "http": {"host": "shop.localhost"}});
+    node.put("sources", "shop", &source.to_string());
+    cluster.routed_everywhere("shop");
+    let cookie = get(node.http, "a=1").1.expect("a cookie");
+    let request = |client: &str, path: &str| {
+        format!(
+            "GET {path} HTTP/1.1\r\nHost: shop.localhost\r\nConnection: close\r\n\
+             X-Forwarded-For: {client}\r\nCookie: {COOKIE}{cookie}\r\n\r\n"
+        )
+    };
+    // Through the other node, which must pass on who the client is.
+    let connect = || TcpStream::connect(cluster.nodes[1].http).expect("accepted");
+    let served = || -> usize {
+        let (_, count) = exchange(connect(), &request("192.0.2.7", "/count"));
+        count.parse().expect(&count)
+    };
+    let before = served();
+    // The addresses of one IPv6 network are one client.
+    let flood = (0..40).map(|at| {
+        let (mut stream, request) = (
+            connect(),
+            request(&format!("2001:db8::{at}"), "/sleep?ms=1000"),
+        );
+        stream.write_all(request.as_bytes()).expect("sent");
+        stream
+    });
+    let _flood: Vec<_> = flood.collect();
+    let waiting = || node.get_json("/v1/components/shop")["waiting"].as_u64();
+    node.until("the flood waits", || waiting() > Some(30));
+
+    let served = served() - before;
+
+    assert!(served < 20, "it was served after {served} requests");
 }
 
 #[test]

@@ -576,6 +576,7 @@ impl World {
         let (ticket, name, deadline) = (self.count, request.component.clone(), request.deadline);
         let instance = request.dispatch.instance().cloned();
         let is_internal = !matches!(request.kind, Kind::Client { .. });
+        let client = request.visit.as_ref().map(Visit::client);
         self.machines[host].waiting.insert(ticket, request);
         let waiter = Waiter {
             ticket,
@@ -586,6 +587,7 @@ impl World {
             waits_for_memory,
             is_internal,
             instance,
+            client,
         };
         if let Some(process) = self.process(host) {
             process.fact(&name, Fact::Wait(waiter), now);

@@ -58,6 +58,13 @@ pub struct Visit {
     pub expected: Option<(Host, u64)>,
 }
 
+impl Visit {
+    /// The address of its browser.
+    pub fn client(&self) -> std::net::IpAddr {
+        [192, 0, 2, self.browser.to_le_bytes()[0]].into()
+    }
+}
+
 /// An open WebSocket, on the host of its instance.
 #[derive(Debug)]
 pub struct WebSocket {

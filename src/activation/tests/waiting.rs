@@ -226,6 +226,7 @@ fn what_was_started_for_an_event_without_another_way_is_kept_for_the_next_ones_w
             bytes: 1,
             must_not_forward: stays,
             is_internal: false,
+            client: None,
             waits_for_memory: false,
             instance: None,
         }));

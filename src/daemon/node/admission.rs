@@ -154,6 +154,7 @@ impl Admission for AdmissionHandle {
                 waits_for_memory,
                 is_internal,
                 instance,
+                client,
                 ..
             } = request;
             let waiter = Waiter {
@@ -165,6 +166,7 @@ impl Admission for AdmissionHandle {
                 waits_for_memory,
                 is_internal,
                 instance,
+                client,
             };
             let (reply, answer) = oneshot::channel();
             let message = Message::Wait {

@@ -199,6 +199,7 @@ impl Sessions {
             must_not_forward: true,
             waits_for_memory: false,
             is_internal: true,
+            client: None,
             instance: instance.cloned(),
         };
         match Permit::acquire(&self.admission, request).await {

@@ -150,10 +150,11 @@ pub(crate) fn start(
         Arc::clone(catalog),
     ));
     let files = KeptFiles::open(config.data_dir.join("files"), Clock::wall);
-    let (peers, options) = (
-        Arc::new(Streams(cluster.clone())),
-        proxy::Options::default(),
-    );
+    let options = proxy::Options {
+        trusted_proxies: config.trusted_proxies.clone(),
+        ..proxy::Options::default()
+    };
+    let peers = Arc::new(Streams(cluster.clone()));
     let forwarder = Forwarder::new(Arc::clone(&admission), peers, options);
     let forwarder = Arc::new(forwarder.with_files(Arc::clone(&files)));
     let jobs = Arc::new(JobSearch {

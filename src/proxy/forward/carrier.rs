@@ -13,12 +13,14 @@ use tokio::time::error::Elapsed;
 use super::response::{Delivered, LocalResponse};
 use super::{Forwarder, Timing, trial};
 use crate::admission::Permit;
+use crate::connections::Client;
 use crate::endpoints::{Endpoint, EndpointSet};
 use crate::failure::{Failure, Phase};
 use crate::id::{InstanceId, NodeId};
 use crate::metrics::Class;
 use crate::model::Component;
 use crate::model::component::Kind;
+use crate::placement::dispatch::Dispatch;
 use crate::proxy::body::{Payload, Progress};
 use crate::proxy::deliver::{Attempt, Carrier, Delivery};
 use crate::proxy::headers;
@@ -60,12 +62,17 @@ impl Forwarder {
         port: Option<u16>,
         limit: Duration,
         request: &Request<Payload>,
+        dispatch: &Dispatch,
     ) -> (Delivery<'a>, HttpCarrier<'a>) {
         let kind = live.0.kind;
         let mut delivery = Delivery::new(&self.admission, live, limit, self.options.backoff);
         delivery.held = REQUEST_MEMORY + request.body().held();
         // Clients cannot send this header.
         delivery.is_internal = request.headers().contains_key(headers::EVENT);
+        delivery.client = dispatch.instance().map(|_| {
+            let (proxies, unknown) = (&self.options.trusted_proxies, [0; 4].into());
+            Client::from(proxies.client_behind(unknown, request.headers())).address()
+        });
         // An event stream needs a permit until its response shows what it is.
         delivery.is_connection =
             kind == Kind::Service && headers::opens_websocket(request.method(), request.headers());

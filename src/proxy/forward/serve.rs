@@ -116,7 +116,8 @@ impl Forwarder {
                 let (port, limit, has_body) = (head.port, head.remaining, head.has_body);
                 let dispatch = &mut Dispatch::new(Scope::Node, head.instance.clone());
                 let request = head.into_request(payload);
-                let (mut delivery, mut carrier) = self.prepare(live, port, limit, &request);
+                let (mut delivery, mut carrier) =
+                    self.prepare(live, port, limit, &request, dispatch);
                 carrier.body_owner = has_body.then_some(&mut *send);
                 delivery.run(&mut carrier, dispatch, request).await
             }
