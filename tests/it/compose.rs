@@ -81,11 +81,6 @@ fn one_service(sample: &Sample<'_>) {
     let broken = "services: {notes: {entrypoint: [sh, -c, exit 1]}}";
     sample.laptop.write("broken.yaml", broken);
     sample.apply(1, "-f broken.yaml");
-    // A start that is still under way would let Docker make the volume again, and empty.
-    sample.node().until("the failed instances are gone", || {
-        let all = sample.node().instances();
-        all.iter().all(|one| one["component"] != "notes-notes")
-    });
     sample.node().until("the volume is removed", || {
         sample
             .laptop

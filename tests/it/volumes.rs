@@ -172,3 +172,22 @@ fn components_that_share_a_volume_move_together_and_a_failed_move_changes_nothin
     assert_eq!(together(&cluster, 3), from);
     assert_same(&old, &new);
 }
+
+#[test]
+fn the_removal_of_a_volume_waits_for_the_last_instance_that_had_it() {
+    let Some(machines) = Machines::start("remove", 1) else {
+        return;
+    };
+    let cluster = machines.cluster();
+    let node = &cluster.nodes[0];
+    // The program ignores this signal, so it ends only after the grace.
+    let slow = json!({"volumes": ["data:/data"], "stop": {"grace": "2s", "signal": "SIGWINCH"}});
+    put(node, "db", &slow);
+    together(&cluster, 1);
+    check(node, &["comp", "rm", "db"], 0, "removed");
+
+    check(node, &["volume", "rm", "data"], 0, "removed");
+
+    assert_eq!(node.instances(), [Value::Null; 0]);
+    assert!(!folder(&machines, 0, "data").exists());
+}

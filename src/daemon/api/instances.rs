@@ -72,7 +72,7 @@ impl ApiContext {
         self.messages.send(message).await.map_err(|_| stopping())
     }
 
-    async fn all_instances(
+    pub(super) async fn all_instances(
         &self,
         component: Option<ComponentName>,
     ) -> Result<Vec<InstanceView>, ApiError> {

@@ -2,6 +2,7 @@
 //! removes a volume that has a name or belongs to a component.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use axum::extract::State;
 
@@ -15,6 +16,10 @@ use crate::model::component::VolumeKind;
 use crate::model::volume_move::Access;
 use crate::node::home::Apart;
 use crate::telemetry;
+
+/// How long the removal of a volume waits for the last instances that had it, and the pause between two looks.
+const UNUSED_TIMEOUT: Duration = Duration::from_secs(10);
+const UNUSED_CHECK: Duration = Duration::from_millis(200);
 
 /// Lists the volumes on all nodes.
 #[utoipa::path(get, path = "/v1/volumes", responses((status = 200, body = List<VolumeView>)))]
@@ -75,6 +80,7 @@ pub(super) async fn remove_volume(
         let hint = format!("`maelctl volume rm {name} --on {}` first", old.node);
         return Err(ApiError::new(Code::Conflict, message).hint(hint));
     }
+    context.until_unused(&volume).await?;
     // In a task of its own: a removal that outlasts the request must still be completed.
     let removal = telemetry::spawn("remove volume", async move {
         let removed = context.remove_volume(&volume, is_last).await;
@@ -167,6 +173,24 @@ impl ApiContext {
             }
         }
         users
+    }
+
+    /// Waits until the node of a volume has no instance of a component that had the volume. An instance that is
+    /// still starting has no container yet, and Docker would create the volume again for it.
+    async fn until_unused(&self, volume: &VolumeView) -> Result<(), ApiError> {
+        let deadline = self.clock.mono().after(UNUSED_TIMEOUT);
+        loop {
+            let mut all = self.all_instances(None).await?.into_iter();
+            let user = all
+                .find(|one| one.node == volume.node && volume.components.contains(&one.component));
+            let Some(user) = user else { return Ok(()) };
+            if self.clock.mono() >= deadline {
+                let message = format!("instance {} still uses volume {}", user.id, volume.name);
+                let hint = "try again when `maelctl ps` no longer shows the instance";
+                return Err(ApiError::new(Code::Conflict, message).hint(hint));
+            }
+            tokio::time::sleep(UNUSED_CHECK).await;
+        }
     }
 
     /// Removes a volume from its node, and what was bound to it there if no other node is known to have
