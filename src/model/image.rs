@@ -17,8 +17,9 @@ const TAG_MAX: usize = 128;
 /// How the tags begin under which nodes keep the images that they fetched by their digest.
 const KEPT: &str = "maelstrom-";
 
-/// How many digits of the digest follow: as many as Docker shows of an id.
-const KEPT_DIGITS: usize = 12;
+/// How many digits of the digest follow. With the 12 that Docker shows, somebody could compute another image that gets
+/// the same tag.
+const KEPT_DIGITS: usize = 32;
 
 /// The parts of an image reference. `Display` puts them together again.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -232,9 +233,12 @@ mod tests {
         for (text, kept) in [
             (
                 "host:5000/team/api:v2",
-                "host:5000/team/api:maelstrom-0a0a0a0a0a0a",
+                "host:5000/team/api:maelstrom-0a0a0a0a0a0a0a0a0a0a0a0a0a0a0a0a",
             ),
-            ("docker.io/library/nginx", "nginx:maelstrom-0a0a0a0a0a0a"),
+            (
+                "docker.io/library/nginx",
+                "nginx:maelstrom-0a0a0a0a0a0a0a0a0a0a0a0a0a0a0a0a",
+            ),
         ] {
             let image = ImageRef::parse(&format!("{text}@{digest}")).expect("a reference");
             let found = image.kept().expect("it has a digest");

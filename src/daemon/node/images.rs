@@ -135,8 +135,8 @@ mod tests {
     #[test]
     fn an_image_that_we_fetched_is_removed_a_day_after_the_last_definition_that_named_it() {
         let names = [
-            "app:maelstrom-00000000000a",
-            "app:maelstrom-00000000000b",
+            "app:maelstrom-0000000000000000000000000000000a",
+            "app:maelstrom-0000000000000000000000000000000b",
             "app:1",
         ];
         let names = names.map(str::to_owned);
