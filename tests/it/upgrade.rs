@@ -196,5 +196,7 @@ fn a_port_opens_on_fewer_addresses_and_on_more_when_the_daemon_is_replaced() {
     listen_on("0.0.0.0");
     first.signal("USR2");
     daemon.until("all addresses are back", || accepts(1) && accepts(2));
+    // Only then does the log name the second successor, which would otherwise outlive the test.
+    daemon.until("the first successor has ended", || !first.lives());
     drop(Successor::of(&daemon));
 }
