@@ -9,7 +9,8 @@ use serde_json::{Value, json};
 use crate::support::cluster::dir;
 use crate::support::daemon::{Daemon, exchange, request};
 use crate::support::laptop::{assert_has, outcome};
-use crate::support::maelctl::{expect, maelctl_at};
+use crate::support::maelctl::{address, command, expect, maelctl_at};
+use crate::support::sample::testapp;
 
 /// The methods and paths that a token below `admin` must be refused. It is written down a second time here, so that
 /// a role cannot be lowered by one line.
@@ -217,6 +218,30 @@ fn a_deploy_token_gets_no_power_over_a_node_and_nothing_of_other_names() {
             "{list}: {text}"
         );
     }
+}
+
+#[test]
+fn a_deploy_token_does_not_enter_an_instance_of_an_earlier_revision() {
+    let node = Daemon::start("process");
+    let privileged = json!({"command": [testapp()], "user": "root", "min": 1, "max": 1});
+    node.put("components", "shop", &privileged.to_string());
+    node.until("it is ready", || node.states() == ["ready"]);
+    let old = node.instances()[0]["id"]
+        .as_str()
+        .expect("an ID")
+        .to_owned();
+    // It cannot start, so the old instance stays.
+    let plain = json!({"image": "shop:1", "pull": "never", "min": 1, "max": 1});
+    node.put("components", "shop", &plain.to_string());
+
+    let mut exec = command(&address(&node), &["exec", &old, "--", "id"]);
+    exec.env("MAEL_TOKEN", token(&node, "ci", "deploy", &["shop"]));
+    let refused = exec.output().expect("it runs");
+
+    assert_has(
+        &String::from_utf8_lossy(&refused.stderr),
+        &["earlier revision"],
+    );
 }
 
 #[test]
