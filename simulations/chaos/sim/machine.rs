@@ -430,7 +430,14 @@ impl World {
         let is_calm = now.since(calm_from) > CALM;
         // A node that leaves right after a pause may have been declared down during the pause.
         let was_paused = machine.resumed.is_some_and(|at| now.since(at) < SETTLED);
-        if is_this && is_fair && machine.paused.is_none() && (is_well || is_calm) {
+        // Two hosts behind routers hear of each other only through a host that both reach.
+        let is_behind = |host: &Host| self.script.mix.behind_routers.contains(host);
+        let has_route = !(is_behind(&by) && is_behind(&about))
+            || self.machines.iter().enumerate().any(|(host, third)| {
+                let is_well = third.well.is_some_and(|since| now.since(since) > SETTLED);
+                !is_behind(&host) && third.paused.is_none() && is_well
+            });
+        if is_this && is_fair && has_route && machine.paused.is_none() && (is_well || is_calm) {
             self.fail(
                 "nobody healthy is taken for dead",
                 format!("host {about} by host {by}"),
