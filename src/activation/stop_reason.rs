@@ -150,8 +150,16 @@ impl Activation {
     }
 }
 
+/// The last line of an instance. A line about a missing permission is added, because a stack trace often follows it.
 pub(super) fn last_output(log: &[String]) -> String {
-    let last = log.iter().rev().find(|line| !line.trim().is_empty());
-    last.map(|line| format!("; last output: {}", line.trim()))
-        .unwrap_or_default()
+    let lines = log.iter().rev().map(|line| line.trim());
+    let mut lines = lines.filter(|line| !line.is_empty()).peekable();
+    let Some(last) = lines.peek().copied() else {
+        return String::new();
+    };
+    let denied = lines.find(|line| line.to_ascii_lowercase().contains("permission denied"));
+    match denied.filter(|denied| *denied != last) {
+        Some(denied) => format!("; last output: {last}; before that: {denied}"),
+        None => format!("; last output: {last}"),
+    }
 }

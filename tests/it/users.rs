@@ -75,6 +75,41 @@ fn a_program_reads_nothing_of_its_node_or_of_another_program_and_the_api_refuses
 }
 
 #[test]
+fn a_program_that_writes_in_a_folder_of_root_is_warned_at_the_put_and_its_failure_names_the_file() {
+    if !is_root() {
+        return;
+    }
+    let node = node("read-only");
+    let folder = tempfile::tempdir().expect("a folder");
+    std::fs::set_permissions(&folder, std::fs::Permissions::from_mode(0o755)).expect("a mode");
+    let cwd = folder.path().to_string_lossy();
+    let command = "sh -c 'mkdir flows; echo the end of a stack trace >&2; exit 1'";
+    let put = [
+        "comp",
+        "put",
+        "users-writer",
+        "--cwd",
+        &cwd,
+        "--command",
+        command,
+        "--min",
+        "1",
+        "--wait",
+    ];
+
+    let (code, text) = code_and_text(&node, &put);
+
+    assert_ne!(code, 0, "{text}");
+    assert_has(
+        &text,
+        &[
+            &format!("may not write in {cwd}"),
+            "before that: mkdir: cannot create",
+        ],
+    );
+}
+
+#[test]
 fn the_user_is_the_named_one_or_the_owner_of_the_folder_and_a_put_names_what_it_cannot_read() {
     if !is_root() {
         return;

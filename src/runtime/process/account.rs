@@ -29,6 +29,11 @@ const LINKS_MAX: usize = 40;
 /// The longest name that `ps`, `who` and systemd take.
 const NAME_MAX: usize = 31;
 
+/// The bits of a mode.
+const READ: u32 = 4;
+const WRITE: u32 = 2;
+const ENTER: u32 = 1;
+
 /// The user of a program.
 #[derive(Debug, Clone)]
 pub(super) struct Login {
@@ -268,18 +273,30 @@ pub(super) fn instances() -> io::Result<PathBuf> {
     folder(&path, 0o711).map(Path::to_owned)
 }
 
+/// The bits of a mode that apply to a user. Access control lists are not read.
+fn rights(account: &Account, found: &fs::Metadata) -> u32 {
+    let is_member = found.gid() == account.gid || account.groups.contains(&found.gid());
+    let shift = match found.uid() == account.uid {
+        true => 6,
+        false => 3 * u32::from(is_member),
+    };
+    found.mode() >> shift
+}
+
+/// Whether a folder exists in which this user may not write.
+pub(super) fn is_read_only(account: &Account, folder: &Path) -> bool {
+    account.uid != 0
+        && folder
+            .metadata()
+            .is_ok_and(|found| rights(account, &found) & WRITE == 0)
+}
+
 /// The part of a path that keeps a user from reading what is there, as far as modes tell. An ACL may allow more.
 pub(super) fn closed_part(account: &Account, path: &Path) -> Option<PathBuf> {
     let is_closed = |part: &Path| {
-        part.metadata().is_ok_and(|found| {
-            let is_member = found.gid() == account.gid || account.groups.contains(&found.gid());
-            let shift = if found.uid() == account.uid {
-                6
-            } else {
-                3 * u32::from(is_member)
-            };
-            found.mode() >> shift & if found.is_dir() { 1 } else { 4 } == 0
-        })
+        let needed = |found: &fs::Metadata| if found.is_dir() { ENTER } else { READ };
+        part.metadata()
+            .is_ok_and(|found| rights(account, &found) & needed(&found) == 0)
     };
     let closed = |path: &Path| first_closed(path, is_closed).map(Path::to_owned);
     closed(path).or_else(|| closed(&path.canonicalize().ok()?))

@@ -15,7 +15,7 @@ use std::time::Duration;
 use rustix::process::{Pid, Signal};
 use serde_json::json;
 
-use super::account::{Login, closed_part};
+use super::account::{Login, closed_part, is_read_only};
 use super::record::InstanceDir;
 use super::{failed, user};
 use crate::model::Component;
@@ -271,7 +271,8 @@ fn search_path(component: &Component) -> OsString {
     own.or_else(|| std::env::var_os("PATH")).unwrap_or_default()
 }
 
-/// Says as whom a program runs, and names the first file of its command that this user cannot read.
+/// Says as whom a program runs, and names the first file of its command that this user cannot read, or else
+/// the folder in which the user cannot write.
 pub(super) fn notes(component: &Component, wanted: &CommandSpec, account: &Account) -> Vec<String> {
     let cwd = Path::new(wanted.cwd.as_deref().unwrap_or("/"));
     let program = wanted
@@ -283,13 +284,14 @@ pub(super) fn notes(component: &Component, wanted: &CommandSpec, account: &Accou
     let closed = files
         .find_map(|file| closed_part(account, &file))
         .map(|part| account.refusal(&part));
-    [format!(
-        "it runs as user {}; --user names another one",
-        account.name
-    )]
-    .into_iter()
-    .chain(closed)
-    .collect()
+    let read_only = (wanted.cwd.is_some() && is_read_only(account, cwd)).then(|| {
+        format!(
+            "that user may not write in {}; if the program writes there, give the folder to an ordinary user with chown -R",
+            cwd.display()
+        )
+    });
+    let user = format!("it runs as user {}; --user names another one", account.name);
+    [user].into_iter().chain(closed.or(read_only)).collect()
 }
 
 /// Sets the variables that tell the program where its settings files are.
