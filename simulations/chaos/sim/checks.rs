@@ -32,6 +32,10 @@ const RIGHT: Duration = Duration::from_secs(30);
 /// s), and for redelivered messages.
 const REST: Duration = Duration::from_secs(150);
 
+/// The cluster has this much longer after each deleted message: a single permit needs minutes for a backlog of messages and
+/// runs, and one message may wait until its deadline and come again.
+const BACKLOG: Duration = Duration::from_secs(30);
+
 /// After this time without room on any disk, at-least-once schedules must have run: the longest pause
 /// after a failed attempt is over.
 const FULL: Duration = Duration::from_secs(45);
@@ -109,13 +113,7 @@ impl World {
         }
         let mut seen = std::mem::take(&mut self.seen);
         seen.add(&self.book.seen);
-        seen.count(
-            "message deleted",
-            self.queues
-                .iter()
-                .map(|queue| queue.deleted.len() as u64)
-                .sum(),
-        );
+        seen.count("message deleted", self.deleted_messages());
         self.net.trace(self.count);
         let log = self
             .log
@@ -229,15 +227,26 @@ impl World {
         }
     }
 
+    fn deleted_messages(&self) -> u64 {
+        self.queues
+            .iter()
+            .map(|queue| queue.deleted.len() as u64)
+            .sum()
+    }
+
     /// Repairs everything, waits until the cluster has settled, and checks it.
     fn come_to_rest(&mut self) {
         self.calm();
-        let end = self.net.now().after(REST);
+        let mut end = self.net.now().after(REST);
         let mut why;
         while self.failure.is_none() {
             // Not a multiple of a second, because schedules write every second.
             let next = self.net.now().after(Duration::from_millis(1_130));
+            let deleted = self.deleted_messages();
             self.run_until(next);
+            if self.deleted_messages() > deleted {
+                end = end.max(next.after(BACKLOG));
+            }
             self.check_partitions();
             self.start_first();
             self.activate();
