@@ -67,14 +67,18 @@ pub struct Cold {
     starts: usize,
     /// For each host, the node that its plan had for the first instance when its probe arrived.
     firsts: BTreeMap<Host, Option<NodeId>>,
+    /// The nodes that started an instance because their own plan had the first one there.
+    planned: BTreeSet<NodeId>,
 }
 
 impl Cold {
-    /// Hosts with the same plan start one instance. Their plans differ while the demand of other
-    /// components changes, and then each choice costs a start. A request in transit between two nodes
+    /// Hosts with the same plan start one instance. Their plans differ, or move the instance, while the
+    /// demand of other components changes, and then each choice costs a start.
+    /// A request in transit between two nodes
     /// may briefly be counted at both, which allows one start more than needed.
     fn has_too_many(&self) -> bool {
-        let chosen: BTreeSet<_> = self.firsts.values().collect();
+        let planned = self.planned.iter().copied().map(Some);
+        let chosen: BTreeSet<_> = self.firsts.values().copied().chain(planned).collect();
         self.starts > chosen.len().max(1) + 1
     }
 }
@@ -133,23 +137,41 @@ impl World {
     }
 
     /// Counts the starts of components that had no instance when all hosts were probed.
-    pub fn count_cold(&mut self, name: &maelstrom::id::ComponentName) {
+    pub fn count_cold(&mut self, host: Host, name: &maelstrom::id::ComponentName) {
+        let own = self.machines[host].id;
+        let is_planned = self.first_in_plan(host, name) == Some(Some(own));
         if let Some(cold) = self.cold.get_mut(name) {
             cold.starts += 1;
+            cold.planned.extend(is_planned.then_some(own));
         }
     }
 
     /// Notes where the plan of a host would start such a component, when the first request for it arrives.
     pub fn note_first(&mut self, host: Host, name: &maelstrom::id::ComponentName) {
-        if let Some(cold) = self.cold.get_mut(name)
-            && let Some(process) = &self.machines[host].process
-            && let Some((component, _)) = process.components.component(name)
+        if let Some(first) = self.first_in_plan(host, name)
+            && let Some(cold) = self.cold.get_mut(name)
         {
-            let needs = maelstrom::placement::scheduler::needs(&component);
-            let placement = process.node.view().placement();
-            let first = || placement.first(name, &needs, &[], |_| true);
-            cold.firsts.entry(host).or_insert_with(first);
+            cold.firsts.entry(host).or_insert(first);
         }
+    }
+
+    /// Where the plan of a host has the first instance of such a component. `None` if the host has no plan for it.
+    fn first_in_plan(
+        &self,
+        host: Host,
+        name: &maelstrom::id::ComponentName,
+    ) -> Option<Option<NodeId>> {
+        self.cold.get(name)?;
+        let process = self.machines[host].process.as_ref()?;
+        let (component, _) = process.components.component(name)?;
+        let needs = maelstrom::placement::scheduler::needs(&component);
+        Some(
+            process
+                .node
+                .view()
+                .placement()
+                .first(name, &needs, &[], |_| true),
+        )
     }
 
     /// Fails the world if nodes that see each other work the same partition for too long.

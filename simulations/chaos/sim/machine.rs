@@ -231,7 +231,7 @@ impl World {
     // ---- instances ----
 
     pub fn started(&mut self, host: Host, instance: Instance) {
-        self.count_cold(&instance.component);
+        self.count_cold(host, &instance.component);
         let name = &instance.component;
         self.write_volume(host, name);
         if instance.strict {
