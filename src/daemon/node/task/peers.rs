@@ -44,6 +44,19 @@ const NEWCOMER_TIMEOUT: Duration = Duration::from_secs(15);
 /// The maximum length of an answer in bytes: votes for ten thousand components.
 const ANSWER_MAX: usize = 2 << 20;
 
+/// For so long after a standstill, resets arrive for the connections that other nodes have dropped meanwhile.
+const RESETS_AFTER_STANDSTILL: Duration = Duration::from_secs(3);
+
+/// What the end of a connection says about the other node. `awake` is the time since the last standstill of this one.
+fn evidence(how: &Ending, awake: Option<Duration>) -> Evidence {
+    let has_just_woken = awake.is_some_and(|time| time < RESETS_AFTER_STANDSTILL);
+    match how {
+        Ending::Goodbye => Evidence::Leaving,
+        Ending::Reset if !has_just_woken => Evidence::Refused,
+        Ending::Reset | Ending::TimedOut | Ending::Failed(_) => Evidence::Closed,
+    }
+}
+
 /// What the maintenance has done, so that it does not repeat it.
 pub(crate) struct Maintained {
     renewed: Wall,
@@ -51,6 +64,8 @@ pub(crate) struct Maintained {
     search_ends: Option<Mono>,
     /// When to report that a new node finds no cluster.
     newcomer_until: Option<Mono>,
+    /// When the last standstill of this node ended.
+    woke: Option<Mono>,
 }
 
 impl Maintained {
@@ -60,6 +75,7 @@ impl Maintained {
             renewed: Clock::wall(),
             search_ends: Some(now.after(SEARCH_TIME)),
             newcomer_until: Some(now.after(NEWCOMER_TIMEOUT)),
+            woke: None,
         }
     }
 }
@@ -122,14 +138,11 @@ impl NodeTask {
                 self.publish_members();
             }
             Incoming::Closed { node, how, .. } => {
-                let evidence = match how {
-                    Ending::Goodbye => Evidence::Leaving,
-                    Ending::Reset => Evidence::Refused,
-                    Ending::TimedOut | Ending::Failed(_) => Evidence::Closed,
-                };
-                if evidence == Evidence::Refused {
+                if how == Ending::Reset {
                     self.context.cluster.transport.abandon_data(node);
                 }
+                let awake = self.maintained.woke.map(|at| now.mono.since(at));
+                let evidence = evidence(&how, awake);
                 self.node.handle_closed(node, evidence, now);
             }
             Incoming::Call { from, bytes, reply } => match PeerRequest::decode(&bytes) {
@@ -189,10 +202,13 @@ impl NodeTask {
                     let _ = planned.send(());
                 }
             }
-            Output::StoodStill(time) => tracing::warn!(
-                ?time,
-                "this node stood still; it fires nothing until it knows what the others did"
-            ),
+            Output::StoodStill(time) => {
+                self.maintained.woke = Some(self.context.clock.mono());
+                tracing::warn!(
+                    ?time,
+                    "this node stood still; it fires nothing until it knows what the others did"
+                );
+            }
             Output::Restless => tracing::error!("two parts of this node answer each other"),
         }
         false
@@ -423,5 +439,18 @@ impl NodeTask {
             self.settle();
         }
         self.context.cluster.transport.goodbye(GOODBYE).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_reset_right_after_a_standstill_does_not_prove_that_a_process_is_gone() {
+        let after = |millis| evidence(&Ending::Reset, Some(Duration::from_millis(millis)));
+        assert_eq!(after(150), Evidence::Closed);
+        assert_eq!(after(60_000), Evidence::Refused);
+        assert_eq!(evidence(&Ending::Reset, None), Evidence::Refused);
     }
 }
