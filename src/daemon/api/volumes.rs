@@ -183,11 +183,20 @@ impl ApiContext {
             let mut all = self.all_instances(None).await?.into_iter();
             let user = all
                 .find(|one| one.node == volume.node && volume.components.contains(&one.component));
-            let Some(user) = user else { return Ok(()) };
-            if self.clock.mono() >= deadline {
-                let message = format!("instance {} still uses volume {}", user.id, volume.name);
-                let hint = "try again when `maelctl ps` no longer shows the instance";
-                return Err(ApiError::new(Code::Conflict, message).hint(hint));
+            // A container is removed a moment after its instance has ended.
+            let has_container = |one: &VolumeView| {
+                one.in_use && one.name == volume.name && one.node_id == volume.node_id
+            };
+            match (user, self.clock.mono() >= deadline) {
+                (Some(user), true) => {
+                    let message = format!("instance {} still uses volume {}", user.id, volume.name);
+                    let hint = "try again when `maelctl ps` no longer shows the instance";
+                    return Err(ApiError::new(Code::Conflict, message).hint(hint));
+                }
+                // Docker refuses the removal, and names the container.
+                (None, true) => return Ok(()),
+                (None, false) if !self.volumes().await.iter().any(has_container) => return Ok(()),
+                (_, false) => {}
             }
             tokio::time::sleep(UNUSED_CHECK).await;
         }
