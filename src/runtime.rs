@@ -434,7 +434,7 @@ pub trait Runtime: fmt::Debug + Send + Sync + 'static {
         Box::pin(async { Ok(()) })
     }
 
-    /// Keeps other machines from the port that an instance got from this node, if the instance listens there on
+    /// Restricts the port that an instance got from this node to loopback, if the instance listens there on
     /// every address. Afterwards [`Runtime::listening`] shows whether that has worked.
     fn restrict_port<'a>(&'a self, id: &'a InstanceId) -> BoxFuture<'a, ()> {
         let _ = id;

@@ -1,6 +1,6 @@
 //! Events that wait for a permit: first in, first out, bounded by count, bytes and age (each
 //! event's deadline). A full queue refuses new events. An event that belongs to a certain instance
-//! waits for that one.
+//! waits for that one; among such events, the client with the fewest comes first.
 //!
 //! The events of schedules and queues take turns with the requests of clients, and are counted apart. So
 //! neither can keep the other from the instances.
@@ -113,7 +113,7 @@ impl Queue {
     }
 
     /// The events that wait for a certain instance: when each arrived, its ticket, and the instance. The client
-    /// with the fewest of them comes first, so that one who sends a flood to an instance delays only itself.
+    /// with the fewest waiting events comes first, so a client that floods an instance delays only itself.
     pub fn bound(&self) -> Vec<(Mono, Ticket, InstanceId)> {
         let waiter = |(arrival, instance)| Some((self.order.get(arrival)?, instance));
         let mut all: Vec<(&Waiter, &InstanceId)> = self.bound.iter().filter_map(waiter).collect();

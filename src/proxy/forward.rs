@@ -64,7 +64,7 @@ pub struct Options {
     /// The pause before a retry that may reach the same instance again: time to check the health of
     /// a suspect instance.
     pub backoff: Duration,
-    /// The proxies to skip in `X-Forwarded-For` when clients that wait for one instance are told apart.
+    /// The proxies to skip in `X-Forwarded-For` to find the address of a client.
     pub trusted_proxies: TrustedProxies,
 }
 

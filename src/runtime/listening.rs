@@ -1,7 +1,7 @@
 //! The ports on which an instance listens, whether it accepts connections there, and what to do if
 //! requests are sent to another one: many programs ignore `PORT`.
 //!
-//! Starts and stops nothing, but keeps other machines from a port that only the node should use.
+//! Starts and stops nothing, but can restrict the port of an instance to loopback.
 
 mod sock_diag;
 
@@ -57,7 +57,7 @@ pub(super) fn of_processes(pids: &[Pid]) -> Vec<SocketAddr> {
 /// (`SO_BINDTODEVICE` in socket(7)). From then on the system refuses the connections of other machines.
 ///
 /// # Errors
-/// The system does not hand out the socket of a process: that needs Linux 5.6 and the right to trace the process.
+/// The system refuses access to the socket of a process: that needs Linux 5.6 and ptrace permission.
 pub(super) fn restrict_to_loopback(port: u16, pids: impl FnOnce() -> Vec<Pid>) -> io::Result<()> {
     let is_open =
         |one: &Listener| one.address.port() == port && one.reached_at().ip().is_unspecified();

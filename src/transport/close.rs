@@ -66,7 +66,7 @@ pub enum Ending {
     /// Nothing was received for the idle timeout.
     TimedOut,
     /// The process is gone: its port is closed, or a new process at its address does not know the
-    /// connection.
+    /// connection. A live process also resets a connection that it has dropped while this node was paused.
     Reset,
     /// Any other reason, as a sentence.
     Failed(String),

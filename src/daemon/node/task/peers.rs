@@ -44,7 +44,7 @@ const NEWCOMER_TIMEOUT: Duration = Duration::from_secs(15);
 /// The maximum length of an answer in bytes: votes for ten thousand components.
 const ANSWER_MAX: usize = 2 << 20;
 
-/// For so long after a standstill, resets arrive for the connections that other nodes have dropped meanwhile.
+/// How long after a standstill a reset may only mean that the other node has dropped the connection.
 const RESETS_AFTER_STANDSTILL: Duration = Duration::from_secs(3);
 
 /// What the end of a connection says about the other node. `awake` is the time since the last standstill of this one.
