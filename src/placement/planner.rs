@@ -134,6 +134,9 @@ struct Entry {
     want: ComponentNeeds,
     rank: Rank,
     placements: Vec<Placement>,
+    /// The edge of the last placement. A change of a node looks at it for all components, and reading it from
+    /// `placements` would miss the processor's cache for each.
+    last: Option<EdgeKey>,
     /// The earliest edge that is still to be decided.
     pending: Option<EdgeKey>,
 }
@@ -382,6 +385,7 @@ impl Planner {
             want,
             rank: Rank::default(),
             placements: Vec::new(),
+            last: None,
             pending: None,
         };
         let entry = store(&mut self.entries, &mut self.free_entries, new);
@@ -472,6 +476,7 @@ impl Planner {
             }
             let this = &mut self.entries[entry as usize];
             this.placements.clear();
+            this.last = None;
             this.pending = None;
             if this.want.count() > 0 {
                 self.trigger(entry, START, NO_HOST);

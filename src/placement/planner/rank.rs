@@ -38,20 +38,21 @@ impl Rank {
         hosts: impl Iterator<Item = (NodeId, InverseWeight, u32)>,
         keep: Option<usize>,
     ) -> Self {
-        let mut entries: Vec<_> = hosts
-            .map(|(node, inverse_weight, host)| Ranked {
-                cost: key.cost(node, inverse_weight),
-                node,
-                host,
-            })
-            .collect();
-        let mut complete = true;
-        if let Some(keep) = keep.filter(|keep| *keep < entries.len()) {
-            entries.select_nth_unstable(keep);
-            entries = entries[..keep].to_vec();
-            complete = false;
-        }
+        let mut all = hosts.map(|(node, inverse_weight, host)| Ranked {
+            cost: key.cost(node, inverse_weight),
+            node,
+            host,
+        });
+        let mut entries = Vec::from_iter(all.by_ref().take(keep.unwrap_or(usize::MAX)));
         entries.sort_unstable();
+        let mut complete = true;
+        // Few of the others are cheaper than the last kept one.
+        for new in all {
+            complete = false;
+            if entries.pop_if(|last| new < *last).is_some() {
+                entries.insert(entries.partition_point(|entry| *entry < new), new);
+            }
+        }
         Self { entries, complete }
     }
 

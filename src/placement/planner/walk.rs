@@ -208,6 +208,7 @@ impl Planner {
         self.save_targets(entry);
         let this = &mut self.entries[entry as usize];
         this.placements.insert(position, placement);
+        this.last = this.placements.last().map(|last| last.at);
         let EdgeKey { level, cost, .. } = placement.at;
         let allocation = Allocation {
             level,
@@ -226,6 +227,7 @@ impl Planner {
         self.save_targets(entry);
         let this = &mut self.entries[entry as usize];
         let placement = this.placements.remove(position);
+        this.last = this.placements.last().map(|last| last.at);
         let host = &mut self.hosts[placement.host as usize];
         host.allocations
             .remove((placement.at.level, placement.at.cost, &this.name));
@@ -321,8 +323,8 @@ impl Planner {
                 cost,
                 node,
             };
-            let satisfied = this.placements.len() >= count
-                && this.placements.last().is_none_or(|last| last.at < at);
+            let satisfied =
+                this.placements.len() >= count && this.last.is_none_or(|last| last < at);
             if !satisfied && self.fits(&self.entries[entry as usize], &self.hosts[host as usize]) {
                 self.trigger(entry, at, host);
             }
@@ -406,7 +408,7 @@ impl Entry {
         let end = if self.placements.len() < self.want.count() as usize {
             None
         } else {
-            self.placements.last().map(|last| last.at)
+            self.last
         };
         let asked = move |at: &EdgeKey| end.is_none_or(|end| *at < end);
         let soft = (soft < most).then(|| edge(soft)).filter(asked);
