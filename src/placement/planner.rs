@@ -134,8 +134,8 @@ struct Entry {
     want: ComponentNeeds,
     rank: Rank,
     placements: Vec<Placement>,
-    /// The edge of the last placement. A change of a node looks at it for all components, and reading it from
-    /// `placements` would miss the processor's cache for each.
+    /// A copy of the last edge in `placements`; every change of `placements` must update this field. When a node
+    /// changes, the planner reads this edge for all components, and the copy saves one cache miss per component.
     last: Option<EdgeKey>,
     /// The earliest edge that is still to be decided.
     pending: Option<EdgeKey>,
