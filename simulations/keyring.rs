@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use maelstrom::crdt::{Expect, Hlc, Key, Kind, Registry, Row, Write};
 use maelstrom::id::NodeId;
-use maelstrom::keyring::{Generation, Keyring, ROW};
+use maelstrom::keyring::{Generation, Keyring, ROW, must_stop};
 use maelstrom::rng::Rng;
 use maelstrom::time::Wall;
 
@@ -66,13 +66,21 @@ impl Node {
 
     /// A certificate is signed by all live secrets of its node, and one that the other node trusts is enough.
     fn accepts(&self, other: &Self) -> bool {
-        let is_trusted = |one: &Generation| {
-            self.keyring
-                .live()
-                .iter()
-                .any(|own| own.secret == one.secret)
-        };
-        other.keyring.live().iter().any(is_trusted)
+        self.trusts(other.keyring.live())
+    }
+
+    fn trusts(&self, signers: &[Generation]) -> bool {
+        let live = self.keyring.live();
+        signers
+            .iter()
+            .any(|one| live.iter().any(|own| own.secret == one.secret))
+    }
+
+    /// Whether it stops when it dials all nodes.
+    fn stops(&self, nodes: &[Self]) -> bool {
+        let is_told = |other: &Self| self.trusts(other.keyring.ended()) && !other.accepts(self);
+        let reached = nodes.iter().filter(|other| other.accepts(self)).count() - 1;
+        nodes.iter().any(is_told) && must_stop(reached, nodes.len() - 1)
     }
 }
 
@@ -81,6 +89,7 @@ pub fn play(seed: u64) -> Result<u64, Violation> {
     let mut rng = Rng::from_seed(seed);
     let count = 3 + rng.below(4);
     let has_late_node = rng.below(3) == 0;
+    let is_rotated_alone = has_late_node && seed % 2 == 1;
     let mut nodes = Vec::from_iter((0..count).map(|index| {
         let from = rng.below(FAULTY_TICKS);
         Node {
@@ -97,7 +106,8 @@ pub fn play(seed: u64) -> Result<u64, Violation> {
     for tick in 1..TICKS {
         let now = Wall(tick * 1000);
         if tick == FAULTY_TICKS || (tick < FAULTY_TICKS && rng.below(30) == 0) {
-            let node = &mut nodes[1 + rng.below(count - 1) as usize];
+            let index = 1 + rng.below(count - 1) as usize;
+            let node = &mut nodes[if is_rotated_alone { 0 } else { index }];
             let secret = std::array::from_fn(|_| rng.below(256) as u8);
             let rotated = node
                 .keyring
@@ -108,6 +118,16 @@ pub fn play(seed: u64) -> Result<u64, Violation> {
         if has_late_node && tick == nodes[0].away.end {
             if nodes[1..].iter().any(|node| node.accepts(&nodes[0])) {
                 return Err("after the deadline the old secret lets nobody in");
+            }
+            if nodes[1..].iter().any(|node| node.stops(&nodes)) {
+                return Err("no node of the majority stops");
+            }
+            if is_rotated_alone {
+                return Ok(0);
+            }
+            let all_are_shown = nodes[1].keyring.ended().len() + 1 == nodes[1].keyring.all().len();
+            if all_are_shown && !nodes[0].stops(&nodes) {
+                return Err("a node that has missed the rotation stops");
             }
             // `maelstromd join`.
             (nodes[0].own, late) = (nodes[1].keyring.newest().secret, 1);

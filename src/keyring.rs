@@ -18,6 +18,9 @@ pub const ROW: &str = "keyring";
 /// How long an earlier secret waits for a node that is away, unless a rotation says otherwise.
 pub const GRACE: Duration = Duration::from_hours(24);
 
+/// How many ended secrets a node still proves itself to. Each one adds some 300 bytes to a handshake.
+const ENDED_SHOWN: usize = 8;
+
 /// One secret of the cluster.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Generation {
@@ -85,6 +88,13 @@ impl Keyring {
         &self.0[first.unwrap_or(0)..]
     }
 
+    /// The last secrets that have ended. They let no node in. But a node that has only one of them can verify who
+    /// refuses it, so a stranger cannot make it believe that it has missed a rotation.
+    pub fn ended(&self) -> &[Generation] {
+        let count = self.0.len() - self.live().len();
+        &self.0[count.saturating_sub(ENDED_SHOWN)..count]
+    }
+
     /// The secret that signs the certificates of nodes, and join tokens.
     pub fn newest(&self) -> &Generation {
         &self.0[self.0.len() - 1]
@@ -127,6 +137,16 @@ impl Keyring {
             completed
         })
     }
+}
+
+/// Whether a node stops when a peer has told it that its secret has ended. It knows `others` nodes besides itself, and
+/// `reached` of them accept it.
+///
+/// Alone it would run the schedules of the cluster a second time, and serve old versions. But the peer may be the one
+/// that was away and has rotated alone, so a majority goes on.
+pub fn must_stop(reached: usize, others: usize) -> bool {
+    let is_majority = reached > 0 && (reached + 1) * 2 > others + 1;
+    !is_majority || planted::is(Bug::MajorityLockedOut)
 }
 
 #[cfg(test)]

@@ -271,6 +271,8 @@ bugs! {
     OrderForgotten = "order-forgotten", "an order is given up when the certificate authority does not answer";
     /// A node that returns before the deadline of a rotation is let in. Shows when it is down during the rotation.
     AbsentNodeLockedOut = "absent-node-locked-out", "an earlier secret ends as soon as the live nodes have the new one";
+    /// A majority goes on when it is refused. Shows when a node that is cut off has rotated the secret alone.
+    MajorityLockedOut = "majority-locked-out", "every node stops that is told that its secret has ended";
 
     // ---- queues: `consumer` ----
 

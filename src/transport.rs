@@ -592,7 +592,7 @@ impl Transport {
         self.configure(&trust)
     }
 
-    /// Uses other secrets for later handshakes. Open connections stay.
+    /// Uses other secrets for later handshakes. Open connections stay, and handshakes that are under way complete.
     ///
     /// # Errors
     /// TLS cannot be set up. The earlier secrets stay in use.

@@ -114,7 +114,7 @@ fn fails(bug: Bug, seed: u64) -> Option<&'static str> {
     if bug == Bug::ToldBeforeSent {
         return crate::alerts::play(seed).err();
     }
-    if bug == Bug::AbsentNodeLockedOut {
+    if [Bug::AbsentNodeLockedOut, Bug::MajorityLockedOut].contains(&bug) {
         return crate::keyring::play(seed).err();
     }
     if bug == Bug::OrderForgotten {

@@ -43,6 +43,16 @@ pub enum DaemonError {
         /// The file because of which it stays refused.
         note: std::path::PathBuf,
     },
+    /// The node has missed a rotation of the secret.
+    #[error(
+        "the secret of the cluster was rotated while this node was away, as the node at {by} says. \
+         To let it in again, run `maelstromd token` on that node and `maelstromd join` here; to look \
+         at its data, use --alone"
+    )]
+    SecretEnded {
+        /// The address of the node that refused this one.
+        by: SocketAddr,
+    },
     /// A node that looks at data must not run beside the original.
     #[error(
         "--alone: containers of this cluster run on this machine ({0}). A second node would write to \

@@ -119,6 +119,9 @@ pub enum DialError {
         "it has another secret of the same cluster: one of the two has missed a rotation, and needs `maelstromd join` with a new token"
     )]
     OtherSecret,
+    /// The peer has proved that it had a secret of this node, and no longer accepts any of them.
+    #[error("the secret of the cluster was rotated while this node was away")]
+    SecretEnded,
     /// A certificate is expired or not valid yet.
     #[error("the clocks of the two hosts differ by days: set the time (NTP) on the wrong one")]
     Clocks,
@@ -168,6 +171,7 @@ impl DialError {
         match self {
             Self::OtherCluster
             | Self::OtherSecret
+            | Self::SecretEnded
             | Self::Clocks
             | Self::BannedHere
             | Self::BannedThere(_)
@@ -197,6 +201,7 @@ impl DialError {
             | Self::Silent => true,
             Self::OtherCluster
             | Self::OtherSecret
+            | Self::SecretEnded
             | Self::Clocks
             | Self::BannedHere
             | Self::BannedThere(_)

@@ -170,8 +170,11 @@ impl Inner {
                 .connect_with(config, address, SERVER_NAME)
                 .map_err(unusable)?;
             let connection = connecting.await.map_err(|error| DialError::of(&error))?;
-            let peer = hello::greet(&connection, &self.hello(), expected, &*self.clock).await?;
-            Ok((connection, peer))
+            match hello::greet(&connection, &self.hello(), expected, &*self.clock).await {
+                // The peer checks our certificate after we have checked its own, so this refusal is authentic.
+                Err(DialError::OtherSecret) => Err(DialError::SecretEnded),
+                peer => Ok((connection, peer?)),
+            }
         };
         let made = tokio::select! {
             made = made => made,
@@ -179,16 +182,21 @@ impl Inner {
         };
         made.inspect_err(|error| {
             self.log_failure(address, "cannot connect to", error);
-            self.report_copied(error, address);
+            self.report_refusal(error, address);
         })
     }
 
-    /// Tells the daemon if a peer refused this process as a copy.
-    fn report_copied(&self, error: &DialError, by: SocketAddr) {
-        if *error == DialError::Copied {
-            // If the queue is full, the next attempt says it again.
-            let _ = self.events.try_send(Incoming::Copied { by });
-        }
+    /// Tells the daemon of a refusal after which this node may have to stop.
+    fn report_refusal(&self, error: &DialError, by: SocketAddr) {
+        let report = if *error == DialError::Copied {
+            Incoming::Copied { by }
+        } else if *error == DialError::SecretEnded {
+            Incoming::SecretEnded { by }
+        } else {
+            return;
+        };
+        // If the queue is full, the next attempt says it again.
+        let _ = self.events.try_send(report);
     }
 
     /// Registers a control connection after its hello, and starts to serve it.
@@ -277,7 +285,7 @@ impl Inner {
         );
         link::serve(&link, &self.events, &self.rejecting).await;
         if let Some(reason) = link.connection.close_reason() {
-            self.report_copied(&DialError::of(&reason), link.peer.seen);
+            self.report_refusal(&DialError::of(&reason), link.peer.seen);
         }
         let room = self.events.reserve().await.ok();
         let mut table = self.table();

@@ -50,6 +50,11 @@ pub enum Incoming {
         bytes: Bytes,
         reply: Reply,
     },
+    /// A node refused this one with [`DialError::SecretEnded`].
+    SecretEnded {
+        /// The address of the node that refused it.
+        by: SocketAddr,
+    },
     /// A node refused this one, because another process with the same ID is alive.
     Copied {
         /// The address of the node that refused it.

@@ -6,6 +6,9 @@
 //!
 //! During a rotation the authority of the newest secret signs, and each earlier live one signs that authority. So two
 //! nodes accept each other if they share one live secret.
+//!
+//! Ended secrets sign that authority too, but are not trusted. So a node that has missed a rotation verifies its peer
+//! before the peer refuses it.
 
 use std::fmt;
 use std::sync::Arc;
@@ -76,6 +79,8 @@ pub struct Trust {
     authority: CertifiedIssuer<'static, KeyPair>,
     /// For each earlier live secret: the certificate of its authority, and the one that it has given `authority`.
     earlier: Vec<[CertificateDer<'static>; 2]>,
+    /// The certificates that the authorities of ended secrets have given `authority`.
+    ended: Vec<CertificateDer<'static>>,
     cluster: ClusterId,
     node: NodeId,
     reset: [u8; 32],
@@ -109,6 +114,7 @@ impl Trust {
         Ok(Self {
             authority,
             earlier: Vec::new(),
+            ended: Vec::new(),
             cluster,
             node,
             reset,
@@ -117,19 +123,28 @@ impl Trust {
         })
     }
 
-    /// Also accepts the nodes that have one of these secrets, and is accepted by them.
+    /// Also accepts the nodes that have one of the `live` secrets, and is accepted by them. A node with one of the
+    /// `ended` secrets gets [`super::DialError::SecretEnded`] when it dials.
     ///
     /// # Errors
     /// A certificate cannot be created.
-    pub fn with_earlier(mut self, secrets: &[Secret]) -> Result<Self, TrustError> {
-        for secret in secrets {
-            let earlier = node_authority(self.cluster, secret)?;
-            let params = authority_params(&authority_name(self.cluster))?;
-            let signed = params.signed_by(self.authority.key(), &earlier)?;
-            self.earlier
-                .push([earlier.der().clone(), signed.der().clone()]);
+    pub fn with_earlier(mut self, live: &[Secret], ended: &[Secret]) -> Result<Self, TrustError> {
+        for secret in live {
+            self.earlier.push(self.cross_signed(secret)?);
+        }
+        for secret in ended {
+            let [_, signed] = self.cross_signed(secret)?;
+            self.ended.push(signed);
         }
         Ok(self)
+    }
+
+    /// The certificate of the authority of `secret`, and the one that it gives the authority of this node.
+    fn cross_signed(&self, secret: &Secret) -> Result<[CertificateDer<'static>; 2], TrustError> {
+        let earlier = node_authority(self.cluster, secret)?;
+        let params = authority_params(&authority_name(self.cluster))?;
+        let signed = params.signed_by(self.authority.key(), &earlier)?;
+        Ok([earlier.der().clone(), signed.der().clone()])
     }
 
     /// Replaces the certificate and its key by new ones, valid around `wall`.
@@ -173,7 +188,10 @@ impl Trust {
             .with_protocol_versions(&[&rustls::version::TLS13])
             .map_err(tls)?
             .with_client_cert_verifier(verifier)
-            .with_single_cert(self.chain(), self.private_key())
+            .with_single_cert(
+                [self.chain(), self.ended.clone()].concat(),
+                self.private_key(),
+            )
             .map_err(tls)?;
         config.alpn_protocols = vec![
             CONTROL.to_vec(),

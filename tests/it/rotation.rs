@@ -60,11 +60,12 @@ fn until_complete(cluster: &Cluster, number: u32) {
     });
 }
 
-fn until_refused(node: &Daemon) {
-    node.until("its secret is refused", || {
-        node.log().contains("another secret")
-    });
-    assert_eq!(count(node, "alive"), 1);
+fn until_refused(node: &mut Daemon) {
+    assert_eq!(node.wait(), Some(1), "{}", node.log());
+    assert_has(
+        &node.log(),
+        &["was rotated while this node was away", "maelstromd join"],
+    );
 }
 
 #[test]
@@ -80,7 +81,6 @@ fn a_rotation_fails_no_request_and_a_node_that_comes_too_late_is_let_in_by_one_c
     cluster.routed_everywhere("api");
     let [late, in_time] = [3, 2].map(|index| cluster.kill_9(index));
     let entrances = [cluster.nodes[0].http, cluster.nodes[1].http];
-    let mut successor = None;
     let answers = under_load(&entrances, "/", || {
         assert_has(
             &expect(0, &cluster.nodes[0], "cluster rotate"),
@@ -94,14 +94,19 @@ fn a_rotation_fails_no_request_and_a_node_that_comes_too_late_is_let_in_by_one_c
         expect(0, &cluster.nodes[2], "cluster rotate --grace 5s");
         until_complete(&cluster, 2);
         expect(0, &cluster.nodes[1], "cfg put LATER=after --secret");
-        cluster.start_again(3, late);
-        let late = &cluster.nodes[3];
-        until_refused(late);
-        assert_has(
-            &join(&late.dir, &token(&cluster.nodes[0], &["--once"])),
-            &["has joined"],
+        let mut refused = Daemon::spawn(late.0, "process", late.1.clone(), &[]);
+        until_refused(&mut refused);
+        assert_eq!(
+            refused.log().matches(" serving ").count(),
+            1,
+            "only before the rotation"
         );
-        successor = Some(Successor::of(late));
+        let dir = std::mem::take(&mut refused.dir);
+        assert_has(
+            &join(&dir, &token(&cluster.nodes[0], &["--once"])),
+            &["joins the cluster"],
+        );
+        cluster.start_again(3, (dir, late.1));
         cluster.all_alive();
     });
     all_served(&cluster, &answers);
@@ -117,6 +122,70 @@ fn a_rotation_fails_no_request_and_a_node_that_comes_too_late_is_let_in_by_one_c
         &expect(0, &cluster.nodes[3], "run reader"),
         &["PASSWORD=before", "LATER=after"],
     );
+}
+
+/// Three nodes, of which `rotating` rotates the secret while the last one is cut off, until the old secret has ended.
+fn rotated_apart(test: &str, rotating: usize) -> Cluster {
+    let cluster = Cluster::start_behind_relays(test, 3);
+    let ports = Vec::from_iter(cluster.nodes.iter().map(|node| node.ports.peer));
+    cluster.weather.split(&ports[..2], &ports[2..]);
+    let alive = || Vec::from_iter(cluster.nodes.iter().map(|node| count(node, "alive")));
+    cluster.until("both sides have noticed", || alive() == [2, 2, 1]);
+    expect(0, &cluster.nodes[rotating], "cluster rotate --grace 5s");
+    let side = match rotating {
+        2 => &cluster.nodes[2..],
+        _ => &cluster.nodes[..2],
+    }
+    .iter();
+    cluster.until("the old secret has ended", || {
+        side.clone()
+            .all(|node| node.get_json("/v1/rotation")["deadline"].is_null())
+    });
+    // A handshake that began while the old secret was valid may complete for another 5 s.
+    std::thread::sleep(std::time::Duration::from_secs(7));
+    cluster.weather.heal();
+    cluster
+}
+
+#[test]
+fn a_running_node_that_was_cut_off_during_a_whole_rotation_stops() {
+    let mut cluster = rotated_apart("rotation-cut-off", 0);
+    until_refused(&mut cluster.nodes[2]);
+    assert_eq!(count(&cluster.nodes[0], "alive"), 2);
+}
+
+#[test]
+fn a_node_that_has_rotated_alone_stops_none_of_the_majority_and_keeps_none_from_starting() {
+    let mut cluster = rotated_apart("rotation-alone", 2);
+    let is_told = |node: &Daemon| {
+        node.log()
+            .contains("a majority of the nodes accepts this one")
+    };
+    cluster.until("both are refused", || {
+        cluster.nodes[..2].iter().all(is_told)
+    });
+    let second = cluster.kill_9(1);
+    cluster.start_again(1, second);
+    cluster.until("the majority is together", || {
+        cluster.nodes[..2]
+            .iter()
+            .all(|node| count(node, "alive") == 2)
+    });
+    assert!(cluster.nodes.iter_mut().all(|node| node.ended().is_none()));
+}
+
+#[test]
+fn a_running_node_that_is_alone_joins_by_one_command() {
+    let cluster = Cluster::start("join-running", 1);
+    let node = Daemon::start("process");
+    assert_has(
+        &join(&node.dir, &token(&cluster.nodes[0], &["--once"])),
+        &["has joined"],
+    );
+    let _successor = Successor::of(&node);
+    cluster.until("both see each other", || {
+        count(&cluster.nodes[0], "alive") == 2
+    });
 }
 
 #[test]
@@ -138,13 +207,13 @@ fn after_a_rotation_a_copied_data_directory_and_old_tokens_open_no_peer_and_no_n
     assert_eq!(first.get_json("/v1/rotation")["exposed"], json!([]));
 
     assert_has(&try_token(&old_token), &["was rotated"]);
-    let thief = Daemon::start_at(
+    let mut thief = Daemon::spawn(
         stolen,
         "process",
-        site,
+        site.clone(),
         &["--join", &first.peer.to_string()],
     );
-    until_refused(&thief);
+    until_refused(&mut thief);
     // The secret in the copy, with a node ID that was never removed.
     let flags = [
         "--token",
@@ -152,11 +221,16 @@ fn after_a_rotation_a_copied_data_directory_and_old_tokens_open_no_peer_and_no_n
         "--join",
         &first.peer.to_string(),
     ];
-    let stranger = Daemon::spawn(dir("stolen-secret"), "process", Ports::free(), &flags);
-    stranger.until("its secret is refused", || {
-        stranger.log().contains("another secret")
-    });
+    until_refused(&mut Daemon::spawn(
+        dir("stolen-secret"),
+        "process",
+        Ports::free(),
+        &flags,
+    ));
     assert_eq!(count(first, "alive"), 2);
+    // Away from the cluster the copy starts.
+    cluster.nodes.clear();
+    let thief = Daemon::start_at(std::mem::take(&mut thief.dir), "process", site, &[]);
     let reader = json!({"kind": "job", "command": ["env"], "cfg": ["PASSWORD"]});
     thief.put("components", "reader", &reader.to_string());
     assert_has(&expect(0, &thief, "run reader"), &["PASSWORD=before"]);

@@ -103,6 +103,7 @@ struct Plan {
     http: u16,
     cluster: u64,
     secret: u8,
+    ended: Vec<u8>,
     clock_ahead: i64,
 }
 
@@ -116,6 +117,7 @@ fn plan(id: u64) -> Plan {
         http: 0,
         cluster: 1,
         secret: 1,
+        ended: Vec::new(),
         clock_ahead: 0,
     }
 }
@@ -124,8 +126,15 @@ fn start(plan: Plan) -> Node {
     LazyLock::force(&LOG);
     let clock = move || Wall(wall().0.saturating_add_signed(plan.clock_ahead));
     let secret = Secret::from_bytes([plan.secret; 32]);
-    let trust =
-        Trust::new(ClusterId(plan.cluster), &secret, NodeId(plan.id), clock()).expect("trust");
+    let trust = Trust::new(ClusterId(plan.cluster), &secret, NodeId(plan.id), clock());
+    let ended = Vec::from_iter(
+        plan.ended
+            .iter()
+            .map(|byte| Secret::from_bytes([*byte; 32])),
+    );
+    let trust = trust
+        .and_then(|trust| trust.with_earlier(&[], &ended))
+        .expect("trust");
     let hello = Hello {
         node: NodeId(plan.called),
         name: format!("node-{}", plan.called).parse().expect("a name"),
@@ -297,6 +306,30 @@ async fn a_peer_is_described_as_it_introduced_itself_with_the_offset_of_its_cloc
         "{}",
         peer.clock_offset_ms
     );
+}
+
+#[tokio::test]
+async fn only_a_peer_that_had_the_secret_can_say_that_it_has_ended() {
+    let rotated = |id, ended| {
+        start(Plan {
+            secret: 20,
+            ended,
+            ..plan(id)
+        })
+    };
+    let (mut late, peer) = (node(1), rotated(2, Vec::from_iter((1..=8).rev())));
+    assert_eq!(
+        late.dial(&rotated(3, vec![2])).await,
+        Err(DialError::OtherSecret)
+    );
+    assert_eq!(peer.dial(&late).await, Err(DialError::OtherSecret));
+    assert_eq!(late.dial(&peer).await, Err(DialError::SecretEnded));
+    let report = late.incoming.recv().await;
+    assert!(
+        matches!(report, Some(Incoming::SecretEnded { by }) if by == peer.at),
+        "{report:?}"
+    );
+    assert_eq!(rotated(4, vec![1]).dial(&peer).await, Ok(peer.id));
 }
 
 #[tokio::test]

@@ -17,7 +17,7 @@ use maelstrom::rng::Rng;
 use super::clock::{self, wait};
 use super::nodes::{ANSWER, Node, send};
 use super::plan::{Episode, Kind, Strike};
-use super::stage::{Stage, alive, faketime, lock};
+use super::stage::{Stage, faketime, lock};
 
 /// How long before a disk is wiped writers stop using its node. By then all its writes have reached
 /// the others.
@@ -32,9 +32,8 @@ const ROLL: Duration = Duration::from_secs(2);
 /// How long the cluster may take to be complete again before the next node of a rolling restart.
 const REJOIN: Duration = Duration::from_secs(30);
 
-/// How long a rotation waits for nodes that are away, and how long a node that came later is watched.
+/// How long a rotation waits for nodes that are away.
 const GRACE: Duration = Duration::from_secs(20);
-const LOCKED_OUT: Duration = Duration::from_secs(4);
 
 /// The longest delay of a packet, as on a bad intercontinental line.
 const DELAY_MS: u64 = 400;
@@ -299,17 +298,13 @@ fn rotate(stage: &Stage, strike: &Strike, nodes: &[&Node]) -> anyhow::Result<()>
     };
     let others = || stage.nodes.iter().filter(|node| node.index != late.index);
     let is_complete = clock::until(GRACE + REJOIN, || others().all(has_ended));
-    // Every other time it is started before anybody thinks of the rotation, and serves alone.
-    let mut is_alone = true;
-    if strike.force % 2 == 1 {
-        stage
-            .clock
-            .say(&format!("{} starts with the old secret", late.name));
-        late.start()?;
-        wait(LOCKED_OUT);
-        is_alone = alive(late, ANSWER) == Some(1);
-        stop(stage, late);
-    }
+    stage
+        .clock
+        .say(&format!("{} starts with the old secret", late.name));
+    let is_refused = late
+        .start()
+        .is_err_and(|error| error.to_string().contains("was rotated"));
+    stop(stage, late);
     late.join(&other.token()?)?;
     late.start()?;
     let is_back = clock::until(REJOIN, || stage.all_see_all());
@@ -319,8 +314,8 @@ fn rotate(stage: &Stage, strike: &Strike, nodes: &[&Node]) -> anyhow::Result<()>
         "the rotation was refused: {answer:?}"
     );
     ensure!(
-        (is_complete && is_alone && is_back) || clock::is_interrupted(),
-        "the old secret has ended: {is_complete}; the late node was kept out: {is_alone}; all are back: {is_back}"
+        (is_complete && is_refused && is_back) || clock::is_interrupted(),
+        "the old secret has ended: {is_complete}; the late node was kept out: {is_refused}; all are back: {is_back}"
     );
     Ok(())
 }

@@ -88,15 +88,13 @@ pub(crate) fn trust(
     keyring: &Keyring,
     node: NodeId,
 ) -> Result<Trust, TrustError> {
-    let mut live = Vec::from_iter(
-        keyring
-            .live()
-            .iter()
-            .map(|one| Secret::from_bytes(one.secret)),
-    );
+    let secrets =
+        |all: &[Generation]| Vec::from_iter(all.iter().map(|one| Secret::from_bytes(one.secret)));
+    let mut live = secrets(keyring.live());
     live.pop();
     let newest = Secret::from_bytes(keyring.newest().secret);
-    Trust::new(cluster, &newest, node, Clock::wall())?.with_earlier(&live)
+    Trust::new(cluster, &newest, node, Clock::wall())?
+        .with_earlier(&live, &secrets(keyring.ended()))
 }
 
 /// The secret of this node's cluster. Joins the cluster of the token if that loses nothing.

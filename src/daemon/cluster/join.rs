@@ -7,6 +7,7 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
 use std::time::Duration;
 
+use rustix::io::Errno;
 use rustix::process::{Pid, Signal};
 
 use super::identity::IdentityError;
@@ -108,8 +109,11 @@ pub fn join(data_dir: &Path, token: &AnyToken, more: &[String]) -> Result<bool, 
             return Ok(false);
         };
         let not_reloaded = DaemonError::io("reload the node");
-        rustix::process::kill_process(daemon, Signal::USR2)
-            .map_err(|error| not_reloaded(error.into()))?;
+        match rustix::process::kill_process(daemon, Signal::USR2) {
+            // A node with an old secret ends right after its start.
+            Err(Errno::SRCH) => return Ok(false),
+            sent => sent.map_err(|error| not_reloaded(error.into()))?,
+        }
         let taken = async {
             while joined(data_dir).is_some() {
                 tokio::time::sleep(RELOAD_CHECK).await;

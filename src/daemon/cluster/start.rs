@@ -1,10 +1,12 @@
-//! Starts to talk to the other nodes, unless this data directory is a copy of one that lives.
+//! Starts to talk to the other nodes, unless they refuse this one: as a copy, or for a secret that has ended.
 
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
 use tokio::sync::{mpsc, watch};
 
 use super::saved_state::SavedState;
@@ -13,13 +15,21 @@ use crate::config::Config;
 use crate::daemon::DaemonError;
 use crate::daemon::clock::Clock;
 use crate::gossip::Peer;
+use crate::keyring;
 use crate::rng::Rng;
 use crate::time::Wall;
 use crate::transport::token::{Secret, Token};
-use crate::transport::{Hello, Incoming, Transport};
+use crate::transport::{DialError, Hello, Incoming, Transport};
 
-/// How long a copy that is refused waits until its connections are closed.
+/// How long a node that is refused waits until its connections are closed.
 const GOODBYE: Duration = Duration::from_millis(100);
+
+/// How long to wait for an answer: a handshake whose first packet was lost, and a second more. Only
+/// a node that starts while no other one answers waits that long.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How many other nodes are asked. One answer is enough, and most nodes are there.
+const ASKED_MAX: usize = 16;
 
 /// What the node task needs to find the other nodes and to join them.
 pub(crate) struct Joining {
@@ -37,7 +47,7 @@ pub(crate) struct Joining {
 /// `http` is the address of the HTTP listener, and `socket` the port for other nodes.
 ///
 /// # Errors
-/// The transport cannot be set up, or another process has the ID of this node.
+/// The transport cannot be set up, another process has the ID of this node, or its secret has ended.
 pub(crate) async fn start(
     config: &Config,
     saved: &mut SavedState,
@@ -46,7 +56,7 @@ pub(crate) async fn start(
     rng: Rng,
 ) -> Result<(Cluster, Joining), DaemonError> {
     let (transport, incoming, me) = start_transport(config, saved, http, socket)?;
-    refuse_copy(config, saved, &transport, me.address).await?;
+    ask_for_admission(config, saved, &transport, me.address).await?;
     // A host name is kept as it is, because the address behind it can change.
     let own_seed = config.advertise.clone();
     let own_seed = own_seed.unwrap_or_else(|| me.address.to_string());
@@ -84,16 +94,19 @@ fn write_token(config: &Config, saved: &SavedState, seed: String) -> std::io::Re
     join_token::write_token(&config.data_dir, &token)
 }
 
-/// Refuses to go on if another process has the ID of this node, and notes that for the next start.
-async fn refuse_copy(
+/// Fails if other nodes refuse this one. If that is because it is a copy, notes it for the next start.
+async fn ask_for_admission(
     config: &Config,
     saved: &mut SavedState,
     transport: &Transport,
     address: SocketAddr,
 ) -> Result<(), DaemonError> {
     let last_own = saved.last_own.filter(|last| *last != address);
-    if let Some(by) = copied::refused_by(transport, last_own, &saved.last_peers).await {
+    if let Some((by, why)) = refusal(transport, last_own, &saved.last_peers).await {
         transport.goodbye(GOODBYE).await;
+        if why == DialError::SecretEnded {
+            return Err(DaemonError::SecretEnded { by });
+        }
         // The next attempt, as a new node, reads from the port.
         let _ = transport.release_port();
         // With it, and through the node that refused this one, it can join as a new node.
@@ -107,6 +120,44 @@ async fn refuse_copy(
         saved.store.set_note(ADDRESS, Some(&bytes))?;
     }
     Ok(())
+}
+
+/// Asks other nodes whether they let this process in. If it must not start, returns the address of one that has refused
+/// it, and [`DialError::Copied`] or [`DialError::SecretEnded`].
+///
+/// `last_own` is the address that this node had before, if it is another one now: the original of a copy may still be
+/// there, also if it is the only node of its cluster.
+async fn refusal(
+    transport: &Transport,
+    last_own: Option<SocketAddr>,
+    peers: &[SocketAddr],
+) -> Option<(SocketAddr, DialError)> {
+    let peers = &peers[..peers.len().min(ASKED_MAX)];
+    let places = peers.iter().map(|peer| (*peer, true));
+    let mut asked: FuturesUnordered<_> = places
+        .chain(last_own.map(|place| (place, false)))
+        .map(async |(place, is_peer)| {
+            let answer = transport.ask_for_admission(place, ANSWER_TIMEOUT).await;
+            (place, is_peer, answer)
+        })
+        .collect();
+    let (mut refusal, mut may_accept) = (None, peers.len());
+    while let Some((place, is_peer, answer)) = asked.next().await {
+        match answer {
+            Err(why @ DialError::Copied) => return Some((place, why)),
+            Err(why @ DialError::SecretEnded) if is_peer => {
+                (refusal, may_accept) = (Some((place, why)), may_accept - 1);
+                // Clients that connect wait in vain meanwhile, so do not wait for answers that change nothing.
+                if keyring::must_stop(may_accept, peers.len()) {
+                    break;
+                }
+            }
+            // It knows the others, and has asked the last process with this ID.
+            Ok(()) if is_peer => return None,
+            Ok(()) | Err(_) => {}
+        }
+    }
+    refusal
 }
 
 fn start_transport(

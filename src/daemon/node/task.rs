@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -202,6 +203,8 @@ pub(crate) struct NodeTask {
     registry_changes: VecDeque<PeerChange>,
     notes: watch::Sender<Notes>,
     maintained: peers::Maintained,
+    /// A node that has said that the secret of this one has ended, until that has been acted upon.
+    refused_by: Option<SocketAddr>,
     /// When to look for changed event sources.
     sources_due: Option<Mono>,
     /// Answered when the first plan is made.
@@ -229,6 +232,7 @@ impl NodeTask {
             peers: BTreeMap::new(),
             registry_changes: VecDeque::new(),
             maintained: peers::Maintained::new(&context),
+            refused_by: None,
             sources_due: Some(context.clock.mono()),
             planned: Some(planned),
             context,
@@ -308,6 +312,7 @@ impl NodeTask {
         if self.context.missed.swap(false, Ordering::AcqRel) {
             self.node.recheck_waiting(now);
         }
+        self.stop_if_locked_out(now);
         let mut must_publish = false;
         loop {
             self.node.settle(self.context.clock.now());

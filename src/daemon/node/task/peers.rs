@@ -8,6 +8,7 @@ use bytes::Bytes;
 
 use super::{Message, NodeContext, NodeTask};
 use crate::crdt::PeerChange;
+use crate::daemon::DaemonError;
 use crate::daemon::clock::Clock;
 use crate::daemon::cluster::peer_request::{PeerCall, PeerRequest};
 use crate::daemon::cluster::{Members, REMOVED};
@@ -15,9 +16,9 @@ use crate::gossip::{Event, Evidence, Member, Peer, State};
 use crate::id::NodeId;
 use crate::model::event_kind::EventKind;
 use crate::node::{Answer, Output, Request};
-use crate::time::{Mono, Wall};
+use crate::time::{Mono, Now, Wall};
 use crate::transport::{Ending, Incoming};
-use crate::{telemetry, wire};
+use crate::{keyring, telemetry, wire};
 
 /// How long a leaving node waits for its goodbye to arrive. One round trip is enough; the rest is
 /// for slow peers.
@@ -106,6 +107,7 @@ impl NodeTask {
                 );
                 self.context.fatal.send_replace(Some(reason));
             }
+            Incoming::SecretEnded { by } => self.refused_by = Some(by),
             Incoming::PushFailed { node } => self.push_change(PeerChange::Unreachable(node)),
             Incoming::Connected { peer } => {
                 tracing::debug!(node = %peer.hello.node, address = %peer.hello.address, "connected");
@@ -284,6 +286,25 @@ impl NodeTask {
             Event::Frozen(false) => tracing::info!(
                 "the lost nodes are back or were given up, so instances are moved again"
             ),
+        }
+    }
+
+    /// Stops this node if a peer has said that its secret has ended, and [`keyring::must_stop`] says so. After a start or a
+    /// standstill that waits until the node knows which others it reaches, unless it has never met any.
+    pub(super) fn stop_if_locked_out(&mut self, now: Now) {
+        let knows = self.node.view().current_since(now).is_some() || self.node.is_newcomer();
+        let Some(by) = self.refused_by.take_if(|_| knows) else {
+            return;
+        };
+        let reached = self.node.membership().alive_count();
+        if keyring::must_stop(reached, self.node.known().others.len()) {
+            let reason = DaemonError::SecretEnded { by }.to_string();
+            self.context.fatal.send_replace(Some(reason));
+        } else {
+            tracing::warn!(
+                peer = %by,
+                "this peer has rotated the secret without the others; a majority of the nodes accepts this one, so it goes on"
+            );
         }
     }
 
