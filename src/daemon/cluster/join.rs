@@ -13,10 +13,11 @@ use rustix::process::{Pid, Signal};
 use super::identity::IdentityError;
 use super::join_token::{self, TOKEN};
 use crate::daemon::DaemonError;
+use crate::id::ClusterId;
 use crate::store::Store;
 use crate::time::Backoff;
 use crate::transport::join::{AnyToken, JoinError, JoinToken};
-use crate::transport::token::Token;
+use crate::transport::token::{Secret, Token};
 
 /// The file in the data directory that `maelstromd join` leaves.
 const JOINED: &str = "joined";
@@ -71,9 +72,12 @@ pub(super) fn joined(data_dir: &Path) -> Option<Token> {
     join_token::read(data_dir, JOINED).ok()
 }
 
-/// Removes that, when the store has it or must not take it.
-pub(super) fn forget_joined(data_dir: &Path) {
-    let _ = std::fs::remove_file(data_dir.join(JOINED));
+/// Removes that, when the store has it or must not take it. A new secret for `cluster` that came during the start stays
+/// for the reload.
+pub(super) fn forget_joined(data_dir: &Path, cluster: ClusterId, taken: &Secret) {
+    if joined(data_dir).is_none_or(|token| token.cluster != cluster || token.secret == *taken) {
+        let _ = std::fs::remove_file(data_dir.join(JOINED));
+    }
 }
 
 /// Makes the node of a data directory a member of the cluster of a token; or a member again, if it has missed a

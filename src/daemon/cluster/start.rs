@@ -63,7 +63,7 @@ pub(crate) async fn start(
     if let Err(error) = write_token(config, saved, own_seed.clone()) {
         tracing::warn!(%error, "cannot write the file that `maelstromd token` reads");
     }
-    join::forget_joined(&config.data_dir);
+    join::forget_joined(&config.data_dir, saved.cluster, &saved.secret);
     let members = Arc::new(ArcSwap::from_pointee(Members {
         known: saved.known.clone(),
         names: saved.names.clone(),
