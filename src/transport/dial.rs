@@ -4,8 +4,8 @@
 //! Knows nothing of what a connection carries.
 
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use quinn::Connection;
@@ -171,8 +171,10 @@ impl Inner {
                 .map_err(unusable)?;
             let connection = connecting.await.map_err(|error| DialError::of(&error))?;
             match hello::greet(&connection, &self.hello(), expected, &*self.clock).await {
-                // The peer checks our certificate after we have checked its own, so this refusal is authentic.
-                Err(DialError::OtherSecret) => Err(DialError::SecretEnded),
+                // Anybody on the path can forge the refusal, but not the certificates.
+                Err(DialError::OtherSecret) if self.is_ended_for(&connection) => {
+                    Err(DialError::SecretEnded)
+                }
                 peer => Ok((connection, peer?)),
             }
         };
@@ -184,6 +186,11 @@ impl Inner {
             self.log_failure(address, "cannot connect to", error);
             self.report_refusal(error, address);
         })
+    }
+
+    fn is_ended_for(&self, connection: &Connection) -> bool {
+        let trust = self.trust.lock().unwrap_or_else(PoisonError::into_inner);
+        trust.is_ended_for(&hello::chain(connection), (self.clock)())
     }
 
     /// Tells the daemon of a refusal after which this node may have to stop.

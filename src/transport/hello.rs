@@ -150,15 +150,17 @@ pub(super) fn refuse_copy(connection: &Connection) -> DialError {
     error
 }
 
-/// The node named in the peer's certificate, which TLS has verified.
-fn certified(connection: &Connection) -> Result<NodeId, DialError> {
+/// The certificates that the peer has shown, its own first.
+pub(super) fn chain(connection: &Connection) -> Vec<CertificateDer<'static>> {
     let chain = connection
         .peer_identity()
-        .and_then(|any| any.downcast::<Vec<CertificateDer<'static>>>().ok());
-    let node = chain
-        .as_deref()
-        .and_then(|chain| chain.first())
-        .and_then(trust::node_of);
+        .and_then(|any| any.downcast().ok());
+    chain.map(|chain| *chain).unwrap_or_default()
+}
+
+/// The node named in the peer's certificate, which TLS has verified.
+fn certified(connection: &Connection) -> Result<NodeId, DialError> {
+    let node = chain(connection).first().and_then(trust::node_of);
     node.ok_or_else(|| {
         refuse(
             connection,

@@ -7,8 +7,8 @@
 //! During a rotation the authority of the newest secret signs, and each earlier live one signs that authority. So two
 //! nodes accept each other if they share one live secret.
 //!
-//! Ended secrets sign that authority too, but are not trusted. So a node that has missed a rotation verifies its peer
-//! before the peer refuses it.
+//! Ended secrets sign that authority too, but are not trusted. So a node that has missed a rotation can verify its peer,
+//! and sees in the peer's certificates that its own secret has ended.
 
 use std::fmt;
 use std::sync::Arc;
@@ -20,6 +20,8 @@ use rcgen::{
     KeyPair, KeyUsagePurpose, PKCS_ED25519, SerialNumber, date_time_ymd,
 };
 use ring::{hkdf, hmac};
+use rustls::client::WebPkiServerVerifier;
+use rustls::client::danger::ServerCertVerifier as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, TrustAnchor, UnixTime};
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::sign::CertifiedKey;
@@ -55,6 +57,9 @@ pub(super) const RELAY: &[u8] = b"maelstrom-relay/2";
 
 /// The ALPN protocol name of a machine that has only a join token.
 pub(super) const JOIN: &[u8] = b"maelstrom-join/1";
+
+/// The serial number of the certificate that an ended secret gives an authority. All others have 1.
+const ENDED_SERIAL: &[u8] = &[2];
 
 /// The DER encoding of an Ed25519 private key (RFC 8410), up to the 32 bytes of its seed.
 const ED25519_PKCS8: [u8; 16] = [
@@ -129,22 +134,42 @@ impl Trust {
     /// # Errors
     /// A certificate cannot be created.
     pub fn with_earlier(mut self, live: &[Secret], ended: &[Secret]) -> Result<Self, TrustError> {
+        let mut params = authority_params(&authority_name(self.cluster))?;
         for secret in live {
-            self.earlier.push(self.cross_signed(secret)?);
+            let earlier = node_authority(self.cluster, secret)?;
+            let signed = params.signed_by(self.authority.key(), &earlier)?;
+            self.earlier
+                .push([earlier.der().clone(), signed.der().clone()]);
         }
+        params.serial_number = Some(SerialNumber::from_slice(ENDED_SERIAL));
         for secret in ended {
-            let [_, signed] = self.cross_signed(secret)?;
-            self.ended.push(signed);
+            let earlier = node_authority(self.cluster, secret)?;
+            let signed = params.signed_by(self.authority.key(), &earlier)?;
+            self.ended.push(signed.der().clone());
         }
         Ok(self)
     }
 
-    /// The certificate of the authority of `secret`, and the one that it gives the authority of this node.
-    fn cross_signed(&self, secret: &Secret) -> Result<[CertificateDer<'static>; 2], TrustError> {
-        let earlier = node_authority(self.cluster, secret)?;
-        let params = authority_params(&authority_name(self.cluster))?;
-        let signed = params.signed_by(self.authority.key(), &earlier)?;
-        Ok([earlier.der().clone(), signed.der().clone()])
+    /// Whether a chain, which the handshake has verified, holds only through secrets that have ended for its node.
+    pub(super) fn is_ended_for(&self, chain: &[CertificateDer<'static>], wall: Wall) -> bool {
+        let is_ended = |der: &CertificateDer<'_>| {
+            webpki::EndEntityCert::try_from(der).is_ok_and(|one| one.serial() == ENDED_SERIAL)
+        };
+        let live = Vec::from_iter(chain.iter().filter(|der| !is_ended(der)).cloned());
+        let verify = || {
+            let (leaf, signed) = live.split_first()?;
+            let verifier =
+                WebPkiServerVerifier::builder_with_provider(self.roots().ok()?, provider());
+            let (name, now) = (SERVER_NAME.try_into().ok()?, Duration::from_millis(wall.0));
+            let now = UnixTime::since_unix_epoch(now);
+            Some(
+                verifier
+                    .build()
+                    .ok()?
+                    .verify_server_cert(leaf, signed, &name, &[], now),
+            )
+        };
+        live.len() < chain.len() && matches!(verify(), Some(Err(_)))
     }
 
     /// Replaces the certificate and its key by new ones, valid around `wall`.
@@ -384,6 +409,24 @@ fn leaf(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_certificates_of_a_peer_show_whether_it_has_ended_all_own_secrets() {
+        let wall = Wall(1_800_000_000_000);
+        let secrets =
+            |bytes: &[u8]| Vec::from_iter(bytes.iter().map(|byte| Secret::from_bytes([*byte; 32])));
+        let trust = |newest: u8, live: &[u8], ended: &[u8]| {
+            Trust::new(ClusterId(1), &secrets(&[newest])[0], NodeId(1), wall)
+                .and_then(|trust| trust.with_earlier(&secrets(live), &secrets(ended)))
+                .expect("certificates")
+        };
+        let peer = trust(4, &[3], &[1, 2]);
+        let chain = [peer.chain(), peer.ended].concat();
+        assert!(trust(2, &[1], &[]).is_ended_for(&chain, wall));
+        for own in [trust(3, &[2], &[1]), trust(4, &[], &[1, 2, 3])] {
+            assert!(!own.is_ended_for(&chain, wall));
+        }
+    }
 
     #[test]
     fn all_nodes_of_a_cluster_derive_the_same_authority_and_other_secrets_another() {

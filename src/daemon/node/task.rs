@@ -312,7 +312,6 @@ impl NodeTask {
         if self.context.missed.swap(false, Ordering::AcqRel) {
             self.node.recheck_waiting(now);
         }
-        self.stop_if_locked_out(now);
         let mut must_publish = false;
         loop {
             self.node.settle(self.context.clock.now());
@@ -328,6 +327,7 @@ impl NodeTask {
         if must_publish {
             self.publish_members();
         }
+        self.stop_if_locked_out(self.context.clock.now());
         self.tell_registry();
         let is_idle = self.node.is_without_sources();
         self.context.source_workers.set_idle(is_idle);

@@ -303,7 +303,8 @@ impl NodeTask {
         } else {
             tracing::warn!(
                 peer = %by,
-                "this peer has rotated the secret without the others; a majority of the nodes accepts this one, so it goes on"
+                "this peer has rotated the secret without the others; a majority of the nodes accepts this one, so it \
+                 goes on. To be one cluster again, run `maelstromd join` here with a token of that peer"
             );
         }
     }
