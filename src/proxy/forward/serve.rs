@@ -86,7 +86,8 @@ impl Forwarder {
         let (mut body_reader, payload) = BodyReader::new(frames, &head);
         let switched = tokio::select! {
             biased;
-            switched = self.serve_one(live, head, payload, &mut send) => switched,
+            // Boxed, or a WebSocket would hold its memory for as long as it is open.
+            switched = Box::pin(self.serve_one(live, head, payload, &mut send)) => switched,
             () = body_reader.run() => None,
             () = abandoned => None,
         };
