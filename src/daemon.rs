@@ -75,8 +75,7 @@ impl Daemon {
             false => config,
         };
         // Ports first: this finds the most common mistake before anything is changed.
-        let ports = Ports::open(&config, sockets).await?;
-        let http = ports.http_address;
+        let http = sockets.reserve(&config).await?;
         let peer_socket = sockets.udp(listeners::peers(&config)).await?;
 
         let seed = clock::seed().map_err(DaemonError::io("read randomness from the system"))?;
@@ -92,6 +91,7 @@ impl Daemon {
             rng.child("discovery"),
         )
         .await?;
+        let ports = Ports::open(&config, sockets).await?;
 
         // After the data directory, whose lock also protects the socket of the admin API.
         let admin_listener = sockets.tcp_if_set(listeners::admin_api(&config)).await?;

@@ -132,19 +132,16 @@ pub(crate) fn peers(config: &Config) -> Listener {
     }
 }
 
+/// The ports of clients besides that of `--http`.
+fn for_other_clients(config: &Config) -> impl Iterator<Item = Listener> {
+    let optional = [https, redirect, invoke_api, metrics];
+    optional.into_iter().filter_map(|listener| listener(config))
+}
+
 fn all(config: &Config) -> Vec<Listener> {
     let always = [http(config), admin_socket(config), peers(config)];
-    let optional = [
-        https(config),
-        redirect(config),
-        invoke_api(config),
-        metrics(config),
-        admin_api(config),
-    ];
-    always
-        .into_iter()
-        .chain(optional.into_iter().flatten())
-        .collect()
+    let optional = for_other_clients(config).chain(admin_api(config));
+    always.into_iter().chain(optional).collect()
 }
 
 impl Listener {
@@ -237,12 +234,13 @@ impl SourcePorts {
             return TcpListener::from_std(known.socket.try_clone()?.into());
         }
         let socket = bind_tcp(address)?;
+        let listener = listen(socket.try_clone()?)?;
         all.push(Open {
             flag: SOURCE.to_owned(),
             address: Address::Tcp(address),
-            socket: socket.try_clone()?,
+            socket,
         });
-        TcpListener::from_std(socket.into())
+        Ok(listener)
     }
 
     /// Closes the sockets at other ports.
@@ -282,9 +280,19 @@ impl Sockets {
         self.has_predecessor
     }
 
+    /// Binds the ports of clients, and returns the address that `--http` got. A port that no predecessor has opened
+    /// refuses connections until [`Self::tcp`], so a start that fails before then cuts off no waiting client.
+    pub(crate) async fn reserve(&mut self, config: &Config) -> Result<SocketAddr, DaemonError> {
+        let http = std::net::TcpListener::from(self.open(&http(config)).await?);
+        for listener in for_other_clients(config) {
+            self.open(&listener).await?;
+        }
+        Ok(http.local_addr().unwrap_or(config.http))
+    }
+
     pub(crate) async fn tcp(&mut self, listener: Listener) -> Result<TcpListener, DaemonError> {
         let socket = self.open(&listener).await?;
-        TcpListener::from_std(socket.into()).map_err(|source| listener.failed(source))
+        listen(socket).map_err(|source| listener.failed(source))
     }
 
     /// The same for an address that may be missing in the settings.
@@ -478,6 +486,12 @@ pub(crate) async fn check(config: &Config) -> Result<(), DaemonError> {
     Ok(())
 }
 
+/// Changes nothing for a socket that listens already, but the length of its queue.
+fn listen(socket: OwnedFd) -> io::Result<TcpListener> {
+    net::listen(&socket, BACKLOG)?;
+    TcpListener::from_std(socket.into())
+}
+
 fn bind_tcp(address: SocketAddr) -> io::Result<OwnedFd> {
     let family = match address {
         SocketAddr::V4(_) => AddressFamily::INET,
@@ -496,7 +510,6 @@ fn bind_tcp(address: SocketAddr) -> io::Result<OwnedFd> {
     }
     sockopt::set_socket_reuseaddr(&socket, true)?;
     net::bind(&socket, &address)?;
-    net::listen(&socket, BACKLOG)?;
     Ok(socket)
 }
 

@@ -36,8 +36,6 @@ pub(crate) use calls::Calls;
 pub(crate) struct Ports {
     http: Vec<(Port, TcpListener)>,
     tls: Option<Arc<Tls>>,
-    /// The address that `--http` got.
-    pub(crate) http_address: SocketAddr,
     invoke_api: Option<TcpListener>,
     metrics: Option<TcpListener>,
     sources: SourcePorts,
@@ -48,7 +46,6 @@ impl Ports {
     /// An address is in use, or this process may not open it.
     pub(crate) async fn open(config: &Config, sockets: &mut Sockets) -> Result<Self, DaemonError> {
         let http = sockets.tcp(listeners::http(config)).await?;
-        let http_address = http.local_addr().unwrap_or(config.http);
         let redirects = config
             .redirect()
             .is_some_and(|address| address.port() == config.http.port());
@@ -75,7 +72,6 @@ impl Ports {
             .https
             .map(|address| Tls::new(address.port()).map_err(std::io::Error::other));
         Ok(Self {
-            http_address,
             http: all,
             tls: tls.transpose().map_err(DaemonError::io("set up TLS"))?,
             sources: sockets.sources.clone(),

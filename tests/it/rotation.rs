@@ -1,13 +1,15 @@
 //! The secret of a cluster and its join tokens: what ends when, and that nothing of before opens anything.
 
 use std::io::Write as _;
+use std::net::TcpStream;
 use std::path::Path;
 use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
 
 use serde_json::json;
 
 use crate::support::cluster::{Cluster, count, dir};
-use crate::support::daemon::{Daemon, Ports, binary};
+use crate::support::daemon::{Daemon, PATIENCE, Ports, binary};
 use crate::support::laptop::{assert_has, outcome};
 use crate::support::maelctl::expect;
 use crate::support::sample;
@@ -79,6 +81,12 @@ fn a_rotation_fails_no_request_and_a_node_that_comes_too_late_is_let_in_by_one_c
     first.put("components", "api", &document.to_string());
     expect(0, first, "es put api -c api --http-host api.localhost");
     cluster.routed_everywhere("api");
+    // The late node starts without `--join`, and a node stores its peers up to a second after it has met them.
+    cluster.until("the last node has stored its peers", || {
+        let peers = std::fs::read_to_string(cluster.nodes[3].dir.join("peers"));
+        peers.is_ok_and(|peers| peers.lines().count() == 3)
+    });
+    let late_http = cluster.nodes[3].http;
     let [late, in_time] = [3, 2].map(|index| cluster.kill_9(index));
     let entrances = [cluster.nodes[0].http, cluster.nodes[1].http];
     let answers = under_load(&entrances, "/", || {
@@ -95,6 +103,12 @@ fn a_rotation_fails_no_request_and_a_node_that_comes_too_late_is_let_in_by_one_c
         until_complete(&cluster, 2);
         expect(0, &cluster.nodes[1], "cfg put LATER=after --secret");
         let mut refused = Daemon::spawn(late.0, "process", late.1.clone(), &[]);
+        let begun = Instant::now();
+        while refused.ended().is_none() && begun.elapsed() < PATIENCE {
+            let connected = TcpStream::connect(late_http);
+            assert!(connected.is_err(), "a refused start has let a client wait");
+            std::thread::sleep(Duration::from_millis(1));
+        }
         until_refused(&mut refused);
         assert_eq!(
             refused.log().matches(" serving ").count(),
@@ -142,7 +156,7 @@ fn rotated_apart(test: &str, rotating: usize) -> Cluster {
             .all(|node| node.get_json("/v1/rotation")["deadline"].is_null())
     });
     // A handshake that began while the old secret was valid may complete for another 5 s.
-    std::thread::sleep(std::time::Duration::from_secs(7));
+    std::thread::sleep(Duration::from_secs(7));
     cluster.weather.heal();
     cluster
 }

@@ -147,7 +147,7 @@ async fn refusal(
             Err(why @ DialError::Copied) => return Some((place, why)),
             Err(why @ DialError::SecretEnded) if is_peer => {
                 (refusal, may_accept) = (Some((place, why)), may_accept - 1);
-                // Clients that connect wait in vain meanwhile, so do not wait for answers that change nothing.
+                // The other answers can change nothing.
                 if keyring::must_stop(may_accept, peers.len()) {
                     break;
                 }
