@@ -23,8 +23,8 @@ use crate::source::log_sink::LogSink;
 /// The most bytes in one file: twice the default `max_body`.
 const FILE_MAX: u64 = 128 << 20;
 
-/// How many bytes are read from the file at once.
-const PIECE: u64 = 16 << 10;
+/// How many bytes are read from the file at once, unless more may be in memory.
+const PIECE: usize = 16 << 10;
 
 /// Where the files are, and how many bytes all of them may have.
 #[derive(Debug)]
@@ -156,7 +156,8 @@ impl Spool {
             return Ok(self.take_memory());
         };
         let (file, at) = (Arc::clone(&stored.file), stored.read);
-        let mut piece = vec![0; PIECE.min(stored.written - at) as usize];
+        let most = PIECE.max(self.memory_max) as u64;
+        let mut piece = vec![0; most.min(stored.written - at) as usize];
         let read = on_disk(move || file.read_exact_at(&mut piece, at).map(|()| piece)).await;
         let piece = read.ok_or(io::ErrorKind::Other)??;
         stored.read += piece.len() as u64;
