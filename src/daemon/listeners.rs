@@ -280,8 +280,8 @@ impl Sockets {
         self.has_predecessor
     }
 
-    /// Binds the ports of clients, and returns the address that `--http` got. A port that no predecessor has opened
-    /// refuses connections until [`Self::tcp`], so a start that fails before then cuts off no waiting client.
+    /// Binds the ports of clients, and returns the address that `--http` got. Without a predecessor the ports
+    /// refuse connections until [`Self::tcp`], so a start that fails before then cuts off no waiting client.
     pub(crate) async fn reserve(&mut self, config: &Config) -> Result<SocketAddr, DaemonError> {
         let http = std::net::TcpListener::from(self.open(&http(config)).await?);
         for listener in for_other_clients(config) {
@@ -343,6 +343,10 @@ impl Sockets {
                 bound => break bound.map_err(|source| listener.failed(source))?,
             }
         };
+        if self.has_predecessor && matches!(listener.address, Address::Tcp(_)) {
+            // The address has changed at a reload, and the clients of the predecessor must not be refused.
+            net::listen(&socket, BACKLOG).map_err(|errno| listener.failed(errno.into()))?;
+        }
         let copy = socket.try_clone();
         self.open.push(Open {
             flag: listener.flag.to_owned(),
@@ -621,6 +625,24 @@ mod tests {
         };
         let all = |open: &[Open]| open.iter().map(known).collect::<Vec<_>>();
         assert_eq!(all(&received), all(&sockets.open));
+    }
+
+    #[tokio::test]
+    async fn a_new_port_lets_clients_wait_at_once_only_in_a_successor() {
+        let listener = || Listener {
+            flag: "--https",
+            what: "requests with TLS",
+            address: Address::Tcp((Ipv4Addr::LOCALHOST, 0).into()),
+        };
+        for has_predecessor in [false, true] {
+            let mut sockets = sockets();
+            sockets.has_predecessor = has_predecessor;
+            let socket = sockets.open(&listener()).await.expect("bound");
+            let is_listening = || sockopt::socket_acceptconn(&socket).expect("a socket");
+            assert_eq!(is_listening(), has_predecessor);
+            sockets.tcp(listener()).await.expect("it listens");
+            assert!(is_listening());
+        }
     }
 
     #[test]
