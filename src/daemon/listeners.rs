@@ -144,6 +144,18 @@ fn all(config: &Config) -> Vec<Listener> {
     always.into_iter().chain(optional).collect()
 }
 
+/// Fails if two flags name the same TCP port. The kernel notices that only when the second socket listens.
+fn check_distinct(listeners: &[Listener]) -> Result<(), DaemonError> {
+    for (index, listener) in listeners.iter().enumerate() {
+        let overlaps = |other: &&Listener| other.address.overlaps(&listener.address);
+        if let Some(other) = listeners[..index].iter().find(overlaps) {
+            let text = format!("{} has the same port", other.flag);
+            return Err(listener.failed(io::Error::new(ErrorKind::AddrInUse, text)));
+        }
+    }
+    Ok(())
+}
+
 impl Listener {
     fn failed(&self, source: io::Error) -> DaemonError {
         DaemonError::Listen {
@@ -171,6 +183,18 @@ impl Address {
             Self::Udp(address) => bind_udp(*address),
             Self::Unix(path) => bind_unix(path).await,
         }
+    }
+
+    /// Whether some TCP connection would match both addresses.
+    fn overlaps(&self, other: &Self) -> bool {
+        let (Self::Tcp(one), Self::Tcp(two)) = (self, other) else {
+            return false;
+        };
+        let covers = |wide: IpAddr, ip: IpAddr| {
+            wide == ip || (wide.is_unspecified() && (wide.is_ipv6() || ip.is_ipv4()))
+        };
+        let shares_ip = covers(one.ip(), two.ip()) || covers(two.ip(), one.ip());
+        one.port() == two.port() && one.port() != 0 && shares_ip
     }
 
     /// Whether a socket at one of these addresses may keep the other from being bound.
@@ -281,8 +305,10 @@ impl Sockets {
     }
 
     /// Binds the ports of clients, and returns the address that `--http` got. Without a predecessor the ports
-    /// refuse connections until [`Self::tcp`], so a start that fails before then cuts off no waiting client.
+    /// refuse connections until [`Self::tcp`], so a start that fails before then cuts off no waiting client. Another
+    /// program can still take a port in between; then [`Self::tcp`] fails.
     pub(crate) async fn reserve(&mut self, config: &Config) -> Result<SocketAddr, DaemonError> {
+        check_distinct(&all(config))?;
         let http = std::net::TcpListener::from(self.open(&http(config)).await?);
         for listener in for_other_clients(config) {
             self.open(&listener).await?;
@@ -471,6 +497,7 @@ fn receive(input: impl AsFd) -> io::Result<Vec<Open>> {
 /// Tries every port that a start with these settings needs. One that is in use is not an error if it
 /// can be that of the running node, which gives its sockets to the process that replaces it.
 pub(crate) async fn check(config: &Config) -> Result<(), DaemonError> {
+    check_distinct(&all(config))?;
     let given = given().map_err(DaemonError::io("take over the sockets of the running node"))?;
     // With no socket, or only that for requests, nothing is known about the others.
     let knows_all = given.len() > 1;
@@ -642,6 +669,28 @@ mod tests {
             assert_eq!(is_listening(), has_predecessor);
             sockets.tcp(listener()).await.expect("it listens");
             assert!(is_listening());
+        }
+    }
+
+    #[test]
+    fn two_flags_may_have_one_port_only_at_different_addresses() {
+        let listener = |flag, address: &str| Listener {
+            flag,
+            what: "requests",
+            address: Address::Tcp(address.parse().expect("an address")),
+        };
+        for (http, metrics, is_allowed) in [
+            ("127.0.0.1:80", "127.0.0.1:80", false),
+            ("127.0.0.1:80", "0.0.0.0:80", false),
+            ("[::]:80", "127.0.0.1:80", false),
+            ("0.0.0.0:80", "[::1]:80", true),
+            ("127.0.0.1:80", "127.0.0.2:80", true),
+            ("127.0.0.1:80", "127.0.0.1:81", true),
+            ("127.0.0.1:0", "127.0.0.1:0", true),
+        ] {
+            let both = [listener("--http", http), listener("--metrics", metrics)];
+            let checked = check_distinct(&both);
+            assert_eq!(checked.is_ok(), is_allowed, "{http} and {metrics}");
         }
     }
 
