@@ -156,7 +156,8 @@ impl Spool {
             return Ok(self.take_memory());
         };
         let (file, at) = (Arc::clone(&stored.file), stored.read);
-        let most = PIECE.max(self.memory_max) as u64;
+        // The first piece may wait long: it is read before the request has an instance.
+        let most = PIECE.max(if at == 0 { 0 } else { self.memory_max }) as u64;
         let mut piece = vec![0; most.min(stored.written - at) as usize];
         let read = on_disk(move || file.read_exact_at(&mut piece, at).map(|()| piece)).await;
         let piece = read.ok_or(io::ErrorKind::Other)??;
