@@ -132,7 +132,7 @@ pub(crate) fn peers(config: &Config) -> Listener {
     }
 }
 
-/// The ports of clients besides that of `--http`.
+/// The optional ports for clients: all but `--http` and the admin API.
 fn for_other_clients(config: &Config) -> impl Iterator<Item = Listener> {
     let optional = [https, redirect, invoke_api, metrics];
     optional.into_iter().filter_map(|listener| listener(config))
@@ -517,7 +517,7 @@ pub(crate) async fn check(config: &Config) -> Result<(), DaemonError> {
     Ok(())
 }
 
-/// Changes nothing for a socket that listens already, but the length of its queue.
+/// Starts to queue connections. A socket that already listens keeps its waiting connections.
 fn listen(socket: OwnedFd) -> io::Result<TcpListener> {
     net::listen(&socket, BACKLOG)?;
     TcpListener::from_std(socket.into())

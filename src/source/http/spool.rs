@@ -23,7 +23,7 @@ use crate::source::log_sink::LogSink;
 /// The most bytes in one file: twice the default `max_body`.
 const FILE_MAX: u64 = 128 << 20;
 
-/// How many bytes are read from the file at once, unless more may be in memory.
+/// How many bytes are read from the file at once. After the first piece, a larger `memory_max` replaces this size.
 const PIECE: usize = 16 << 10;
 
 /// Where the files are, and how many bytes all of them may have.
