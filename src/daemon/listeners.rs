@@ -1,46 +1,40 @@
 //! The sockets on which the daemon listens. A process that is replaced gives all of them to its
 //! successor, so that no port is free in between: nobody else can take it, and connections wait
 //! instead of being refused.
-//!
-//! They travel in one message (`SCM_RIGHTS`) over a unix socket, which is the standard input of the
-//! successor.
 
 use std::fmt;
-use std::fs::{self, File, Permissions};
-use std::io::{self, ErrorKind, IoSlice, IoSliceMut};
-use std::mem::MaybeUninit;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
-use std::os::fd::{AsFd, OwnedFd};
-use std::os::unix::fs::{FileTypeExt as _, PermissionsExt as _};
-use std::path::{Path, PathBuf};
+use std::fs;
+use std::io::{self, ErrorKind};
+use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::os::fd::OwnedFd;
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use rustix::net::{self, AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, sockopt};
-use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage};
-use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage};
+use rustix::net;
 use serde::{Deserialize, Serialize};
-use tokio::net::{TcpListener, UnixListener, UnixStream};
+use tokio::net::{TcpListener, UnixListener};
 
+use self::bind::{allow, bind_tcp, bind_udp, bind_unix};
+use self::handover::given;
 use crate::config::Config;
 use crate::daemon::DaemonError;
+
+mod bind;
+mod handover;
+#[cfg(test)]
+mod tests;
 
 /// How many connections the kernel queues until the daemon accepts them. If a burst of a thousand
 /// clients overflowed the queue, they would wait a second for a retransmission. The kernel lowers
 /// the number to `net.core.somaxconn`.
 pub(crate) const BACKLOG: i32 = 4096;
 
-/// The most sockets in one message, which is the limit of Linux.
-const SOCKETS_MAX: usize = 253;
-
 /// The most event sources `tcp`: all sockets of a daemon fit into one message.
 pub(crate) const TCP_SOURCES_MAX: usize = 200;
 
 /// What stands in place of a flag for the socket of such a source.
 const SOURCE: &str = "--tcp";
-
-/// The longest list of their addresses. That of a unix socket has 108 bytes at most.
-const LIST_MAX: usize = 32 * 1024;
 
 /// How long to wait until a predecessor has closed a socket that keeps a changed address from being
 /// used, and how often to try. It closes them at once.
@@ -399,30 +393,6 @@ impl Sockets {
         }
     }
 
-    /// The standard input for a process that is to have copies of all sockets, and what tells whether
-    /// it took them.
-    pub(crate) fn share(&self) -> io::Result<(OwnedFd, Receipt)> {
-        let (other_end, input) = net::socketpair(
-            AddressFamily::UNIX,
-            SocketType::SEQPACKET,
-            SocketFlags::CLOEXEC,
-            None,
-        )?;
-        let sources = self.sources.lock();
-        let all = || self.open.iter().chain(&*sources).take(SOCKETS_MAX);
-        let list = all().map(|open| (&open.flag, &open.address));
-        let list = serde_json::to_vec(&list.collect::<Vec<_>>())?;
-        let sockets: Vec<_> = all().map(|open| open.socket.as_fd()).collect();
-        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(SOCKETS_MAX))];
-        let mut rights = SendAncillaryBuffer::new(&mut space);
-        if !rights.push(SendAncillaryMessage::ScmRights(&sockets)) {
-            return Err(io::Error::other("too many sockets"));
-        }
-        let list = [IoSlice::new(&list)];
-        net::sendmsg(&other_end, &list, &mut rights, SendFlags::empty())?;
-        Ok((input, Receipt(other_end)))
-    }
-
     /// Closes the copies of this process, because its successor has them.
     pub(crate) fn leave(mut self) {
         // Not with `close`: the files of unix sockets stay.
@@ -435,63 +405,6 @@ impl Drop for Sockets {
     fn drop(&mut self) {
         self.close(|_| true);
     }
-}
-
-/// Tells whether a process that has ended had read its sockets.
-#[derive(Debug)]
-pub(crate) struct Receipt(OwnedFd);
-
-impl Receipt {
-    pub(crate) fn is_read(&self) -> bool {
-        // The system reports a reset if a message was left.
-        let end = net::recv(&self.0, &mut [0; 1], RecvFlags::DONTWAIT);
-        end.err() != Some(rustix::io::Errno::CONNRESET)
-    }
-}
-
-/// The sockets that this process was given as its standard input. Only the first call returns them.
-fn given() -> io::Result<Vec<Open>> {
-    let input = io::stdin();
-    let open = if sockopt::socket_acceptconn(&input).unwrap_or(false) {
-        // From a predecessor that gives away no other one, or from systemd (`StandardInput=socket`).
-        let listener = std::net::TcpListener::from(input.as_fd().try_clone_to_owned()?);
-        listener.set_nonblocking(true)?;
-        vec![Open {
-            flag: "--http".to_owned(),
-            address: Address::Tcp(listener.local_addr()?),
-            socket: listener.into(),
-        }]
-    } else if sockopt::socket_type(&input) == Ok(SocketType::SEQPACKET) {
-        receive(&input)?
-    } else {
-        return Ok(Vec::new());
-    };
-    // Instances must not inherit it.
-    rustix::stdio::dup2_stdin(File::open("/dev/null")?)?;
-    Ok(open)
-}
-
-fn receive(input: impl AsFd) -> io::Result<Vec<Open>> {
-    let mut list = vec![0; LIST_MAX];
-    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(SOCKETS_MAX))];
-    let mut rights = RecvAncillaryBuffer::new(&mut space);
-    let flags = RecvFlags::CMSG_CLOEXEC | RecvFlags::DONTWAIT;
-    let buffer = &mut [IoSliceMut::new(&mut list)];
-    let length = net::recvmsg(input, buffer, &mut rights, flags)?.bytes;
-    list.truncate(length);
-    let list: Vec<(String, Address)> = serde_json::from_slice(&list)?;
-    let mut sockets = Vec::new();
-    for message in rights.drain() {
-        if let RecvAncillaryMessage::ScmRights(given) = message {
-            sockets.extend(given);
-        }
-    }
-    let open = |((flag, address), socket)| Open {
-        flag,
-        address,
-        socket,
-    };
-    Ok(list.into_iter().zip(sockets).map(open).collect())
 }
 
 /// Tries every port that a start with these settings needs. One that is in use is not an error if it
@@ -521,184 +434,4 @@ pub(crate) async fn check(config: &Config) -> Result<(), DaemonError> {
 fn listen(socket: OwnedFd) -> io::Result<TcpListener> {
     net::listen(&socket, BACKLOG)?;
     TcpListener::from_std(socket.into())
-}
-
-fn bind_tcp(address: SocketAddr) -> io::Result<OwnedFd> {
-    let family = match address {
-        SocketAddr::V4(_) => AddressFamily::INET,
-        SocketAddr::V6(_) => AddressFamily::INET6,
-    };
-    let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
-    let is_everywhere = address.ip() == Ipv6Addr::UNSPECIFIED;
-    let socket = match net::socket_with(family, SocketType::STREAM, flags, None) {
-        // A system without IPv6.
-        Err(_) if is_everywhere => return bind_tcp((Ipv4Addr::UNSPECIFIED, address.port()).into()),
-        socket => socket?,
-    };
-    if is_everywhere {
-        // IPv4 too, whatever `net.ipv6.bindv6only` says.
-        sockopt::set_ipv6_v6only(&socket, false)?;
-    }
-    sockopt::set_socket_reuseaddr(&socket, true)?;
-    net::bind(&socket, &address)?;
-    Ok(socket)
-}
-
-fn bind_udp(address: SocketAddr) -> io::Result<OwnedFd> {
-    let is_taken = |error: &io::Error| {
-        matches!(
-            error.kind(),
-            ErrorKind::AddrInUse | ErrorKind::PermissionDenied
-        )
-    };
-    let socket = match UdpSocket::bind(address) {
-        // A system without IPv6.
-        Err(error) if address.ip() == Ipv6Addr::UNSPECIFIED && !is_taken(&error) => {
-            UdpSocket::bind((Ipv4Addr::UNSPECIFIED, address.port()))
-        }
-        bound => bound,
-    };
-    socket.map(OwnedFd::from)
-}
-
-/// Listens on a unix socket that only its owner may open, in place of one that a killed daemon left
-/// behind.
-async fn bind_unix(path: &Path) -> io::Result<OwnedFd> {
-    match fs::symlink_metadata(path) {
-        Ok(there) if !there.file_type().is_socket() => {
-            return Err(io::Error::other("a file that is not a socket is there"));
-        }
-        Ok(_) => {
-            if UnixStream::connect(path).await.is_ok() {
-                let text = "another maelstromd answers there";
-                return Err(io::Error::new(ErrorKind::AddrInUse, text));
-            }
-            fs::remove_file(path)?;
-        }
-        Err(error) if error.kind() == ErrorKind::NotFound => {}
-        Err(error) => return Err(error),
-    }
-    if let Some(folder) = path.parent() {
-        fs::create_dir_all(folder)?;
-    }
-    // Bound under another name and moved into place once it has its mode: nobody can connect in
-    // between.
-    let mut hidden = path.as_os_str().to_owned();
-    hidden.push(".new");
-    let hidden = PathBuf::from(hidden);
-    let _ = fs::remove_file(&hidden);
-    let listener = std::os::unix::net::UnixListener::bind(&hidden)?;
-    listener.set_nonblocking(true)?;
-    fs::set_permissions(&hidden, Permissions::from_mode(0o600))?;
-    fs::rename(&hidden, path)?;
-    Ok(listener.into())
-}
-
-/// Lets the owner open a unix socket, and the members of a group if one is named.
-fn allow(path: &Path, group: Option<u32>) -> Result<(), DaemonError> {
-    let changed = match group {
-        Some(_) => std::os::unix::fs::chown(path, None, group)
-            .and_then(|()| fs::set_permissions(path, Permissions::from_mode(0o660))),
-        None => fs::set_permissions(path, Permissions::from_mode(0o600)),
-    };
-    changed.map_err(|source| DaemonError::Io {
-        doing: match group {
-            Some(group) => format!(
-                "give {} to group {group}, as only root and its members may",
-                path.display()
-            ),
-            None => format!("change the mode of {}", path.display()),
-        },
-        source,
-    })
-}
-
-#[cfg(test)]
-mod tests {
-    use std::process::Command;
-
-    use super::*;
-
-    fn sockets() -> Sockets {
-        let address = (Ipv4Addr::LOCALHOST, 0).into();
-        let open = |flag: &str, address, socket| Open {
-            flag: flag.to_owned(),
-            address,
-            socket,
-        };
-        let tcp = bind_tcp(address).expect("bound");
-        let udp = bind_udp(address).expect("bound");
-        Sockets {
-            sources: SourcePorts {
-                ip: Ipv4Addr::LOCALHOST.into(),
-                open: Arc::default(),
-            },
-            open: vec![
-                open("--http", Address::Tcp(address), tcp),
-                open("--peer", Address::Udp(address), udp),
-            ],
-            has_predecessor: false,
-        }
-    }
-
-    #[test]
-    fn a_process_gets_the_sockets_with_the_settings_that_they_come_from() {
-        let sockets = sockets();
-        let (input, _) = sockets.share().expect("shared");
-        let received = receive(&input).expect("received");
-        let known = |open: &Open| {
-            let port = net::getsockname(&open.socket).expect("bound");
-            (open.flag.clone(), open.address.clone(), port)
-        };
-        let all = |open: &[Open]| open.iter().map(known).collect::<Vec<_>>();
-        assert_eq!(all(&received), all(&sockets.open));
-    }
-
-    #[tokio::test]
-    async fn a_new_port_lets_clients_wait_at_once_only_in_a_successor() {
-        let listener = || Listener {
-            flag: "--https",
-            what: "requests with TLS",
-            address: Address::Tcp((Ipv4Addr::LOCALHOST, 0).into()),
-        };
-        for has_predecessor in [false, true] {
-            let mut sockets = sockets();
-            sockets.has_predecessor = has_predecessor;
-            let socket = sockets.open(&listener()).await.expect("bound");
-            let is_listening = || sockopt::socket_acceptconn(&socket).expect("a socket");
-            assert_eq!(is_listening(), has_predecessor);
-            sockets.tcp(listener()).await.expect("it listens");
-            assert!(is_listening());
-        }
-    }
-
-    #[test]
-    fn two_flags_may_have_one_port_only_at_different_addresses() {
-        let listener = |flag, address: &str| Listener {
-            flag,
-            what: "requests",
-            address: Address::Tcp(address.parse().expect("an address")),
-        };
-        for (http, metrics, is_allowed) in [
-            ("127.0.0.1:80", "127.0.0.1:80", false),
-            ("127.0.0.1:80", "0.0.0.0:80", false),
-            ("[::]:80", "127.0.0.1:80", false),
-            ("0.0.0.0:80", "[::1]:80", true),
-            ("127.0.0.1:80", "127.0.0.2:80", true),
-            ("127.0.0.1:80", "127.0.0.1:81", true),
-            ("127.0.0.1:0", "127.0.0.1:0", true),
-        ] {
-            let both = [listener("--http", http), listener("--metrics", metrics)];
-            let checked = check_distinct(&both);
-            assert_eq!(checked.is_ok(), is_allowed, "{http} and {metrics}");
-        }
-    }
-
-    #[test]
-    fn a_program_that_leaves_the_sockets_unread_is_noticed() {
-        let (input, receipt) = sockets().share().expect("shared");
-        let status = Command::new("true").stdin(input).status();
-        assert!(status.expect("it runs").success());
-        assert!(!receipt.is_read());
-    }
 }

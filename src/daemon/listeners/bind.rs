@@ -1,0 +1,103 @@
+//! Binds a TCP, UDP or unix socket to its address, with the options that a daemon needs.
+
+use std::fs::{self, Permissions};
+use std::io::{self, ErrorKind};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::{FileTypeExt as _, PermissionsExt as _};
+use std::path::{Path, PathBuf};
+
+use rustix::net::{self, AddressFamily, SocketFlags, SocketType, sockopt};
+use tokio::net::UnixStream;
+
+use crate::daemon::DaemonError;
+
+pub(super) fn bind_tcp(address: SocketAddr) -> io::Result<OwnedFd> {
+    let family = match address {
+        SocketAddr::V4(_) => AddressFamily::INET,
+        SocketAddr::V6(_) => AddressFamily::INET6,
+    };
+    let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
+    let is_everywhere = address.ip() == Ipv6Addr::UNSPECIFIED;
+    let socket = match net::socket_with(family, SocketType::STREAM, flags, None) {
+        // A system without IPv6.
+        Err(_) if is_everywhere => return bind_tcp((Ipv4Addr::UNSPECIFIED, address.port()).into()),
+        socket => socket?,
+    };
+    if is_everywhere {
+        // IPv4 too, whatever `net.ipv6.bindv6only` says.
+        sockopt::set_ipv6_v6only(&socket, false)?;
+    }
+    sockopt::set_socket_reuseaddr(&socket, true)?;
+    net::bind(&socket, &address)?;
+    Ok(socket)
+}
+
+pub(super) fn bind_udp(address: SocketAddr) -> io::Result<OwnedFd> {
+    let is_taken = |error: &io::Error| {
+        matches!(
+            error.kind(),
+            ErrorKind::AddrInUse | ErrorKind::PermissionDenied
+        )
+    };
+    let socket = match UdpSocket::bind(address) {
+        // A system without IPv6.
+        Err(error) if address.ip() == Ipv6Addr::UNSPECIFIED && !is_taken(&error) => {
+            UdpSocket::bind((Ipv4Addr::UNSPECIFIED, address.port()))
+        }
+        bound => bound,
+    };
+    socket.map(OwnedFd::from)
+}
+
+/// Listens on a unix socket that only its owner may open, in place of one that a killed daemon left
+/// behind.
+pub(super) async fn bind_unix(path: &Path) -> io::Result<OwnedFd> {
+    match fs::symlink_metadata(path) {
+        Ok(there) if !there.file_type().is_socket() => {
+            return Err(io::Error::other("a file that is not a socket is there"));
+        }
+        Ok(_) => {
+            if UnixStream::connect(path).await.is_ok() {
+                let text = "another maelstromd answers there";
+                return Err(io::Error::new(ErrorKind::AddrInUse, text));
+            }
+            fs::remove_file(path)?;
+        }
+        Err(error) if error.kind() == ErrorKind::NotFound => {}
+        Err(error) => return Err(error),
+    }
+    if let Some(folder) = path.parent() {
+        fs::create_dir_all(folder)?;
+    }
+    // Bound under another name and moved into place once it has its mode: nobody can connect in
+    // between.
+    let mut hidden = path.as_os_str().to_owned();
+    hidden.push(".new");
+    let hidden = PathBuf::from(hidden);
+    let _ = fs::remove_file(&hidden);
+    let listener = std::os::unix::net::UnixListener::bind(&hidden)?;
+    listener.set_nonblocking(true)?;
+    fs::set_permissions(&hidden, Permissions::from_mode(0o600))?;
+    fs::rename(&hidden, path)?;
+    Ok(listener.into())
+}
+
+/// Lets the owner open a unix socket, and the members of a group if one is named.
+pub(super) fn allow(path: &Path, group: Option<u32>) -> Result<(), DaemonError> {
+    let changed = match group {
+        Some(_) => std::os::unix::fs::chown(path, None, group)
+            .and_then(|()| fs::set_permissions(path, Permissions::from_mode(0o660))),
+        None => fs::set_permissions(path, Permissions::from_mode(0o600)),
+    };
+    changed.map_err(|source| DaemonError::Io {
+        doing: match group {
+            Some(group) => format!(
+                "give {} to group {group}, as only root and its members may",
+                path.display()
+            ),
+            None => format!("change the mode of {}", path.display()),
+        },
+        source,
+    })
+}

@@ -1,0 +1,102 @@
+//! How a process gives its listening sockets to its successor: in one message (`SCM_RIGHTS`) over a
+//! unix socket, which is the standard input of the successor.
+
+use std::fs::File;
+use std::io::{self, IoSlice, IoSliceMut};
+use std::mem::MaybeUninit;
+use std::os::fd::{AsFd, OwnedFd};
+
+use rustix::net::{self, AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, sockopt};
+use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage};
+use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage};
+
+use super::{Address, Open, Sockets};
+
+/// The most sockets in one message, which is the limit of Linux.
+const SOCKETS_MAX: usize = 253;
+
+/// The longest list of addresses in one message. That of a unix socket has 108 bytes at most.
+const LIST_MAX: usize = 32 * 1024;
+
+impl Sockets {
+    /// The standard input for a process that is to have copies of all sockets, and what tells whether
+    /// it took them.
+    pub(crate) fn share(&self) -> io::Result<(OwnedFd, Receipt)> {
+        let (other_end, input) = net::socketpair(
+            AddressFamily::UNIX,
+            SocketType::SEQPACKET,
+            SocketFlags::CLOEXEC,
+            None,
+        )?;
+        let sources = self.sources.lock();
+        let all = || self.open.iter().chain(&*sources).take(SOCKETS_MAX);
+        let list = all().map(|open| (&open.flag, &open.address));
+        let list = serde_json::to_vec(&list.collect::<Vec<_>>())?;
+        let sockets: Vec<_> = all().map(|open| open.socket.as_fd()).collect();
+        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(SOCKETS_MAX))];
+        let mut rights = SendAncillaryBuffer::new(&mut space);
+        if !rights.push(SendAncillaryMessage::ScmRights(&sockets)) {
+            return Err(io::Error::other("too many sockets"));
+        }
+        let list = [IoSlice::new(&list)];
+        net::sendmsg(&other_end, &list, &mut rights, SendFlags::empty())?;
+        Ok((input, Receipt(other_end)))
+    }
+}
+
+/// Tells whether a process that has ended had read its sockets.
+#[derive(Debug)]
+pub(crate) struct Receipt(OwnedFd);
+
+impl Receipt {
+    pub(crate) fn is_read(&self) -> bool {
+        // The system reports a reset if a message was left.
+        let end = net::recv(&self.0, &mut [0; 1], RecvFlags::DONTWAIT);
+        end.err() != Some(rustix::io::Errno::CONNRESET)
+    }
+}
+
+/// The sockets that this process was given as its standard input. Only the first call returns them.
+pub(super) fn given() -> io::Result<Vec<Open>> {
+    let input = io::stdin();
+    let open = if sockopt::socket_acceptconn(&input).unwrap_or(false) {
+        // From a predecessor that gives away no other one, or from systemd (`StandardInput=socket`).
+        let listener = std::net::TcpListener::from(input.as_fd().try_clone_to_owned()?);
+        listener.set_nonblocking(true)?;
+        vec![Open {
+            flag: "--http".to_owned(),
+            address: Address::Tcp(listener.local_addr()?),
+            socket: listener.into(),
+        }]
+    } else if sockopt::socket_type(&input) == Ok(SocketType::SEQPACKET) {
+        receive(&input)?
+    } else {
+        return Ok(Vec::new());
+    };
+    // Instances must not inherit it.
+    rustix::stdio::dup2_stdin(File::open("/dev/null")?)?;
+    Ok(open)
+}
+
+pub(super) fn receive(input: impl AsFd) -> io::Result<Vec<Open>> {
+    let mut list = vec![0; LIST_MAX];
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(SOCKETS_MAX))];
+    let mut rights = RecvAncillaryBuffer::new(&mut space);
+    let flags = RecvFlags::CMSG_CLOEXEC | RecvFlags::DONTWAIT;
+    let buffer = &mut [IoSliceMut::new(&mut list)];
+    let length = net::recvmsg(input, buffer, &mut rights, flags)?.bytes;
+    list.truncate(length);
+    let list: Vec<(String, Address)> = serde_json::from_slice(&list)?;
+    let mut sockets = Vec::new();
+    for message in rights.drain() {
+        if let RecvAncillaryMessage::ScmRights(given) = message {
+            sockets.extend(given);
+        }
+    }
+    let open = |((flag, address), socket)| Open {
+        flag,
+        address,
+        socket,
+    };
+    Ok(list.into_iter().zip(sockets).map(open).collect())
+}
