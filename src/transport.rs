@@ -112,7 +112,7 @@ struct Inner {
     watch_path: &'static str,
 }
 
-/// Counts the questions of [`Transport::ask_for_admission`] that are under way.
+/// Counts the questions of [`Transport::introduce`] that are under way.
 struct Asking<'a>(&'a AtomicUsize);
 
 impl<'a> Asking<'a> {
@@ -295,7 +295,7 @@ impl Transport {
     ///
     /// # Errors
     /// Why the node did not let it in, as a sentence.
-    pub async fn ask_for_admission(
+    pub async fn introduce(
         &self,
         address: SocketAddr,
         deadline: Duration,

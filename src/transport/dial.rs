@@ -43,7 +43,7 @@ const PROBE_EVERY: Duration = Duration::from_secs(1);
 const LINGER: Duration = Duration::from_secs(5);
 
 /// How long a process may take to answer when another one comes with its ID: nearly as long as
-/// membership trusts a silent node, and less than a starting node waits for its admission.
+/// membership trusts a silent node, and less than a starting node waits for the answers of its peers.
 const HOLDER_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// The result of a dial, for all that wait for it.

@@ -502,7 +502,7 @@ async fn a_copy_is_refused_while_the_original_answers_and_let_in_when_that_one_i
         ..plan(2)
     });
     for peer in [&one, &far] {
-        let asked = copy.transport.ask_for_admission(peer.at, SOON).await;
+        let asked = copy.transport.introduce(peer.at, SOON).await;
         assert_eq!(asked, Err(DialError::Copied));
         assert_eq!(copy.dial(peer).await, Err(DialError::Copied));
         for _ in 0..2 {

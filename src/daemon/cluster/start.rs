@@ -56,7 +56,7 @@ pub(crate) async fn start(
     rng: Rng,
 ) -> Result<(Cluster, Joining), DaemonError> {
     let (transport, incoming, me) = start_transport(config, saved, http, socket)?;
-    ask_for_admission(config, saved, &transport, me.address).await?;
+    check_with_peers(config, saved, &transport, me.address).await?;
     // A host name is kept as it is, because the address behind it can change.
     let own_seed = config.advertise.clone();
     let own_seed = own_seed.unwrap_or_else(|| me.address.to_string());
@@ -95,7 +95,7 @@ fn write_token(config: &Config, saved: &SavedState, seed: String) -> std::io::Re
 }
 
 /// Fails if other nodes refuse this one. If that is because it is a copy, notes it for the next start.
-async fn ask_for_admission(
+async fn check_with_peers(
     config: &Config,
     saved: &mut SavedState,
     transport: &Transport,
@@ -137,7 +137,7 @@ async fn refusal(
     let mut asked: FuturesUnordered<_> = places
         .chain(last_own.map(|place| (place, false)))
         .map(async |(place, is_peer)| {
-            let answer = transport.ask_for_admission(place, ANSWER_TIMEOUT).await;
+            let answer = transport.introduce(place, ANSWER_TIMEOUT).await;
             (place, is_peer, answer)
         })
         .collect();
