@@ -128,7 +128,7 @@ pub(crate) async fn run(command: Token, context: &Context) -> Result<(), Failure
                     format!("token {name} revoked{}", String::from_iter(others)),
                 )?;
                 if view.role == Role::Admin {
-                    context.say("note: an admin can have copied the secret of the cluster; `maelctl cluster rotate` replaces it");
+                    context.say("note: an admin can have copied the secret of the cluster or created join tokens; `maelctl cluster rotate` ends both");
                 }
                 Ok(())
             };
