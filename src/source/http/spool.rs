@@ -221,3 +221,28 @@ impl Spool {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::net::{IpAddr, Ipv4Addr};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn only_the_first_piece_from_the_file_is_small() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let disk = Arc::new(Disk {
+            folder: folder.path().into(),
+            room: Share::new(FILE_MAX),
+            logs: None,
+        });
+        let (client, memory_max) = (IpAddr::from(Ipv4Addr::LOCALHOST).into(), 4 * PIECE);
+        let mut spool = Spool::new(&disk, client, memory_max);
+        spool.push(Frame::data(vec![0; 4 * memory_max].into()));
+        assert!(spool.make_room().await);
+
+        for length in [PIECE, memory_max, memory_max] {
+            assert_eq!(spool.pop().await.expect("a piece").len(), length);
+        }
+    }
+}
