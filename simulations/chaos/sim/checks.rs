@@ -374,6 +374,10 @@ impl World {
             if machine.hangs.is_some() {
                 return Err(format!("the disk of host {host} hangs"));
             }
+            // Such rows are in the registry, which is compared below, but they are not in force yet.
+            if process.writer.is_blocked() {
+                return Err(format!("rows of peers wait for the disk of host {host}"));
+            }
             if !is_active(process) {
                 return Err(format!("host {host} does not know yet that it is active"));
             }
