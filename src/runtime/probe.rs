@@ -26,6 +26,9 @@ const PAUSE_FIRST: Duration = Duration::from_micros(500);
 /// The longest pause, and so the longest delay until a slow start (seconds) is seen to be ready.
 const PAUSE_MAX: Duration = Duration::from_millis(20);
 
+/// The result of an attempt while the program has not opened its port.
+const CLOSED: &str = "nothing listens there";
+
 /// The instance to check.
 #[derive(Debug, Clone)]
 pub struct Subject {
@@ -58,9 +61,9 @@ impl fmt::Display for ProbeError {
     }
 }
 
-/// Repeats the check until the instance can take events, for at most `limit`. After `patience` it
-/// tells the result once. Each attempt asks for the `subject` anew: its route may come later, and its
-/// health settings may change.
+/// Repeats the check until the instance can take events, for at most `limit`. If the port has been open
+/// for `patience`, it tells the result once; a program that only opens its port late has no fault. Each
+/// attempt asks for the `subject` anew: its route may come later, and its health settings may change.
 ///
 /// # Errors
 /// The result of the last attempt that had its full time.
@@ -71,7 +74,7 @@ pub async fn wait_ready(
     tell: impl Fn(&ProbeError),
 ) -> Result<(), ProbeError> {
     let (mut pause, mut tries, begun) = (PAUSE_FIRST, 0, now());
-    let (mut last, mut is_told) = (None, false);
+    let (mut last, mut is_told, mut closed_until) = (None, false, Duration::ZERO);
     loop {
         tries += 1;
         let subject = subject();
@@ -92,7 +95,9 @@ pub async fn wait_ready(
         if time + pause >= limit {
             return Err(error);
         }
-        if time >= patience && !is_told {
+        if error.seen == CLOSED {
+            closed_until = time;
+        } else if time >= closed_until + patience && !is_told {
             is_told = true;
             tell(&error);
         }
@@ -259,7 +264,7 @@ impl Subject {
 
 fn connect_error(error: &io::Error) -> String {
     if error.kind() == io::ErrorKind::ConnectionRefused {
-        "nothing listens there".to_owned()
+        CLOSED.to_owned()
     } else {
         format!("cannot connect: {error}")
     }
@@ -287,4 +292,42 @@ async fn exchange(
     response
         .map(|response| response.into_parts().0)
         .map_err(|error| format!("no answer: {error}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::RefCell;
+
+    use serde_json::json;
+    use tokio::net::TcpSocket;
+
+    use super::*;
+
+    /// What `wait_ready` tells without any patience, until it gives up.
+    async fn told(address: SocketAddr) -> Vec<String> {
+        let doc = json!({"image": "a", "health": {"path": "/", "timeout": "10ms"}});
+        let component = Component::parse(&"slow".parse().expect("a name"), &doc);
+        let subject = Subject {
+            address,
+            health: component.expect("a definition").health,
+            host: None,
+        };
+        let told = RefCell::new(Vec::new());
+        let tell = |error: &ProbeError| told.borrow_mut().push(error.seen.clone());
+        let limit = Duration::from_secs(2);
+        let ready = wait_ready(|| subject.clone(), limit, Duration::ZERO, tell).await;
+        assert!(ready.is_err());
+        told.into_inner()
+    }
+
+    #[tokio::test]
+    async fn a_slow_start_is_told_only_when_the_port_is_open() {
+        let socket = TcpSocket::new_v4().expect("a socket");
+        socket.bind(([127, 0, 0, 1], 0).into()).expect("bound");
+        let address = socket.local_addr().expect("an address");
+        assert!(!told(address).await.contains(&CLOSED.to_owned()));
+
+        let _silent = socket.listen(1024).expect("it listens");
+        assert_eq!(told(address).await.len(), 1);
+    }
 }
