@@ -41,6 +41,14 @@ impl Component {
                     .to_owned(),
             );
         }
+        if let Workload::Image(image) = &self.workload
+            && let Some(user @ ("own" | "auto")) = image.container.user.as_deref()
+        {
+            notes.push(format!(
+                "user: {user} is for programs; a container starts only with a user of its image, or \
+                 with a number"
+            ));
+        }
         if self.kind == Kind::Service && self.min_instances == 0 {
             notes.push(format!(
                 "an instance stops when it is unused for {}; timers and what is kept in memory \

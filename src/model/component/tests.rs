@@ -354,6 +354,14 @@ fn a_component_that_writes_to_a_volume_is_replaced_stop_first_by_default() {
 }
 
 #[test]
+fn a_container_with_a_user_that_only_programs_have_gets_a_note() {
+    for (user, count) in [("own", 1), ("auto", 1), ("app", 0), ("1234:1234", 0)] {
+        let doc = json!({"image": "a", "user": user, "min": 1});
+        assert_eq!(good(doc.clone()).notes(&doc).len(), count, "{user}");
+    }
+}
+
+#[test]
 fn what_its_author_has_set_stays_when_the_volumes_of_the_image_become_known() {
     let volumes = good(json!({"image": "a", "volumes": ["data:/data"]})).volumes;
     let later = |doc: &Value| {

@@ -20,7 +20,7 @@ use super::record::InstanceDir;
 use super::{failed, user};
 use crate::model::Component;
 use crate::model::cfg::DIRECTORY;
-use crate::model::component::{Command as CommandSpec, Kind, PORT_VARIABLE, Workload};
+use crate::model::component::{Command as CommandSpec, Kind, PORT_VARIABLE, User, Workload};
 use crate::runtime::files::SettingsFiles;
 use crate::runtime::names::HOSTS;
 use crate::runtime::{InstanceSpec, Owner, RuntimeError, supervisor};
@@ -290,7 +290,11 @@ pub(super) fn notes(component: &Component, wanted: &CommandSpec, account: &Accou
             cwd.display()
         )
     });
-    let user = format!("it runs as user {}; --user names another one", account.name);
+    let hint = match wanted.user {
+        Some(User::Named(..)) => "",
+        None | Some(User::Auto | User::Own) => "; --user names another one",
+    };
+    let user = format!("it runs as user {}{hint}", account.name);
     [user].into_iter().chain(closed.or(read_only)).collect()
 }
 
