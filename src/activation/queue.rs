@@ -1,4 +1,4 @@
-//! Events that wait for a permit: first in, first out, bounded by count, bytes and age (each
+//! Events that wait for a permit: first in, first out unless they are late, and bounded by count, bytes and age (each
 //! event's deadline). A full queue refuses new events. An event that belongs to a certain instance
 //! waits for that one; among such events, the client with the fewest comes first.
 //!
@@ -142,13 +142,19 @@ impl Queue {
     }
 
     /// Removes the event that gets the next permit of any instance: the oldest one of the kind whose turn it is.
-    pub fn pop_unbound(&mut self) -> Option<Waiter> {
+    /// Events with less than half of their time left come after the others. Otherwise an overloaded instance
+    /// gets each event just before its deadline and finishes few, and their retries keep it overloaded.
+    pub fn pop_unbound(&mut self, now: Mono) -> Option<Waiter> {
         let all = self.order.iter();
         let mut unbound = all.filter(|(arrival, _)| !self.bound.contains_key(arrival));
         let has_both = (1..self.order.len()).contains(&self.internal);
         let in_turn =
             |(_, waiter): &(_, &Waiter)| !has_both || waiter.is_internal != self.was_internal;
-        let (&arrival, waiter) = unbound.clone().find(in_turn).or_else(|| unbound.next())?;
+        let has_time =
+            |(_, waiter): &(_, &Waiter)| now.since(waiter.since) <= waiter.deadline.since(now);
+        let mut of_kind = unbound.clone().filter(in_turn);
+        let first = of_kind.clone().find(has_time).or_else(|| of_kind.next());
+        let (&arrival, waiter) = first.or_else(|| unbound.next())?;
         self.was_internal = waiter.is_internal;
         self.take(arrival)
     }
@@ -260,8 +266,22 @@ mod tests {
             queue.push(waiter, 3).expect("each kind has room for three");
         }
         assert!(queue.push(waiter(7, 9, 1), 3).is_err());
-        let order = std::iter::from_fn(|| queue.pop_unbound().map(|waiter| waiter.ticket));
+        let order = std::iter::from_fn(|| queue.pop_unbound(Mono(0)).map(|waiter| waiter.ticket));
         assert_eq!(Vec::from_iter(order), [4, 1, 5, 2, 6, 3]);
+    }
+
+    #[test]
+    fn events_with_less_than_half_of_their_time_left_come_after_the_others() {
+        let mut queue = Queue::default();
+        for (ticket, since) in [(1, 0), (2, 30), (3, 40), (4, 80)] {
+            let waiter = Waiter {
+                since: Mono(since),
+                ..waiter(ticket, since + 100, 1)
+            };
+            queue.push(waiter, 10).expect("room");
+        }
+        let order = std::iter::from_fn(|| queue.pop_unbound(Mono(90)).map(|waiter| waiter.ticket));
+        assert_eq!(Vec::from_iter(order), [3, 4, 1, 2]);
     }
 
     #[test]
@@ -300,8 +320,11 @@ mod tests {
         queue.push(waiter(3, 30_000, 1), 10).expect("room");
         assert_eq!(queue.bound(), [(Mono(0), 1, instance)]);
         assert_eq!(queue.next_unbound(), Some(Mono(0).after(AFFINITY_WAIT)));
-        assert_eq!(queue.pop_unbound().map(|waiter| waiter.ticket), Some(3));
-        assert!(queue.pop_unbound().is_none() && queue.pop_movable().is_none());
+        assert_eq!(
+            queue.pop_unbound(Mono(0)).map(|waiter| waiter.ticket),
+            Some(3)
+        );
+        assert!(queue.pop_unbound(Mono(0)).is_none() && queue.pop_movable().is_none());
         assert!(!queue.has_unforwardable());
         queue.unbind(1);
         assert!(queue.bound().is_empty() && queue.next_unbound().is_none());

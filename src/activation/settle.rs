@@ -25,7 +25,7 @@ impl Activation {
         self.set_limits(now.mono);
         self.publish();
         self.grant_bound(now.mono, out);
-        self.grant_permits(rng, out);
+        self.grant_permits(now.mono, rng, out);
         self.forward_waiting(out);
         if self.removed {
             self.drain_where(now.mono, &StopReason::Removed, out, |_| true);
@@ -146,12 +146,12 @@ impl Activation {
         phases.max().unwrap_or(Phase::Queue)
     }
 
-    fn grant_permits(&mut self, rng: &mut Rng, out: &mut Vec<Effect>) {
+    fn grant_permits(&mut self, now: Mono, rng: &mut Rng, out: &mut Vec<Effect>) {
         while self.queue.has_unbound() {
             let Some(endpoint) = self.endpoints.acquire_waiting(rng.next_u64()) else {
                 break;
             };
-            match self.queue.pop_unbound() {
+            match self.queue.pop_unbound(now) {
                 Some(waiter) => out.push(Effect::Grant(waiter.ticket, endpoint)),
                 None => break,
             }
