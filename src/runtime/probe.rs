@@ -61,8 +61,8 @@ impl fmt::Display for ProbeError {
     }
 }
 
-/// Repeats the check until the instance can take events, for at most `limit`. If the port has been open
-/// for `patience`, it tells the result once; a program that only opens its port late has no fault. Each
+/// Repeats the check until the instance can take events, for at most `limit`. If the check still fails
+/// `patience` after the last refused connection, calls `tell` once; a slow start alone is not reported. Each
 /// attempt asks for the `subject` anew: its route may come later, and its health settings may change.
 ///
 /// # Errors
@@ -303,7 +303,7 @@ mod tests {
 
     use super::*;
 
-    /// What `wait_ready` tells without any patience, until it gives up.
+    /// The results that `wait_ready` reports with a `patience` of zero.
     async fn told(address: SocketAddr) -> Vec<String> {
         let doc = json!({"image": "a", "health": {"path": "/", "timeout": "10ms"}});
         let component = Component::parse(&"slow".parse().expect("a name"), &doc);

@@ -374,7 +374,7 @@ impl World {
             if machine.hangs.is_some() {
                 return Err(format!("the disk of host {host} hangs"));
             }
-            // Such rows are in the registry, which is compared below, but they are not in force yet.
+            // Rows that wait for the disk are already in the registry, but are not in force yet.
             if process.writer.is_blocked() {
                 return Err(format!("rows of peers wait for the disk of host {host}"));
             }

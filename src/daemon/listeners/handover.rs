@@ -15,7 +15,7 @@ use super::{Address, Open, Sockets};
 /// The most sockets in one message, which is the limit of Linux.
 const SOCKETS_MAX: usize = 253;
 
-/// The longest list of addresses in one message. That of a unix socket has 108 bytes at most.
+/// The longest list of addresses in one message. The address of a unix socket has 108 bytes at most.
 const LIST_MAX: usize = 32 * 1024;
 
 impl Sockets {
