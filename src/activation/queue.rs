@@ -47,8 +47,17 @@ pub struct Waiter {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Full(pub String);
 
-/// The queue of one component. Invariant: `order`, `arrivals` and `deadlines` hold the same events,
-/// `movable` and `bound` different ones of them.
+/// The position of an event that takes any instance. Within each kind, late events sort after the others.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Position {
+    is_internal: bool,
+    /// Set when the event reaches the front with less than half of its time left.
+    is_late: bool,
+    arrival: u64,
+}
+
+/// The queue of one component. Invariants: `order`, `arrivals` and `deadlines` hold the same events. Each event is
+/// either in `bound` or in `unbound`, and `movable` is a subset of `unbound`.
 #[derive(Debug, Default)]
 pub struct Queue {
     /// Arrival number to waiter.
@@ -60,12 +69,24 @@ pub struct Queue {
     movable: BTreeSet<u64>,
     /// The events that wait for a certain instance.
     bound: BTreeMap<u64, InstanceId>,
+    /// The events that take any instance.
+    unbound: BTreeSet<Position>,
     /// How many of the events are internal.
     internal: usize,
     /// Whether the last event that got a permit was internal.
     was_internal: bool,
     next: u64,
     bytes: u64,
+}
+
+impl Position {
+    fn new(is_internal: bool, is_late: bool, arrival: u64) -> Self {
+        Self {
+            is_internal,
+            is_late,
+            arrival,
+        }
+    }
 }
 
 impl Queue {
@@ -95,8 +116,12 @@ impl Queue {
         self.deadlines.insert((waiter.deadline, arrival));
         if let Some(instance) = &waiter.instance {
             self.bound.insert(arrival, instance.clone());
-        } else if !waiter.must_not_forward {
-            self.movable.insert(arrival);
+        } else {
+            self.unbound
+                .insert(Position::new(waiter.is_internal, false, arrival));
+            if !waiter.must_not_forward {
+                self.movable.insert(arrival);
+            }
         }
         self.order.insert(arrival, waiter);
         Ok(())
@@ -109,7 +134,7 @@ impl Queue {
 
     /// Whether an event waits that takes any instance.
     pub fn has_unbound(&self) -> bool {
-        self.bound.len() < self.order.len()
+        !self.unbound.is_empty()
     }
 
     /// The events that wait for a certain instance: when each arrived, its ticket, and the instance. The client
@@ -137,6 +162,12 @@ impl Queue {
     pub fn unbind(&mut self, ticket: Ticket) {
         let arrival = self.arrivals.get(&ticket).copied();
         if let Some(arrival) = arrival.filter(|arrival| self.bound.remove(arrival).is_some()) {
+            let is_internal = self
+                .order
+                .get(&arrival)
+                .is_some_and(|waiter| waiter.is_internal);
+            self.unbound
+                .insert(Position::new(is_internal, false, arrival));
             self.movable.insert(arrival);
         }
     }
@@ -145,18 +176,21 @@ impl Queue {
     /// Events with less than half of their time left come after the others. Otherwise an overloaded instance
     /// gets each event just before its deadline and finishes few, and their retries keep it overloaded.
     pub fn pop_unbound(&mut self, now: Mono) -> Option<Waiter> {
-        let all = self.order.iter();
-        let mut unbound = all.filter(|(arrival, _)| !self.bound.contains_key(arrival));
-        let has_both = (1..self.order.len()).contains(&self.internal);
-        let in_turn =
-            |(_, waiter): &(_, &Waiter)| !has_both || waiter.is_internal != self.was_internal;
-        let has_time =
-            |(_, waiter): &(_, &Waiter)| now.since(waiter.since) <= waiter.deadline.since(now);
-        let mut of_kind = unbound.clone().filter(in_turn);
-        let first = of_kind.clone().find(has_time).or_else(|| of_kind.next());
-        let (&arrival, waiter) = first.or_else(|| unbound.next())?;
-        self.was_internal = waiter.is_internal;
-        self.take(arrival)
+        // The loop marks each event as late at most once, so a long queue does not slow down a permit.
+        loop {
+            // Requests sort first, so the first position is a request if one waits.
+            let in_turn = Position::new(!self.was_internal, false, 0);
+            let in_turn = self.unbound.range(in_turn..).next();
+            let mut first = *in_turn.or(self.unbound.first())?;
+            let waiter = self.order.get(&first.arrival)?;
+            if first.is_late || now.since(waiter.since) <= waiter.deadline.since(now) {
+                self.was_internal = first.is_internal;
+                return self.take(first.arrival);
+            }
+            self.unbound.remove(&first);
+            first.is_late = true;
+            self.unbound.insert(first);
+        }
     }
 
     /// Removes the event that has waited longest.
@@ -217,6 +251,10 @@ impl Queue {
         self.deadlines.remove(&(waiter.deadline, arrival));
         self.movable.remove(&arrival);
         self.bound.remove(&arrival);
+        for is_late in [false, true] {
+            self.unbound
+                .remove(&Position::new(waiter.is_internal, is_late, arrival));
+        }
         self.bytes -= waiter.bytes;
         self.internal -= usize::from(waiter.is_internal);
         Some(waiter)
@@ -282,6 +320,37 @@ mod tests {
         }
         let order = std::iter::from_fn(|| queue.pop_unbound(Mono(90)).map(|waiter| waiter.ticket));
         assert_eq!(Vec::from_iter(order), [3, 4, 1, 2]);
+    }
+
+    #[test]
+    fn late_events_come_last_also_while_the_other_kind_waits_for_a_certain_instance() {
+        let mut queue = Queue::default();
+        let bound = Waiter {
+            instance: Some(InstanceId::new(&"api".parse().expect("a name"), 7)),
+            ..waiter(1, 30_000, 1)
+        };
+        queue.push(bound, 10).expect("room");
+        for (ticket, since) in [(2, 0), (3, 70), (4, 80)] {
+            let waiter = Waiter {
+                since: Mono(since),
+                is_internal: true,
+                ..waiter(ticket, since + 100, 1)
+            };
+            queue.push(waiter, 10).expect("room");
+        }
+        let order = std::iter::from_fn(|| queue.pop_unbound(Mono(90)).map(|waiter| waiter.ticket));
+        assert_eq!(Vec::from_iter(order), [3, 4, 2]);
+    }
+
+    #[test]
+    fn a_late_event_that_expires_leaves_nothing_behind() {
+        let mut queue = Queue::default();
+        for (ticket, deadline) in [(1, 100), (2, 1_000)] {
+            queue.push(waiter(ticket, deadline, 1), 10).expect("room");
+        }
+        assert_eq!(queue.pop_unbound(Mono(90)).map(|w| w.ticket), Some(2));
+        assert_eq!(queue.pop_expired(Mono(100)).map(|w| w.ticket), Some(1));
+        assert!(!queue.has_unbound());
     }
 
     #[test]
