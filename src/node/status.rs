@@ -648,7 +648,13 @@ impl StatusView {
         component: &Component,
         placement: &PlacementSnapshot,
     ) -> bool {
-        placement.fits(me, &needs(component)) || self.load(&component.name, me).is_some()
+        let needs = needs(component);
+        // Peers forward events before the first plan of this node, while the snapshot is empty.
+        let fits = placement.fits(me, &needs).unwrap_or_else(|| {
+            let own = self.nodes.get(&me).and_then(|info| node_of(me, info));
+            own.is_some_and(|own| needs.lack(&own).is_none())
+        });
+        fits || self.load(&component.name, me).is_some()
     }
 }
 
@@ -860,6 +866,23 @@ mod tests {
         assert_eq!(presences(&over)[2..], [Presence::Down, Presence::Down]);
         let back = see(&over, 3, [Alive, Alive, Down], false);
         assert_eq!(presences(&back)[2..], [Presence::Alive, Presence::Down]);
+    }
+
+    #[test]
+    fn before_its_first_plan_a_node_takes_only_events_that_it_could_serve() {
+        let (status, no_plan) = (status(1..=2), PlacementSnapshot::default());
+        let name = "db".parse().expect("a name");
+        let parse = |doc| Component::parse(&name, &doc).expect("a component");
+        let takers = |component: &Component| {
+            [1, 2].map(|node| status.can_wait(NodeId(node), component, &no_plan))
+        };
+        let mut db = parse(serde_json::json!({"command": "db"}));
+        assert_eq!(takers(&db), [true, true]);
+        let home = serde_json::json!({"node": NodeId(2), "name": "n2"});
+        db.home = Some(serde_json::from_value(home).expect("a home"));
+        assert_eq!(takers(&db), [false, true]);
+        let labelled = parse(serde_json::json!({"command": "db", "constraints": ["disk=ssd"]}));
+        assert_eq!(takers(&labelled), [false, false]);
     }
 
     #[test]

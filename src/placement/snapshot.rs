@@ -101,11 +101,9 @@ impl PlacementSnapshot {
                 .any(|(_, one)| one.node.presence.can_act() && needs.misfit(&one.node).is_none())
     }
 
-    /// Whether this node could run an instance if it were empty; true for an unknown node.
-    pub fn fits(&self, node: NodeId, needs: &Needs<'_>) -> bool {
-        self.0
-            .get(&node)
-            .is_none_or(|planned| self.misfit(needs, planned).is_none())
+    /// Whether this node could run an instance if it were empty; `None` for an unknown node.
+    pub fn fits(&self, node: NodeId, needs: &Needs<'_>) -> Option<bool> {
+        Some(self.misfit(needs, self.0.get(&node)?).is_none())
     }
 
     /// Why a known node takes no instance, as the end of a sentence about it.

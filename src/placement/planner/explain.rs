@@ -157,7 +157,7 @@ impl Needs<'_> {
     }
 
     /// The same, whatever the node's state and mode.
-    pub(in crate::placement) fn lack(&self, node: &Node) -> Option<Refusal> {
+    pub(crate) fn lack(&self, node: &Node) -> Option<Refusal> {
         if !node.engines.contains(&self.engine) {
             return Some(Refusal::Engine(self.engine));
         }
