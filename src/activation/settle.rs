@@ -67,6 +67,9 @@ impl Activation {
             at(settled.after(MEMORY_WAIT));
         }
         self.next_start.into_iter().for_each(&mut at);
+        if self.starts_unasked > settled && self.is_below_target() {
+            at(self.starts_unasked);
+        }
         if self.starts.next_try() > settled
             && (!self.queue.is_empty()
                 || self.is_below_target()

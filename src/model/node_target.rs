@@ -32,7 +32,8 @@ pub struct NodeTarget {
     pub fingerprint_hash: u64,
     /// A strict singleton cannot run here, because this node does not see a majority of the nodes.
     pub lacks_majority: bool,
-    /// Events for a strict singleton wait on other nodes, which may not start an instance themselves.
+    /// Events wait on other nodes for the instance that is planned here: their own instances are full, or the
+    /// component is a strict singleton.
     pub is_awaited: bool,
     /// The node is to be emptied: idle instances stop at once instead of after their idle timeout.
     pub draining: bool,

@@ -673,10 +673,12 @@ impl Scheduler {
                     hash64(definition.fingerprint.as_bytes()).max(1)
                 }),
             lacks_majority: is_strict && !self.planner.sees_majority(),
-            is_awaited: is_strict
-                && count > 0
+            is_awaited: count > 0
                 && here.ready == 0
-                && others().any(|(_, one)| one.events > 0),
+                && others().any(|(_, one)| match is_strict {
+                    true => one.events > 0,
+                    false => one.ready > 0 && one.events > one.permits,
+                }),
             draining: mode == NodeMode::Draining && last == 0,
         }
     }

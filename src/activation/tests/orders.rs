@@ -147,3 +147,15 @@ fn one_instance_that_is_ended_gets_a_successor_only_if_a_minimum_wants_it() {
         assert_eq!(world.starts().len(), min as usize);
     }
 }
+
+#[test]
+fn an_instance_that_the_plan_still_wants_starts_when_the_pause_after_an_order_ends() {
+    let (mut world, id) = World::warm(|_| {});
+    world.target(1, 0);
+    world.fact(Fact::End(id.clone()));
+    world.fact(Fact::Stopped(id, Ok(())));
+    world.pass(Duration::from_secs(59));
+    assert_eq!(world.starts(), []);
+    world.pass(Duration::from_secs(2));
+    assert_eq!(world.starts().len(), 1);
+}
