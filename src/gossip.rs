@@ -197,6 +197,8 @@ pub struct Membership {
     banned: BTreeSet<NodeId>,
     outputs: VecDeque<Output>,
     purge_next: Mono,
+    /// Until when packets may be ones that waited during a stall of this node.
+    backlog_until: Mono,
     /// How many times the node still announces that it leaves, and when next.
     leaving: Option<(u8, Mono)>,
     usurper: Option<Peer>,
@@ -234,6 +236,7 @@ impl Membership {
             banned: BTreeSet::new(),
             outputs: VecDeque::new(),
             purge_next: now.after(PURGE_EVERY),
+            backlog_until: Mono(0),
             leaving: None,
             usurper: None,
         }
@@ -295,6 +298,7 @@ impl Membership {
             Packet::Reached(target) => self.heard(target, now),
             Packet::Silent(target) => self.accuse(from, target, now),
             Packet::List(entries) => self.handle_list(from, entries, now),
+            Packet::Update { peer, state, .. } if self.is_stale(&peer, state, now) => {}
             Packet::Update { peer, state, until } => {
                 self.handle_update(from, (peer, state), until, now)
             }

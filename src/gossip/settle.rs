@@ -4,7 +4,7 @@
 //! Decides nothing itself.
 
 use super::packet::Packet;
-use super::times::LATE;
+use super::times::{BACKLOG, LATE, STALE};
 use super::{Event, Membership, Output, Peer, State};
 use crate::id::NodeId;
 use crate::planted::{self, Bug};
@@ -13,9 +13,20 @@ use crate::time::Mono;
 impl Membership {
     /// Every call begins here: if our own event loop was stalled, no other member is to blame.
     pub(super) fn check_own_delay(&mut self, now: Mono) {
-        if self.poll_timeout().is_some_and(|due| now.since(due) > LATE) {
+        let delay = self.poll_timeout().map(|due| now.since(due));
+        if delay > Some(LATE) {
             self.start_over(now);
         }
+        if delay > Some(STALE) {
+            self.backlog_until = now.after(BACKLOG);
+        }
+    }
+
+    /// Whether an update may have waited in the socket during a stall, and says that another member
+    /// is dead. Its sender may have been cut off then. The update counts as lost: a current one is
+    /// repeated, and this node finds an earlier death by comparing views and probing.
+    pub(super) fn is_stale(&self, peer: &Peer, state: State, now: Mono) -> bool {
+        now < self.backlog_until && state == State::Down && peer.node != self.me.node
     }
 
     pub(super) fn send(&mut self, to: &Peer, packet: &Packet) {

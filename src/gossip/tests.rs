@@ -104,6 +104,24 @@ fn two_that_join_one_know_each_other() {
 }
 
 #[test]
+fn a_death_that_is_read_right_after_a_long_stall_counts_only_when_it_is_repeated() {
+    let [mut a, ..] = trio();
+    let report = Packet::Update {
+        peer: peer(3),
+        state: State::Down,
+        until: NodeId(3),
+    };
+    let mut read_at = |at| {
+        a.handle_timeout(ms(at));
+        a.handle_datagram(NodeId(2), &report.encode(), ms(at))
+            .expect("a packet of ours");
+        events(&mut a).contains(&Event::Down(peer(3)))
+    };
+    assert!(!read_at(14_000), "it may be 14 s old");
+    assert!(read_at(14_120));
+}
+
+#[test]
 fn a_refused_port_is_a_crash_after_one_ping() {
     let [mut a, mut b, _] = trio();
     let mut down = Vec::new();

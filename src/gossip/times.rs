@@ -45,6 +45,14 @@ pub(super) const CONTACT_DOWN_EVERY: Duration = Duration::from_secs(1);
 /// If our own event loop is late by more than this, silence is not held against other members.
 pub(super) const LATE: Duration = Duration::from_millis(300);
 
+/// If our own event loop is late by more than this, the reports of deaths that waited in the socket
+/// may be out of date. A running node gets the last copy of a report within half of this time.
+pub(super) const STALE: Duration = Duration::from_secs(1);
+
+/// How long a node needs to read the packets that waited in its socket. A sender repeats a current
+/// report for longer than this (see `RECEIPT_TIMEOUT`).
+pub(super) const BACKLOG: Duration = Duration::from_millis(100);
+
 /// How long members that are down or left stay in the list, and the most of them; the oldest are
 /// removed first.
 pub(super) const KEEP_GONE: Duration = Duration::from_secs(24 * 3600);
