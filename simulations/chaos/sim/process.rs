@@ -83,10 +83,10 @@ pub struct Process {
     pub met: BTreeMap<NodeId, u64>,
     /// For each node, the epoch of the status rows that are held.
     pub epochs: BTreeMap<NodeId, u64>,
-    /// When peers were declared down in the last seconds, and whether they were so many that
-    /// nothing may be moved.
+    /// When peers were declared down in the last seconds.
     pub losses: VecDeque<Mono>,
-    pub must_freeze: bool,
+    /// How many more members would make these losses an ordinary failure. Above 0, nothing may be moved.
+    pub shortfall: usize,
     pub components: Arc<Components>,
     pub orders: BTreeMap<ComponentName, Orders>,
     pub homes: BTreeMap<ComponentName, Arc<Home>>,
@@ -178,7 +178,7 @@ impl Process {
             met: BTreeMap::new(),
             epochs: BTreeMap::new(),
             losses: VecDeque::new(),
-            must_freeze: false,
+            shortfall: 0,
             components,
             orders: BTreeMap::new(),
             homes: BTreeMap::new(),
@@ -215,8 +215,11 @@ impl Process {
         }
         let membership = self.node.membership();
         let (lost, left) = (self.losses.len(), membership.alive_count() + 1);
-        // A node that said goodbye at the same time still counted for the membership core.
-        self.must_freeze = lost >= 2 && lost * 3 > lost + left + 1 && !membership.is_frozen();
+        // `left` is the count at the end of the turn, so the check allows for one more member.
+        self.shortfall = match lost >= 2 && !membership.is_frozen() {
+            true => (lost * 3).saturating_sub(lost + left + 1),
+            false => 0,
+        };
     }
 
     // ---- definitions ----

@@ -79,7 +79,7 @@ impl World {
         let Some(process) = self.process(host) else {
             return;
         };
-        if std::mem::take(&mut process.must_freeze) && !process.node.membership().is_frozen() {
+        if std::mem::take(&mut process.shortfall) > 0 && !process.node.membership().is_frozen() {
             let text = format!("host {host} lost {} within seconds", process.losses.len());
             return self.fail("after a mass loss nothing is moved", text);
         }
@@ -142,6 +142,9 @@ impl World {
                 let is_down = matches!(event, Event::Down(_));
                 if is_down {
                     process.lose(now.mono);
+                } else {
+                    // `lose` has counted the members at the end of the turn. This one left after the losses.
+                    process.shortfall = process.shortfall.saturating_sub(1);
                 }
                 process.met.remove(&peer.node);
                 process.epochs.remove(&peer.node);
@@ -152,7 +155,7 @@ impl World {
             }
             Event::Renewed(_) => self.seen.note("came back from the dead"),
             Event::Frozen(true) => {
-                process.must_freeze = false;
+                process.shortfall = 0;
                 self.seen.note("frozen after a mass loss");
             }
             Event::Suspect(_) => self.seen.note("suspected"),
