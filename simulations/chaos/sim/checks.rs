@@ -445,7 +445,7 @@ impl World {
         self.check_instances()?;
         self.check_assignments()?;
         for (index, queue) in self.queues.iter().enumerate().filter(|_| self.has_queues) {
-            if queue.left() > 0 {
+            if queue.left() > 0 && !self.has_lost_source(&format!("queue-{index}")) {
                 return Err(format!(
                     "{} messages are left in queue {index}",
                     queue.left()
@@ -453,6 +453,16 @@ impl World {
             }
         }
         self.check_runs()
+    }
+
+    /// Whether a source or its component is gone in a world where disks were set back: all copies may have been
+    /// on such disks. The checks of the registry judge whether a row may be lost.
+    fn has_lost_source(&self, name: &str) -> bool {
+        let has_it = |process: &Process| {
+            process.sources.keys().any(|source| source.as_str() == name)
+                && process.components.component(&component(0)).is_some()
+        };
+        self.puts_back && !self.machines[0].process.as_ref().is_some_and(has_it)
     }
 
     /// Describes a row that differs between the first host and another one.
