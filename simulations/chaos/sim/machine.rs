@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use maelstrom::activation::Fact;
 use maelstrom::crdt::{Key, Kind, Register};
@@ -29,10 +30,14 @@ use crate::registry::disk::Disk as Rows;
 
 /// In a working network, a host that has been undisturbed for this long must not be declared down.
 /// Rejoining takes some time.
-pub const SETTLED: std::time::Duration = std::time::Duration::from_secs(10);
+pub const SETTLED: Duration = Duration::from_secs(10);
 
 /// The same limit after all faults have ended. No earlier suspicion lasts longer.
-const CALM: std::time::Duration = std::time::Duration::from_secs(5);
+const CALM: Duration = Duration::from_secs(5);
+
+/// A host behind a router does not hear the goodbye of another such host. It may learn of the goodbye only by
+/// comparing views, which takes this long. Until then a node that has just joined may report a death.
+const VIEWS_COMPARED: Duration = Duration::from_secs(2);
 
 /// Everything that is durable.
 #[derive(Debug, Default, Clone)]
@@ -432,7 +437,8 @@ impl World {
         let was_paused = machine.resumed.is_some_and(|at| now.since(at) < SETTLED);
         // Two hosts behind routers hear of each other only through a host that both reach.
         let is_behind = |host: &Host| self.script.mix.behind_routers.contains(host);
-        let has_route = !(is_behind(&by) && is_behind(&about))
+        let are_apart = is_behind(&by) && is_behind(&about);
+        let has_route = !are_apart
             || self.machines.iter().enumerate().any(|(host, third)| {
                 let is_well = third.well.is_some_and(|since| now.since(since) > SETTLED);
                 !is_behind(&host) && third.paused.is_none() && is_well
@@ -443,10 +449,14 @@ impl World {
                 format!("host {about} by host {by}"),
             );
         }
+        let heard_after = match are_apart {
+            true => VIEWS_COMPARED,
+            false => Duration::ZERO,
+        };
         let said_goodbye = self
             .farewells
             .get(&(peer.node, peer.start))
-            .is_some_and(|at| now.since(*at) < SETTLED);
+            .is_some_and(|at| (heard_after..SETTLED).contains(&now.since(*at)));
         let hears = self.machines[by]
             .well
             .is_some_and(|since| now.since(since) > SETTLED);
