@@ -181,7 +181,7 @@ impl Queue {
             // Requests sort first, so the first position is a request if one waits.
             let in_turn = Position::new(!self.was_internal, false, 0);
             let in_turn = self.unbound.range(in_turn..).next();
-            let mut first = *in_turn.or(self.unbound.first())?;
+            let mut first = *in_turn.or_else(|| self.unbound.first())?;
             let waiter = self.order.get(&first.arrival)?;
             if first.is_late || now.since(waiter.since) <= waiter.deadline.since(now) {
                 self.was_internal = first.is_internal;
