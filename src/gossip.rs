@@ -197,7 +197,7 @@ pub struct Membership {
     banned: BTreeSet<NodeId>,
     outputs: VecDeque<Output>,
     purge_next: Mono,
-    /// Until when packets may be ones that waited during a stall of this node.
+    /// Packets that are read before this time may have waited in the socket while this node was stalled.
     backlog_until: Mono,
     /// How many times the node still announces that it leaves, and when next.
     leaving: Option<(u8, Mono)>,

@@ -178,7 +178,7 @@ impl Queue {
     pub fn pop_unbound(&mut self, now: Mono) -> Option<Waiter> {
         // The loop marks each event as late at most once, so a long queue does not slow down a permit.
         loop {
-            // Requests sort first, so the first position is a request if one waits.
+            // If the kind whose turn it is has no event, this gives the first event of the other kind.
             let in_turn = Position::new(!self.was_internal, false, 0);
             let in_turn = self.unbound.range(in_turn..).next();
             let mut first = *in_turn.or_else(|| self.unbound.first())?;

@@ -22,9 +22,9 @@ impl Membership {
         }
     }
 
-    /// Whether an update may have waited in the socket during a stall, and says that another member
-    /// is dead. Its sender may have been cut off then. The update counts as lost: a current one is
-    /// repeated, and this node finds an earlier death by comparing views and probing.
+    /// Whether an update reports the death of another member and may have waited in the socket during
+    /// a stall. Such a report may come from a partition that has healed, so it is dropped. Senders
+    /// repeat current reports, and this node finds earlier deaths by comparing views and probing.
     pub(super) fn is_stale(&self, peer: &Peer, state: State, now: Mono) -> bool {
         now < self.backlog_until && state == State::Down && peer.node != self.me.node
     }

@@ -85,7 +85,7 @@ pub struct Process {
     pub epochs: BTreeMap<NodeId, u64>,
     /// When peers were declared down in the last seconds.
     pub losses: VecDeque<Mono>,
-    /// How many more members would make these losses an ordinary failure. Above 0, nothing may be moved.
+    /// How many more live members it would take for these losses not to be a mass failure.
     pub shortfall: usize,
     pub components: Arc<Components>,
     pub orders: BTreeMap<ComponentName, Orders>,

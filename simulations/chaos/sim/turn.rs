@@ -143,7 +143,7 @@ impl World {
                 if is_down {
                     process.lose(now.mono);
                 } else {
-                    // `lose` has counted the members at the end of the turn. This one left after the losses.
+                    // This peer left after the losses, so it belongs to the members that `lose` had to count.
                     process.shortfall = process.shortfall.saturating_sub(1);
                 }
                 process.met.remove(&peer.node);
