@@ -1,5 +1,9 @@
 //! SQS event sources on real nodes, against a real SQS server.
 
+mod ctl;
+mod faults;
+mod servers;
+
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
