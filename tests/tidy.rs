@@ -357,9 +357,11 @@ fn file_faults(path: &str, text: &str) -> Vec<String> {
         if calls("expect") && !has_reason {
             faults.push(format!("{path}:{line}: `expect` without a reason"));
         }
-        if attribute[0].text == "ignore" {
+        // `scripts/test` runs the ignored tests of `tests/it`, and no others.
+        if attribute[0].text == "ignore" && !(path.starts_with("tests/it/") && attribute.len() > 1)
+        {
             faults.push(format!(
-                "{path}:{line}: an ignored test is no test: mend it or delete it"
+                "{path}:{line}: `ignore` is only for tests/it, and must name the prerequisite"
             ));
         }
     }
@@ -872,6 +874,11 @@ fn a_silenced_lint_an_ignored_test_and_an_unfinished_line_are_reported() {
     assert_eq!(
         count("tests/a.rs", "#[test] #[ignore = \"slow\"] fn f() {}"),
         1
+    );
+    assert_eq!(count("tests/it/a.rs", "#[ignore] fn f() {}"), 1);
+    assert_eq!(
+        count("tests/it/a.rs", "#[ignore = \"requires root\"] fn f() {}"),
+        0
     );
     assert_eq!(count("src/a.rs", "fn f() { todo!() } // dbg!(1)"), 1);
     assert_eq!(count("src/a.rs", "const A: &str = \"todo!()\";"), 0);

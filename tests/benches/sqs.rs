@@ -65,9 +65,7 @@ fn main() -> ExitCode {
         work: option("--work", WORK),
     };
     let rounds = option("--rounds", ROUNDS);
-    let Some(server) = Server::start(Kind::Fauxqs) else {
-        return ExitCode::FAILURE;
-    };
+    let server = Server::start(Kind::Fauxqs);
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()

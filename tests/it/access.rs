@@ -221,6 +221,7 @@ fn a_deploy_token_gets_no_power_over_a_node_and_nothing_of_other_names() {
 }
 
 #[test]
+#[ignore = "requires root"]
 fn a_deploy_token_does_not_enter_an_instance_of_an_earlier_revision() {
     let node = Daemon::start("process");
     let privileged = json!({"command": [testapp()], "user": "root", "min": 1, "max": 1});
@@ -245,6 +246,7 @@ fn a_deploy_token_does_not_enter_an_instance_of_an_earlier_revision() {
 }
 
 #[test]
+#[ignore = "requires curl"]
 fn ci_deploys_over_tls_with_one_variable_until_its_token_is_revoked() {
     // A node on every address has TLS, also for clients of its own machine.
     let start = |name: &str| {

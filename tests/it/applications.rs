@@ -24,23 +24,9 @@ fn examples() -> Vec<(&'static str, &'static str)> {
     greeting.collect()
 }
 
-/// Whether `scripts/test` has installed the applications. If not, the test says so and ends.
-#[expect(clippy::print_stderr, reason = "says what did not run")]
-pub(crate) fn has_applications() -> bool {
-    let has = std::env::var_os("MAELSTROM_TEST_APPLICATIONS").is_some();
-    if !has {
-        let is_ci = std::env::var_os("CI").is_some_and(|ci| ci == "true");
-        assert!(!is_ci, "the applications are not installed");
-        eprintln!("!!!! NOT RUN: this test needs applications that scripts/test installs");
-    }
-    has
-}
-
 #[test]
+#[ignore = "requires root and the Debian applications"]
 fn every_example_of_the_page_on_ordinary_applications_answers() {
-    if !has_applications() {
-        return;
-    }
     let node = crate::users::node("applications");
     let examples = examples();
     assert_eq!(examples.len(), 6, "{examples:?}");

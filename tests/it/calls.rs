@@ -18,21 +18,6 @@ use crate::support::successor::Successor;
 
 const GET: &str = "GET / HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n";
 
-/// Answers each line with that line, and the end of its input with `bye`.
-const ECHO: &str = r#"
-import asyncio, os, resource
-resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
-async def serve(reader, writer):
-    while line := await reader.readline():
-        writer.write(line)
-    writer.write(b"bye\n")
-    writer.close()
-async def main():
-    server = await asyncio.start_server(serve, os.environ.get("BIND", "127.0.0.1"), os.environ["PORT"], backlog=4096)
-    await server.serve_forever()
-asyncio.run(main())
-"#;
-
 fn put(node: &Daemon, name: &str, mut document: Value, more: Value) {
     let fields = document.as_object_mut().expect("an object");
     fields.extend(more.as_object().cloned().expect("an object"));
@@ -43,11 +28,13 @@ fn program(node: &Daemon, name: &str, more: Value) {
     put(node, name, json!({"command": [testapp()]}), more);
 }
 
+/// Deploys a TCP echo server that can hold thousands of connections.
 fn echo(node: &Daemon, name: &str, more: Value) {
+    let script = r#"ulimit -n "$(ulimit -Hn)"; ECHO=1 exec "$0""#;
     put(
         node,
         name,
-        json!({"command": ["python3", "-c", ECHO]}),
+        json!({"command": ["sh", "-c", script, testapp()]}),
         more,
     );
 }
@@ -270,6 +257,7 @@ fn a_program_that_listens_on_every_address_starts_beside_its_callers_and_is_name
 }
 
 #[test]
+#[ignore = "requires Python"]
 fn a_caller_that_makes_its_sockets_block_delays_nobody_else() {
     let node = Daemon::start("process");
     program(&node, "web", json!({}));
@@ -313,6 +301,7 @@ time.sleep(1000)
 }
 
 #[test]
+#[ignore = "requires Python"]
 fn a_caller_has_no_child_that_it_has_not_started() {
     let node = Daemon::start("process");
     let script = "import os\ntry: os.wait()\nexcept ChildProcessError: print('no child')";
@@ -345,6 +334,7 @@ fn a_route_reaches_another_port_of_its_component() {
 }
 
 #[test]
+#[ignore = "requires Python"]
 fn a_function_reaches_the_invoke_api_without_a_port_of_the_node() {
     let node = Daemon::start("process");
     let script = r#"
@@ -367,10 +357,9 @@ while True:
 }
 
 #[test]
+#[ignore = "requires Docker"]
 fn a_container_reaches_any_port_of_its_callees_by_name_and_no_other_container() {
-    let Some(image) = TestImage::get() else {
-        return;
-    };
+    let image = TestImage::get();
     let node = Daemon::start("docker");
     let container = |name: &str, env: Value, uses: &[&str]| {
         let mut document = json!({"image": image.name, "pull": "never", "env": env, "uses": uses});

@@ -241,10 +241,9 @@ fn a_secret_reaches_an_instance_on_another_node_changes_without_failed_requests_
 }
 
 #[test]
+#[ignore = "requires Docker"]
 fn a_secret_of_a_container_is_in_none_of_our_files_even_at_trace_level() {
-    let Some(image) = TestImage::get() else {
-        return;
-    };
+    let image = TestImage::get();
     let dir = std::env::temp_dir().join(format!("maelstrom-cfg-docker-{}", std::process::id()));
     let node = Daemon::start_in(dir, "docker", &["--log", "trace"]);
     put(&node, "TOKEN?secret=true", SECRETS[0]);

@@ -269,9 +269,7 @@ const SAMPLES: [(&str, &str, Check); 10] = [
 ];
 
 fn run_samples(test: &str, nodes: u8) {
-    let Some(machines) = Machines::start(test, nodes) else {
-        return;
-    };
+    let machines = Machines::start(test, nodes);
     let (cluster, laptop) = (&machines.cluster(), &laptop());
     // Both tests build this image, from files that change.
     laptop.edit(
@@ -304,20 +302,21 @@ fn run_samples(test: &str, nodes: u8) {
 }
 
 #[test]
+#[ignore = "requires root and dockerd"]
 fn the_sample_projects_give_their_answers_on_one_node() {
     run_samples("samples1", 1);
 }
 
 #[test]
+#[ignore = "requires root and dockerd"]
 fn the_sample_projects_give_their_answers_on_three_nodes() {
     run_samples("samples3", 3);
 }
 
 #[test]
+#[ignore = "requires root and dockerd"]
 fn a_node_that_never_saw_an_image_starts_it_after_the_node_that_got_it_is_gone() {
-    let Some(machines) = Machines::start("blobs", 3) else {
-        return;
-    };
+    let machines = Machines::start("blobs", 3);
     let (mut cluster, laptop) = (machines.cluster(), laptop());
     laptop.write("site/index.html", "sent along");
     laptop.write(

@@ -1,6 +1,5 @@
 //! Clusters that run components as real Docker containers: requests to all nodes, a daemon that is
-//! killed while its containers keep running, and an update. Without Docker the tests print a notice
-//! and pass; with `MAELSTROM_TEST_DOCKER=1` they fail.
+//! killed while its containers keep running, and an update.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -81,10 +80,9 @@ impl Drop for Sweep<'_> {
 }
 
 #[test]
+#[ignore = "requires Docker"]
 fn a_component_stays_on_the_node_that_has_its_volume() {
-    let Some(image) = TestImage::get() else {
-        return;
-    };
+    let image = TestImage::get();
     let mut cluster = Cluster::start_of("volume", 2, "docker");
     let volume = format!("maelstrom-test-{}", std::process::id());
     let document = json!({
@@ -158,11 +156,10 @@ fn a_component_stays_on_the_node_that_has_its_volume() {
 }
 
 #[test]
+#[ignore = "requires Docker"]
 fn the_data_of_an_image_stay_with_its_component_until_their_volume_is_removed() {
     const KEEPER: &str = "keeper";
-    let Some(base) = TestImage::get() else {
-        return;
-    };
+    let base = TestImage::get();
     let image = base.derived(&["VOLUME /data"]);
     let cluster = Cluster::start_of("imagevolume", 1, "docker");
     let node = &cluster.nodes[0];
@@ -213,9 +210,7 @@ fn the_data_of_an_image_stay_with_its_component_until_their_volume_is_removed() 
 }
 
 fn check(test: &str, count: usize) {
-    let Some(image) = TestImage::get() else {
-        return;
-    };
+    let image = TestImage::get();
     let mut cluster = Cluster::start_of(test, count, "docker");
     let _sweep = Sweep(&image);
     deploy(&cluster, &image, "1");
@@ -277,16 +272,16 @@ fn check(test: &str, count: usize) {
 }
 
 #[test]
+#[ignore = "requires Docker"]
 fn clusters_of_three_and_five_keep_containers_serving_through_an_update_and_a_daemon_crash() {
     check("containers-3", 3);
     check("containers-5", 5);
 }
 
 #[test]
+#[ignore = "requires Docker"]
 fn an_image_whose_health_check_never_succeeds_is_reported_with_the_result_of_the_check() {
-    let Some(image) = TestImage::get() else {
-        return;
-    };
+    let image = TestImage::get();
     let unwell = image.derived(&["HEALTHCHECK CMD [\"/bin/sh\", \"-c\", \"exit 3\"]"]);
     let daemon = Daemon::start("docker");
     let document = json!({
@@ -302,10 +297,9 @@ fn an_image_whose_health_check_never_succeeds_is_reported_with_the_result_of_the
 }
 
 #[test]
+#[ignore = "requires Docker"]
 fn containers_have_a_bound_on_processes_and_share_the_memory_of_their_node() {
-    let Some(image) = TestImage::get() else {
-        return;
-    };
+    let image = TestImage::get();
     let node = Daemon::start_in(
         crate::support::cluster::dir("bounded"),
         "docker",
@@ -325,7 +319,5 @@ fn containers_have_a_bound_on_processes_and_share_the_memory_of_their_node() {
         .to_owned();
     let shown = image::json("GET", &format!("/containers/{container}/json"), None);
     assert_eq!(shown["HostConfig"]["PidsLimit"], 4096);
-    if crate::support::is_root() {
-        assert_eq!(node.ask("bounded.localhost", "/alloc?mb=512").0, 502);
-    }
+    assert_eq!(node.ask("bounded.localhost", "/alloc?mb=512").0, 502);
 }

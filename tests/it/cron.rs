@@ -398,10 +398,10 @@ fn a_run_that_a_stopping_node_cannot_finish_is_started_again_as_after_a_crash() 
 }
 
 #[test]
+#[ignore = "requires root"]
 fn schedules_move_away_from_a_node_whose_disk_is_full() {
     let dirs = (0..3).map(|index| cluster::dir(&format!("cron-full-{index}")));
-    let disks: Option<Vec<SmallDisk>> = dirs.map(|dir| SmallDisk::mount(&dir, "24m")).collect();
-    let Some(disks) = disks else { return };
+    let disks: Vec<SmallDisk> = dirs.map(|dir| SmallDisk::mount(&dir, "24m")).collect();
     let cluster = Cluster::start("cron-full", 3);
     component(&cluster.nodes[0]);
     let path = record("full", "often");

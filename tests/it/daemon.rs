@@ -182,6 +182,22 @@ fn requests_for_a_component_that_cannot_start_are_answered_with_the_reason() {
 }
 
 #[test]
+#[ignore = "requires Python"]
+fn a_program_that_listens_on_ipv6_only_is_reachable() {
+    let daemon = Daemon::start("process");
+    // As Node.js does with `ipv6Only`.
+    let six = "import http.server, os, socket
+class Server(http.server.HTTPServer):
+    address_family = socket.AF_INET6
+    def server_bind(self):
+        self.socket.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
+        super().server_bind()
+Server(('::', int(os.environ['PORT'])), http.server.SimpleHTTPRequestHandler).serve_forever()";
+    put(&daemon, "six", json!({"command": ["python3", "-c", six]}));
+    assert_eq!(daemon.ask("six.localhost", "/").0, 200, "{}", daemon.log());
+}
+
+#[test]
 fn a_program_that_ignores_the_given_port_is_found_on_its_own_port_or_reported() {
     let daemon = Daemon::start("process");
     let port = free_port();
@@ -198,16 +214,6 @@ fn a_program_that_ignores_the_given_port_is_found_on_its_own_port_or_reported() 
         "{}",
         daemon.log()
     );
-    // Listens on IPv6 only, as Node.js does with `ipv6Only`.
-    let six = "import http.server, os, socket
-class Server(http.server.HTTPServer):
-    address_family = socket.AF_INET6
-    def server_bind(self):
-        self.socket.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
-        super().server_bind()
-Server(('::', int(os.environ['PORT'])), http.server.SimpleHTTPRequestHandler).serve_forever()";
-    put(&daemon, "six", json!({"command": ["python3", "-c", six]}));
-    assert_eq!(daemon.ask("six.localhost", "/").0, 200, "{}", daemon.log());
     // The successor must wait until the first instance frees the port.
     let mut changed = shell(&stubborn);
     changed["env"] = json!({"RELEASE": "2"});
@@ -242,6 +248,7 @@ Server(('::', int(os.environ['PORT'])), http.server.SimpleHTTPRequestHandler).se
 }
 
 #[test]
+#[ignore = "requires Python"]
 fn health_checks_name_the_host_under_which_clients_reach_the_component() {
     let daemon = Daemon::start("process");
     // Accepts only its own host name, as Django and Rails do.
@@ -378,6 +385,7 @@ fn sigterm_lets_requests_finish_leaves_no_process_and_ends_with_code_0() {
 }
 
 #[test]
+#[ignore = "requires Python"]
 fn a_server_that_waits_for_its_connections_to_close_ends_in_time_when_its_node_stops() {
     let script = r#"
 import http.server, os, signal, threading

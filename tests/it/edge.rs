@@ -11,7 +11,7 @@ use serde_json::json;
 
 use crate::support::daemon::{Daemon, exchange, free_port};
 use crate::support::maelctl::{code_and_text, maelctl_at};
-use crate::support::{is_root, sample};
+use crate::support::{assert_root, sample};
 
 fn maelctl(node: &Daemon, line: &str) -> String {
     let (code, text) = code_and_text(node, &Vec::from_iter(line.split(' ')));
@@ -217,10 +217,9 @@ impl Drop for Stranger {
 }
 
 #[test]
+#[ignore = "requires root"]
 fn maelctl_sends_nothing_to_a_port_of_another_user() {
-    if !is_root() {
-        return;
-    }
+    assert_root();
     let (node, port) = (Daemon::start("process"), free_port());
     let _stranger = Stranger::at(port);
     node.until("it listens", || {
@@ -234,10 +233,9 @@ fn maelctl_sends_nothing_to_a_port_of_another_user() {
 }
 
 #[test]
+#[ignore = "requires root"]
 fn an_instance_is_not_ready_while_a_stranger_has_its_port() {
-    if !is_root() {
-        return;
-    }
+    assert_root();
     let node = Daemon::start("process");
     let (port, started) = (free_port(), node.dir.join("started"));
     let script = format!("touch {}; exec sleep 100", started.display());

@@ -195,10 +195,9 @@ fn an_upgrade_ends_open_sessions_and_their_temporary_instances() {
 }
 
 #[test]
+#[ignore = "requires Docker"]
 fn sessions_in_containers_leave_nothing_behind_also_if_the_daemon_is_killed() {
-    let Some(image) = TestImage::get() else {
-        return;
-    };
+    let image = TestImage::get();
     let daemon = Daemon::start("docker");
     let name = format!("exec{}", std::process::id());
     let service = json!({

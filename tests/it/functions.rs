@@ -2,7 +2,6 @@
 //! `supervisor/function.rs`.
 
 use std::net::{SocketAddr, TcpStream};
-use std::path::PathBuf;
 use std::time::Duration;
 
 use serde_json::{Value, json};
@@ -306,10 +305,9 @@ fn a_job_runs_before_a_change_and_if_it_fails_nothing_changes() {
 }
 
 #[test]
+#[ignore = "requires Docker"]
 fn a_function_in_a_container_is_called_like_any_other() {
-    let Some(image) = TestImage::get() else {
-        return;
-    };
+    let image = TestImage::get();
     let (daemon, api) = start("docker");
     let document = json!({
         "kind": "function", "image": image.name, "pull": "never", "entrypoint": ["/function"],
@@ -339,28 +337,24 @@ fn get(daemon: &Daemon, name: &str, path: &str) -> (String, Vec<u8>) {
 }
 
 #[test]
+#[ignore = "requires the Lambda runtime clients"]
 fn the_runtime_clients_of_aws_work_unchanged() {
-    let Some(clients) = std::env::var_os("MAELSTROM_TEST_LAMBDA").map(PathBuf::from) else {
-        let is_ci = std::env::var_os("CI").is_some_and(|ci| ci == "true");
-        assert!(!is_ci, "the runtime clients are not installed");
-        eprintln!("!!!! NOT RUN: this test needs what scripts/lambda-clients installs");
-        return;
-    };
+    let clients = crate::support::sample::tools_dir();
     let (daemon, api) = start("process");
     let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/support/functions");
-    let python = clients.join("python/bin/python");
+    let python = clients.join("lambda-python/bin/python");
     let python = json!([python, "-m", "awslambdaric", "app.handler"]);
     put(
         &daemon,
         "python",
         &json!({"command": python, "cwd": folder}),
     );
-    let client = clients.join("node/node_modules/.bin/aws-lambda-ric");
+    let client = clients.join("lambda-node/node_modules/.bin/aws-lambda-ric");
     for way in ["promise", "stream"] {
         let command = json!([client, format!("index.{way}")]);
         put(&daemon, way, &json!({"command": command, "cwd": folder}));
     }
-    let client = clients.join("rust/function");
+    let client = clients.join("lambda-rust/function");
     put(&daemon, "rust", &json!({"command": [client]}));
     put(
         &daemon,

@@ -46,13 +46,7 @@ fn output(command: &mut Command) -> String {
 }
 
 impl Lab {
-    fn start(test: &str, nodes: u8) -> Option<Self> {
-        if std::env::var_os("MAELSTROM_TEST_APPLICATIONS").is_none() {
-            eprintln!(
-                "!!!! NOT RUN: it needs pebble and libnss-wrapper; ./scripts/test installs them"
-            );
-            return None;
-        }
+    fn start(test: &str, nodes: u8) -> Self {
         let mut lab = Self {
             cluster: Cluster::empty(),
             programs: Vec::new(),
@@ -81,7 +75,7 @@ impl Lab {
         let component = json!({"command": [sample::testapp()], "concurrency": 100});
         lab.cluster.nodes[0].put("components", "shop", &component.to_string());
         lab.cluster.everywhere("/v1/components/shop", 200);
-        Some(lab)
+        lab
     }
 
     fn file(&self, name: &str) -> String {
@@ -263,10 +257,9 @@ impl Lab {
 }
 
 #[test]
+#[ignore = "requires root and Pebble"]
 fn all_nodes_serve_one_certificate_although_the_ca_was_away_and_the_orderer_dies_at_each_step() {
-    let Some(mut lab) = Lab::start("acme", 3) else {
-        return;
-    };
+    let mut lab = Lab::start("acme", 3);
     lab.route("shop.test");
     lab.until_error("shop.test", "DNS has no address");
     let steps = ["POST /order-plz", "POST /chalZ/", "POST /finalize-order/"];
@@ -332,10 +325,9 @@ fn all_nodes_serve_one_certificate_although_the_ca_was_away_and_the_orderer_dies
 }
 
 #[test]
+#[ignore = "requires root and Pebble"]
 fn after_a_rotation_no_node_serves_a_certificate_whose_key_a_copy_of_before_has() {
-    let Some(mut lab) = Lab::start("rotated-certificate", 2) else {
-        return;
-    };
+    let mut lab = Lab::start("rotated-certificate", 2);
     lab.set_dns(&["shop.test"]);
     lab.start_ca(86_400);
     lab.route("shop.test");
@@ -359,10 +351,9 @@ fn after_a_rotation_no_node_serves_a_certificate_whose_key_a_copy_of_before_has(
 }
 
 #[test]
+#[ignore = "requires root and Pebble"]
 fn a_certificate_is_renewed_and_a_refusal_is_shown_in_the_words_of_the_ca() {
-    let Some(mut lab) = Lab::start("renewal", 1) else {
-        return;
-    };
+    let mut lab = Lab::start("renewal", 1);
     lab.set_dns(&["short.test", "elsewhere.test"]);
     lab.start_ca(12);
     lab.route("short.test");
@@ -392,10 +383,9 @@ fn a_certificate_is_renewed_and_a_refusal_is_shown_in_the_words_of_the_ca() {
 }
 
 #[test]
+#[ignore = "requires root and Pebble"]
 fn a_certificate_of_ones_own_serves_its_names_and_another_node_resumes_its_sessions() {
-    let Some(lab) = Lab::start("own-certificate", 2) else {
-        return;
-    };
+    let lab = Lab::start("own-certificate", 2);
     lab.self_signed("own", "DNS:*.own.test");
     let (cert, key) = (lab.file("own.pem"), lab.file("own.key"));
     for (line, error) in [

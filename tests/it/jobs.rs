@@ -240,10 +240,9 @@ fn a_retry_does_not_run_beside_a_job_that_still_ends_because_its_time_is_over() 
 }
 
 #[test]
+#[ignore = "requires Docker"]
 fn a_job_from_an_image_gets_a_container_of_its_own_for_each_event() {
-    let Some(image) = TestImage::get() else {
-        return;
-    };
+    let image = TestImage::get();
     let daemon = Daemon::start("docker");
     let script = "test -e /marked && exit 9; touch /marked; cat; exit 5";
     let document = json!({

@@ -141,10 +141,9 @@ fn the_lines_of_one_run_are_found_among_those_of_others() {
 }
 
 #[test]
+#[ignore = "requires root"]
 fn a_disk_that_fills_takes_old_logs_and_an_event_says_what_is_left() {
-    let Some(disk) = SmallDisk::mount(&cluster::dir("full-logs"), "96m") else {
-        return;
-    };
+    let disk = SmallDisk::mount(&cluster::dir("full-logs"), "96m");
     let node = Daemon::start_in(disk.path().join("data"), "process", &[]);
     let script =
         "echo first; head -c 3000000 /dev/urandom | base64 -w 4000; echo last; exec sleep 600";

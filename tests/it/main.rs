@@ -2,6 +2,9 @@
 //! they wait in parallel.
 //!
 //! Each module tests one topic. Shared helpers are in `tests/support`.
+//!
+//! A test that needs more than Rust and a shell is marked `#[ignore = "requires ..."]` and fails if
+//! its prerequisite is missing. `scripts/test` runs those in `sqs`, `scripts/test system` the rest.
 
 #![allow(
     clippy::disallowed_methods,

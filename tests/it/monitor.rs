@@ -364,14 +364,9 @@ fn queries() -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires Prometheus and fauxqs"]
 async fn prometheus_scrapes_three_nodes_and_has_data_for_the_dashboard_and_the_rules() {
-    let server =
-        std::env::var_os("MAELSTROM_TEST_APPLICATIONS").and_then(|_| Server::start(Kind::Fauxqs));
-    let Some(server) = server else {
-        return eprintln!(
-            "!!!! NOT RUN: it needs Prometheus and an SQS server; ./scripts/test installs them"
-        );
-    };
+    let server = Server::start(Kind::Fauxqs);
     queue::create(&queue::clients(server.address).await.calls, "jobs", &[]).await;
     let port = free_port();
     let cluster = Cluster::start_with(

@@ -24,8 +24,9 @@ fn names(names: &[&str]) -> BTreeSet<String> {
 }
 
 #[test]
+#[ignore = "requires root and network namespaces"]
 fn other_hosts_reach_a_program_that_listens_on_every_address_only_at_a_port_of_its_own_choice() {
-    let Some(hosts) = Hosts::build(2) else { return };
+    let hosts = Hosts::build(2);
     hosts.enter_switch().expect("the switch");
     let cluster = Cluster::start_at("every-address", vec![hosts.site(0)]);
     let node = &cluster.nodes[0];
@@ -70,8 +71,9 @@ fn other_hosts_reach_a_program_that_listens_on_every_address_only_at_a_port_of_i
 }
 
 #[test]
+#[ignore = "requires root and network namespaces"]
 fn a_partition_loses_nothing_that_was_acknowledged_on_either_side_and_ends_in_one_winner() {
-    let Some(hosts) = Hosts::build(5) else { return };
+    let hosts = Hosts::build(5);
     let cluster = Cluster::start_at("partition", hosts.sites());
     put(&cluster.nodes[0], "api");
     cluster.everywhere("/v1/components/api", 200);
@@ -95,8 +97,9 @@ fn a_partition_loses_nothing_that_was_acknowledged_on_either_side_and_ends_in_on
 }
 
 #[test]
+#[ignore = "requires root and network namespaces"]
 fn an_isolated_host_is_down_for_all_and_comes_back_with_the_puts_that_it_accepted() {
-    let Some(hosts) = Hosts::build(5) else { return };
+    let hosts = Hosts::build(5);
     let cluster = Cluster::start_at("silent", hosts.sites());
     hosts.split(&[4], &[0, 1, 2, 3]);
     cluster.until("all find it down, and nobody else", || {
@@ -113,8 +116,9 @@ fn an_isolated_host_is_down_for_all_and_comes_back_with_the_puts_that_it_accepte
 }
 
 #[test]
+#[ignore = "requires root and network namespaces"]
 fn packet_loss_marks_no_healthy_node_as_down_and_puts_reach_all() {
-    let Some(hosts) = Hosts::build(5) else { return };
+    let hosts = Hosts::build(5);
     let cluster = Cluster::start_at("loss", hosts.sites());
     hosts.lose("0.1");
     let start = Instant::now();
@@ -134,8 +138,9 @@ fn packet_loss_marks_no_healthy_node_as_down_and_puts_reach_all() {
 }
 
 #[test]
+#[ignore = "requires root and network namespaces"]
 fn two_hosts_with_a_one_way_connection_stay_alive_and_in_sync() {
-    let Some(hosts) = Hosts::build(5) else { return };
+    let hosts = Hosts::build(5);
     let cluster = Cluster::start_at("one-way", hosts.sites());
     hosts.cut(1, 0);
     let mut expected = BTreeSet::new();
@@ -153,8 +158,9 @@ fn two_hosts_with_a_one_way_connection_stay_alive_and_in_sync() {
 }
 
 #[test]
+#[ignore = "requires root and network namespaces"]
 fn in_a_partition_a_strict_singleton_runs_on_the_larger_side_only_and_a_best_effort_one_on_both() {
-    let Some(hosts) = Hosts::build(3) else { return };
+    let hosts = Hosts::build(3);
     let cluster = Cluster::start_at("singletons", hosts.sites());
     let witness = Witness::new("singletons");
     // The instance ignores SIGTERM, so it must be killed in time.

@@ -298,13 +298,9 @@ fn an_env_file_becomes_settings_or_none_of_it_does() {
 }
 
 /// Puts an `ssh` in front of the real one, which counts its calls and has it log in at an `sshd` of its own. The
-/// commands there have the `PATH` that is in the file `path`. `None` without the programs, or without root.
-#[expect(clippy::print_stderr, reason = "what does not run is said loudly")]
-fn with_sshd(laptop: &Laptop) -> Option<String> {
-    if std::env::var("MAELSTROM_TEST_ROOT").is_err() {
-        eprintln!("!!!! NOT RUN: this test needs root, and sshd");
-        return None;
-    }
+/// commands there have the `PATH` that is in the file `path`.
+fn with_sshd(laptop: &Laptop) -> String {
+    crate::support::assert_root();
     let dir = laptop.path("ssh");
     let dir = dir.display();
     laptop.write(
@@ -338,15 +334,14 @@ fn with_sshd(laptop: &Laptop) -> Option<String> {
         &format!("{dir}/key"),
     ]));
     assert_eq!(made.0, 0, "{}", made.1);
-    Some(format!("{dir}:/usr/bin:/bin"))
+    format!("{dir}:/usr/bin:/bin")
 }
 
 #[test]
+#[ignore = "requires root and sshd"]
 fn a_context_reaches_its_first_node_that_answers_with_one_ssh_for_a_whole_release() {
     let (node, laptop) = (Daemon::start("process"), shop());
-    let Some(path) = with_sshd(&laptop) else {
-        return;
-    };
+    let path = with_sshd(&laptop);
     let run = |line: &str| outcome(laptop.command(line).env("PATH", &path));
     let url = format!(
         "ssh://root@n1.example{}",

@@ -1,8 +1,5 @@
 //! The Docker runtime: the contract of all runtimes, and its own behaviour. Uses the Docker of this
-//! machine. Without Docker the tests print a notice and pass; `MAELSTROM_TEST_DOCKER=1` makes them
-//! fail.
-
-#![allow(clippy::print_stdout, reason = "tests say what did not run")]
+//! machine.
 
 use std::collections::BTreeMap;
 use std::num::{NonZeroU16, NonZeroU32};
@@ -27,7 +24,7 @@ use crate::support::contract::{self, Bench, PATIENCE, eventually, get, quiet, un
 use crate::support::daemon::free_port;
 use crate::support::image::{self, TestImage};
 
-crate::contract_tests!(DockerBench::new());
+crate::contract_tests!(DockerBench::new(), #[ignore = "requires Docker"]);
 
 struct DockerBench {
     image: Arc<TestImage>,
@@ -35,11 +32,11 @@ struct DockerBench {
 }
 
 impl DockerBench {
-    fn new() -> Option<Self> {
-        TestImage::get().map(|image| Self {
-            image,
+    fn new() -> Self {
+        Self {
+            image: TestImage::get(),
             owners: Mutex::default(),
-        })
+        }
     }
 }
 
@@ -138,8 +135,8 @@ struct Node {
 }
 
 impl Node {
-    async fn new() -> Option<Self> {
-        let bench = DockerBench::new()?;
+    async fn new() -> Self {
+        let bench = DockerBench::new();
         let dir = tempfile::tempdir().expect("a directory");
         let logs = Arc::new(LogBook::open(dir.path()).expect("a log book"));
         let owner = contract::new_owner();
@@ -147,14 +144,14 @@ impl Node {
         let runtime = bench
             .open(dir.path(), owner, Arc::clone(&logs), sender)
             .await;
-        Some(Self {
+        Self {
             bench,
             owner,
             logs,
             runtime,
             events,
             _dir: dir,
-        })
+        }
     }
 
     fn spec(&self, change: impl FnOnce(&mut Component)) -> InstanceSpec {
@@ -207,19 +204,26 @@ fn inspect(started: &Started) -> Value {
     image::json("GET", &format!("/containers/{}/json", started.handle), None)
 }
 
-fn freezer_state(started: &Started) -> Option<String> {
-    std::fs::read_to_string(format!(
-        "/sys/fs/cgroup/freezer/docker/{}/freezer.state",
-        started.handle
-    ))
-    .ok()
+/// The state of the container's freezer, with cgroup v1 or v2.
+fn is_frozen(started: &Started) -> bool {
+    let read = |path: String| std::fs::read_to_string(&path).expect(&path);
+    let groups = read(format!("/proc/{}/cgroup", inspect(started)["State"]["Pid"]));
+    let group = |marker| {
+        groups
+            .lines()
+            .find_map(|line| Some(line.split_once(marker)?.1))
+    };
+    if let Some(group) = group(":freezer:") {
+        return read(format!("/sys/fs/cgroup/freezer{group}/freezer.state")) == "FROZEN\n";
+    }
+    let group = group("0::").expect("a cgroup");
+    read(format!("/sys/fs/cgroup{group}/cgroup.freeze")) == "1\n"
 }
 
 #[tokio::test]
+#[ignore = "requires Docker"]
 async fn an_image_whose_registry_cannot_be_reached_is_a_pull_error_that_names_it() {
-    let Some(node) = Node::new().await else {
-        return;
-    };
+    let node = Node::new().await;
     let spec = node.spec(|component| component.workload = workload("registry.invalid/no/such:1"));
     let error = node.refused(&spec).await;
     assert_eq!((error.phase, error.unavailable), (Phase::Pull, false));
@@ -233,10 +237,9 @@ async fn an_image_whose_registry_cannot_be_reached_is_a_pull_error_that_names_it
 }
 
 #[tokio::test]
+#[ignore = "requires Docker"]
 async fn an_image_that_must_not_be_pulled_and_is_not_there_says_so() {
-    let Some(node) = Node::new().await else {
-        return;
-    };
+    let node = Node::new().await;
     let spec = node.spec(|component| component.workload = absent());
     let error = node.refused(&spec).await;
     assert_eq!(error.phase, Phase::Pull);
@@ -247,10 +250,9 @@ async fn an_image_that_must_not_be_pulled_and_is_not_there_says_so() {
 }
 
 #[tokio::test]
+#[ignore = "requires Docker"]
 async fn a_container_that_was_created_and_cannot_be_started_is_removed() {
-    let Some(mut node) = Node::new().await else {
-        return;
-    };
+    let mut node = Node::new().await;
     let spec = node.spec(|component| component.network = Some("no-such-network".into()));
     let error = node.refused(&spec).await;
     assert!(
@@ -265,10 +267,9 @@ async fn a_container_that_was_created_and_cannot_be_started_is_removed() {
 }
 
 #[tokio::test]
+#[ignore = "requires Docker"]
 async fn the_error_names_an_entry_point_that_does_not_exist() {
-    let Some(node) = Node::new().await else {
-        return;
-    };
+    let node = Node::new().await;
     let spec = node.spec(|component| {
         if let Workload::Image(image) = &mut component.workload {
             image.entrypoint = vec!["/does-not-exist".into()];
@@ -280,10 +281,9 @@ async fn the_error_names_an_entry_point_that_does_not_exist() {
 }
 
 #[tokio::test]
+#[ignore = "requires Docker"]
 async fn a_container_has_time_to_stop_only_if_something_in_it_handles_the_signal() {
-    let Some(node) = Node::new().await else {
-        return;
-    };
+    let node = Node::new().await;
     let server = "trap 'sleep 0.2; echo saved; exit' TERM; echo up; while :; do sleep 0.05; done";
     let of_child = format!("sh -c \"{server}\"; echo over");
     for (script, init, expected) in [
@@ -315,10 +315,9 @@ async fn a_container_has_time_to_stop_only_if_something_in_it_handles_the_signal
 }
 
 #[tokio::test]
+#[ignore = "requires Docker"]
 async fn docker_gets_the_limits_labels_and_volumes_of_the_definition() {
-    let Some(node) = Node::new().await else {
-        return;
-    };
+    let node = Node::new().await;
     let volume = |kind, source: &str, target: &str| Volume {
         kind,
         source: source.into(),
@@ -373,10 +372,9 @@ async fn docker_gets_the_limits_labels_and_volumes_of_the_definition() {
 }
 
 #[tokio::test]
+#[ignore = "requires Docker"]
 async fn a_setting_is_a_file_at_the_path_that_the_definition_names_and_in_no_label() {
-    let Some(node) = Node::new().await else {
-        return;
-    };
+    let node = Node::new().await;
     let mut spec = node.spec(|_| {});
     let file = Delivery::File {
         path: "/etc/tls/api.key".into(),
@@ -418,10 +416,9 @@ async fn a_setting_is_a_file_at_the_path_that_the_definition_names_and_in_no_lab
 }
 
 #[tokio::test]
+#[ignore = "requires Docker"]
 async fn on_the_network_of_the_host_an_instance_is_on_the_loopback() {
-    let Some(node) = Node::new().await else {
-        return;
-    };
+    let node = Node::new().await;
     let port = free_port();
     let spec = node.spec(|component| {
         component.network = Some("host".into());
@@ -433,10 +430,9 @@ async fn on_the_network_of_the_host_an_instance_is_on_the_loopback() {
 }
 
 #[tokio::test]
+#[ignore = "requires Docker"]
 async fn two_instances_on_the_network_of_the_host_never_share_a_port() {
-    let Some(node) = Node::new().await else {
-        return;
-    };
+    let node = Node::new().await;
     let port = free_port();
     let listener = std::net::TcpListener::bind(("127.0.0.1", port)).expect("a port");
     let spec = || {
@@ -466,10 +462,9 @@ async fn two_instances_on_the_network_of_the_host_never_share_a_port() {
 }
 
 #[tokio::test]
+#[ignore = "requires Docker"]
 async fn the_port_and_the_health_check_default_to_those_of_the_image() {
-    let Some(node) = Node::new().await else {
-        return;
-    };
+    let node = Node::new().await;
     // The check succeeds once the file exists.
     let check = "HEALTHCHECK CMD [\"/bin/sh\", \"-c\", \"[ -e /tmp/well ]\"]";
     let image = node.bench.image.derived(&["EXPOSE 3000", check]);
@@ -504,10 +499,9 @@ async fn the_port_and_the_health_check_default_to_those_of_the_image() {
 }
 
 #[tokio::test]
+#[ignore = "requires Docker"]
 async fn a_container_that_somebody_starts_from_a_copy_of_an_instance_is_left_alone() {
-    let Some(node) = Node::new().await else {
-        return;
-    };
+    let node = Node::new().await;
     let spec = node.spec(|_| {});
     let started = node.start(&spec).await;
     let name = format!("maelstrom-copy-{}", unique());
@@ -531,10 +525,9 @@ async fn a_container_that_somebody_starts_from_a_copy_of_an_instance_is_left_alo
 }
 
 #[tokio::test]
+#[ignore = "requires Docker"]
 async fn an_instance_that_exceeds_its_memory_is_reported_as_out_of_memory() {
-    let Some(mut node) = Node::new().await else {
-        return;
-    };
+    let mut node = Node::new().await;
     let spec = node.spec(|component| component.memory_limit = Some(32 << 20));
     let started = node.start(&spec).await;
     assert_eq!(
@@ -552,31 +545,23 @@ async fn an_instance_that_exceeds_its_memory_is_reported_as_out_of_memory() {
 }
 
 #[tokio::test]
+#[ignore = "requires Docker"]
 async fn where_permitted_an_instance_is_frozen_through_its_cgroup_without_docker() {
-    let Some(node) = Node::new().await else {
-        return;
-    };
+    let node = Node::new().await;
     let spec = node.spec(|_| {});
     let started = node.start(&spec).await;
-    if freezer_state(&started).is_none() {
-        println!("NOT RUN: cgroup v1 freezer");
-        return node.stop(&spec).await;
-    }
     node.runtime.freeze(&spec.id).await.expect("frozen");
-    assert_eq!(freezer_state(&started).as_deref(), Some("FROZEN\n"));
+    assert!(is_frozen(&started));
     assert_eq!(inspect(&started)["State"]["Paused"], false);
-    let before = Instant::now();
     node.runtime.thaw(&spec.id).await.expect("thawed");
-    println!("thawed in {:?}", before.elapsed());
-    assert_eq!(freezer_state(&started).as_deref(), Some("THAWED\n"));
+    assert!(!is_frozen(&started));
     node.stop(&spec).await;
 }
 
 #[tokio::test]
+#[ignore = "requires Docker"]
 async fn an_instance_that_someone_else_paused_is_adopted_as_frozen_and_unpaused_by_docker() {
-    let Some(mut node) = Node::new().await else {
-        return;
-    };
+    let mut node = Node::new().await;
     let spec = node.spec(|_| {});
     let started = node.start(&spec).await;
     let (sender, events) = mpsc::channel(64);
@@ -603,10 +588,9 @@ async fn an_instance_that_someone_else_paused_is_adopted_as_frozen_and_unpaused_
 }
 
 #[tokio::test]
+#[ignore = "requires Docker"]
 async fn an_instance_that_someone_else_paused_is_unpaused_before_it_is_stopped() {
-    let Some(mut node) = Node::new().await else {
-        return;
-    };
+    let mut node = Node::new().await;
     let spec = node.spec(|_| {});
     let started = node.start(&spec).await;
     image::json(
@@ -626,10 +610,9 @@ async fn an_instance_that_someone_else_paused_is_unpaused_before_it_is_stopped()
 }
 
 #[tokio::test]
+#[ignore = "requires Docker"]
 async fn a_foreign_container_with_the_same_name_is_reported_and_left_alone() {
-    let Some(node) = Node::new().await else {
-        return;
-    };
+    let node = Node::new().await;
     let spec = node.spec(|_| {});
     let label = format!("maelstrom.test.stranger={}", unique());
     let (name, value) = label.split_once('=').expect("two parts");
@@ -649,10 +632,9 @@ async fn a_foreign_container_with_the_same_name_is_reported_and_left_alone() {
 }
 
 #[tokio::test]
+#[ignore = "requires Docker"]
 async fn a_leftover_container_of_ours_with_the_same_name_is_replaced() {
-    let Some(node) = Node::new().await else {
-        return;
-    };
+    let node = Node::new().await;
     let spec = node.spec(|_| {});
     let labels = json!({
         "maelstrom.node": node.owner.node.to_string(), "maelstrom.cluster": node.owner.cluster.to_string(),
@@ -668,10 +650,9 @@ async fn a_leftover_container_of_ours_with_the_same_name_is_replaced() {
 }
 
 #[tokio::test]
+#[ignore = "requires Docker"]
 async fn the_volume_of_a_container_from_an_earlier_release_outlives_it() {
-    let Some(node) = Node::new().await else {
-        return;
-    };
+    let node = Node::new().await;
     let id = node.spec(|_| {}).id;
     let labels = json!({
         "maelstrom.node": node.owner.node.to_string(), "maelstrom.cluster": node.owner.cluster.to_string(),
@@ -696,10 +677,9 @@ async fn the_volume_of_a_container_from_an_earlier_release_outlives_it() {
 }
 
 #[tokio::test]
+#[ignore = "requires Docker"]
 async fn containers_of_a_removed_node_are_removed_and_those_of_other_nodes_stay() {
-    let Some(node) = Node::new().await else {
-        return;
-    };
+    let node = Node::new().await;
     let left_by = |gone: NodeId| {
         let id = InstanceId::new(&"left".parse().expect("a name"), unique());
         let labels = json!({
@@ -729,10 +709,9 @@ async fn containers_of_a_removed_node_are_removed_and_those_of_other_nodes_stay(
 }
 
 #[tokio::test]
+#[ignore = "requires Docker"]
 async fn a_cancelled_start_leaves_nothing() {
-    let Some(mut node) = Node::new().await else {
-        return;
-    };
+    let mut node = Node::new().await;
     for wait in [0, 5, 20, 60, 120] {
         let spec = node.spec(|_| {});
         let start = node.runtime.start(&spec, quiet());
@@ -749,10 +728,9 @@ async fn a_cancelled_start_leaves_nothing() {
 }
 
 #[tokio::test]
+#[ignore = "requires Docker"]
 async fn an_image_that_was_built_here_is_found_after_its_name_has_moved_to_the_next_build() {
-    let Some(node) = Node::new().await else {
-        return;
-    };
+    let node = Node::new().await;
     let builds = ["old", "new"].map(|mark| {
         let mark = format!("ENV MARK={mark}");
         node.bench.image.derived(&[&mark])
@@ -783,10 +761,9 @@ async fn an_image_that_was_built_here_is_found_after_its_name_has_moved_to_the_n
 }
 
 #[tokio::test]
+#[ignore = "requires Docker"]
 async fn a_log_driver_that_cannot_be_read_is_reported_in_the_log() {
-    let Some(node) = Node::new().await else {
-        return;
-    };
+    let node = Node::new().await;
     let spec = node.spec(|component| component.log.driver = Some("none".into()));
     node.start(&spec).await;
     eventually("a line says so", || async {
@@ -815,10 +792,9 @@ async fn without_docker_the_error_says_where_and_what_to_do() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires Docker"]
 async fn when_docker_stops_and_returns_both_are_reported_and_no_exit_is_missed() {
-    let Some(mut node) = Node::new().await else {
-        return;
-    };
+    let mut node = Node::new().await;
     let dir = tempfile::tempdir().expect("a directory");
     let proxy_socket = dir.path().join("docker.sock");
     let open = DockerProxy::open(&proxy_socket);
@@ -916,10 +892,9 @@ async fn when_docker_stops_and_returns_both_are_reported_and_no_exit_is_missed()
 }
 
 #[tokio::test]
+#[ignore = "requires Docker"]
 async fn a_frozen_instance_can_be_stopped_by_someone_else() {
-    let Some(mut node) = Node::new().await else {
-        return;
-    };
+    let mut node = Node::new().await;
     let spec = node.spec(|_| {});
     let started = node.start(&spec).await;
     node.runtime.freeze(&spec.id).await.expect("frozen");

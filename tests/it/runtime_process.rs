@@ -15,7 +15,7 @@ use tokio::sync::mpsc;
 use crate::support::contract::{self, Bench, component, eventually, new_owner, quiet};
 use crate::support::sample::testapp;
 
-crate::contract_tests!(Some(ProcessBench));
+crate::contract_tests!(ProcessBench);
 
 struct ProcessBench;
 

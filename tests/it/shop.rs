@@ -14,7 +14,6 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::applications::has_applications;
 use crate::support::cluster::{Cluster, count, dir};
 use crate::support::daemon::{free_port, try_exchange};
 use crate::support::engine::IMAGE;
@@ -301,13 +300,9 @@ fn play(mut cluster: Cluster, folder: &Folder, kill_instances: KillInstances<'_>
 }
 
 #[test]
+#[ignore = "requires root and dockerd"]
 fn two_shops_in_containers_lose_no_order_and_no_call_while_nodes_die_and_are_upgraded() {
-    let Some(machines) = has_applications()
-        .then(|| Machines::start("shop", 3))
-        .flatten()
-    else {
-        return;
-    };
+    let machines = Machines::start("shop", 3);
     let folder = Folder(dir("shop-in-containers"));
     play(machines.cluster(), &folder, &|index, _| {
         machines.engines[index].clear()
@@ -315,10 +310,8 @@ fn two_shops_in_containers_lose_no_order_and_no_call_while_nodes_die_and_are_upg
 }
 
 #[test]
+#[ignore = "requires root and the Debian applications"]
 fn two_shops_of_programs_lose_no_order_and_no_call_while_nodes_die_and_are_upgraded() {
-    if !has_applications() {
-        return;
-    }
     let folder = Folder(dir("shop-of-programs"));
     play(
         Cluster::start_with("shop-programs", 3, &["--run-as", "auto"]),

@@ -1,4 +1,26 @@
 //! SQS event sources on real nodes, against a real SQS server.
+//!
+//! `scripts/test` selects the ignored tests of this module by name: those that contain `moto`
+//! require moto, the others fauxqs.
+
+/// Runs `async fn $name(Kind)` as one test per SQS server.
+macro_rules! test_both_servers {
+    ($name:ident) => {
+        mod $name {
+            #[tokio::test(flavor = "multi_thread")]
+            #[ignore = "requires fauxqs"]
+            async fn fauxqs() {
+                super::$name(super::Kind::Fauxqs).await;
+            }
+
+            #[tokio::test(flavor = "multi_thread")]
+            #[ignore = "requires moto"]
+            async fn moto() {
+                super::$name(super::Kind::Moto).await;
+            }
+        }
+    };
+}
 
 mod ctl;
 mod faults;
@@ -29,16 +51,16 @@ struct Stage {
 }
 
 impl Stage {
-    async fn new(test: &str, nodes: usize) -> Option<Self> {
+    async fn new(test: &str, nodes: usize) -> Self {
         Self::with(Kind::Fauxqs, test, nodes).await
     }
 
-    async fn with(kind: Kind, test: &str, nodes: usize) -> Option<Self> {
+    async fn with(kind: Kind, test: &str, nodes: usize) -> Self {
         Self::with_flags(kind, test, nodes, &[]).await
     }
 
-    async fn with_flags(kind: Kind, test: &str, nodes: usize, flags: &[&str]) -> Option<Self> {
-        let server = Server::start(kind)?;
+    async fn with_flags(kind: Kind, test: &str, nodes: usize, flags: &[&str]) -> Self {
+        let server = Server::start(kind);
         let client = queue::clients(server.address).await.calls;
         let cluster = Cluster::start_with(&format!("sqs-{test}"), nodes, flags);
         let log = cluster.nodes[0].dir.join("handled.log");
@@ -49,7 +71,7 @@ impl Stage {
             server,
         };
         stage.roll(0);
-        Some(stage)
+        stage
     }
 
     fn node(&self) -> &Daemon {
@@ -112,10 +134,9 @@ fn count(notes: &[String], text: &str) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires fauxqs"]
 async fn a_message_starts_its_component_is_described_in_headers_and_deleted_after_it_was_handled() {
-    let Some(stage) = Stage::new("message", 1).await else {
-        return;
-    };
+    let stage = Stage::new("message", 1).await;
     let (jobs, dead) = queue::create_with_dlq(&stage.client, "jobs", 2, 30).await;
     stage.source("jobs", "", json!({"queue": "jobs", "backoff": "0s"}));
     let colour = MessageAttributeValue::builder()
@@ -165,10 +186,9 @@ async fn a_message_starts_its_component_is_described_in_headers_and_deleted_afte
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn another_implementation_of_sqs_works_as_well() {
-    let Some(stage) = Stage::with(Kind::Moto, "moto", 1).await else {
-        return;
-    };
+#[ignore = "requires moto"]
+async fn an_event_source_works_with_moto() {
+    let stage = Stage::with(Kind::Moto, "moto", 1).await;
     let (jobs, dead) = queue::create_with_dlq(&stage.client, "jobs", 2, 30).await;
     let (line, _) = queue::create_with_dlq(&stage.client, "line.fifo", 5, 30).await;
     stage.source("jobs", "", json!({"queue": "jobs", "backoff": "1s"}));
@@ -185,10 +205,9 @@ async fn another_implementation_of_sqs_works_as_well() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires fauxqs"]
 async fn a_batch_has_lambdas_format_and_only_reported_failures_are_delivered_again() {
-    let Some(stage) = Stage::new("batch", 1).await else {
-        return;
-    };
+    let stage = Stage::new("batch", 1).await;
     let (jobs, dead) = queue::create_with_dlq(&stage.client, "jobs", 3, 30).await;
     stage.send(&jobs, &["a", "b", "poison", "c", "d"]).await;
     stage.source(
@@ -223,10 +242,9 @@ async fn a_batch_has_lambdas_format_and_only_reported_failures_are_delivered_aga
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires fauxqs"]
 async fn a_refused_message_goes_to_the_dead_letter_queue_at_once_if_the_source_says_so() {
-    let Some(stage) = Stage::new("refused", 1).await else {
-        return;
-    };
+    let stage = Stage::new("refused", 1).await;
     let (jobs, dead) = queue::create_with_dlq(&stage.client, "jobs", 5, 30).await;
     stage.source(
         "jobs",
@@ -240,10 +258,9 @@ async fn a_refused_message_goes_to_the_dead_letter_queue_at_once_if_the_source_s
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires fauxqs"]
 async fn all_queues_with_a_prefix_are_read_except_their_dead_letter_queues() {
-    let Some(stage) = Stage::new("prefix", 1).await else {
-        return;
-    };
+    let stage = Stage::new("prefix", 1).await;
     let (first, dead) = queue::create_with_dlq(&stage.client, "job-a", 1, 30).await;
     let second = queue::create(&stage.client, "job-b", &[]).await;
     let other = queue::create(&stage.client, "other", &[]).await;
@@ -268,10 +285,9 @@ async fn all_queues_with_a_prefix_are_read_except_their_dead_letter_queues() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires fauxqs"]
 async fn a_group_is_handled_in_order_and_its_failures_delay_no_other_group() {
-    let Some(stage) = Stage::new("fifo", 1).await else {
-        return;
-    };
+    let stage = Stage::new("fifo", 1).await;
     let (jobs, _) = queue::create_with_dlq(&stage.client, "jobs.fifo", 3, 30).await;
     stage
         .send(
@@ -309,10 +325,9 @@ async fn a_group_is_handled_in_order_and_its_failures_delay_no_other_group() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires fauxqs"]
 async fn a_node_that_stops_finishes_and_deletes_its_messages() {
-    let Some(mut stage) = Stage::new("stop", 1).await else {
-        return;
-    };
+    let mut stage = Stage::new("stop", 1).await;
     let jobs = queue::create(&stage.client, "jobs", &[]).await;
     stage.source("jobs", "ms=500", json!({"queue": "jobs"}));
     stage.send(&jobs, &["slow 1", "slow 2", "slow 3"]).await;
@@ -326,10 +341,9 @@ async fn a_node_that_stops_finishes_and_deletes_its_messages() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires fauxqs"]
 async fn a_long_request_keeps_its_message_and_the_source_reports_its_status() {
-    let Some(stage) = Stage::new("long", 1).await else {
-        return;
-    };
+    let stage = Stage::new("long", 1).await;
     let (jobs, _) = queue::create_with_dlq(&stage.client, "jobs", 5, 10).await;
     // The request takes 16 s, longer than the visibility timeout of 10 s.
     stage.source(
@@ -359,10 +373,9 @@ async fn a_long_request_keeps_its_message_and_the_source_reports_its_status() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires fauxqs"]
 async fn messages_of_a_pending_receive_go_to_the_component_that_the_source_had_then() {
-    let Some(stage) = Stage::new("moved", 1).await else {
-        return;
-    };
+    let stage = Stage::new("moved", 1).await;
     let old = queue::create(&stage.client, "old", &[]).await;
     queue::create(&stage.client, "new", &[]).await;
     let proxy = fault::Proxy::start(stage.server.address);
@@ -398,14 +411,11 @@ async fn messages_of_a_pending_receive_go_to_the_component_that_the_source_had_t
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires fauxqs"]
 async fn a_changed_source_continues_before_its_longest_request_has_ended() {
     // The request takes longer than the rest of the test, and the node need not wait for it at the
     // end.
-    let Some(stage) =
-        Stage::with_flags(Kind::Fauxqs, "changed", 1, &["--drain-timeout", "1s"]).await
-    else {
-        return;
-    };
+    let stage = Stage::with_flags(Kind::Fauxqs, "changed", 1, &["--drain-timeout", "1s"]).await;
     let jobs = queue::create(&stage.client, "jobs", &[]).await;
     let source = |backoff: &str| {
         stage.source(
@@ -433,10 +443,9 @@ async fn a_changed_source_continues_before_its_longest_request_has_ended() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires fauxqs"]
 async fn failed_broken_and_late_calls_lose_no_message() {
-    let Some(stage) = Stage::new("faults", 1).await else {
-        return;
-    };
+    let stage = Stage::new("faults", 1).await;
     let (jobs, dead) = queue::create_with_dlq(&stage.client, "jobs", 20, 10).await;
     let (line, _) = queue::create_with_dlq(&stage.client, "line.fifo", 20, 10).await;
     let proxy = fault::Proxy::start(stage.server.address);
@@ -524,10 +533,9 @@ async fn failed_broken_and_late_calls_lose_no_message() {
 const POLL: Duration = Duration::from_secs(2);
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires fauxqs"]
 async fn an_idle_queue_costs_one_long_poll_in_the_cluster_and_a_busy_one_few_calls() {
-    let Some(stage) = Stage::new("calls", 3).await else {
-        return;
-    };
+    let stage = Stage::new("calls", 3).await;
     let jobs = queue::create(&stage.client, "jobs", &[]).await;
     let proxy = fault::Proxy::start(stage.server.address);
     stage.source_at(
@@ -580,14 +588,13 @@ struct Counts {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires fauxqs"]
 async fn nothing_is_lost_when_a_node_dies_another_drains_and_the_component_is_rolled_out() {
     let total: usize = std::env::var("SQS_MESSAGES")
         .ok()
         .and_then(|text| text.parse().ok())
         .unwrap_or(1_500);
-    let Some(mut stage) = Stage::new("big", 3).await else {
-        return;
-    };
+    let mut stage = Stage::new("big", 3).await;
     let (jobs, jobs_dead) = queue::create_with_dlq(&stage.client, "big", 5, 30).await;
     let (line, line_dead) = queue::create_with_dlq(&stage.client, "line.fifo", 5, 30).await;
     let poison = |n: usize| if n % 499 == 7 { " poison" } else { "" };

@@ -105,16 +105,20 @@ fn a_data_dir_that_cannot_be_made_is_refused_with_its_path() {
 
 #[test]
 fn a_data_dir_of_somebody_else_is_refused_with_what_to_do() {
-    if is_root() {
-        println!("SKIPPED a_data_dir_of_somebody_else_is_refused: root may do everything");
-        return;
-    }
     use std::os::unix::fs::PermissionsExt as _;
     let dir = tempfile::tempdir().expect("a folder");
     fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o500)).expect("our folder");
-    let error = Store::open(dir.path(), 1, Wall(0))
-        .expect_err("read-only")
-        .to_string();
+    let path = dir.path().to_owned();
+    let opened = std::thread::spawn(move || {
+        // Capabilities are per thread. Without them, file permissions apply to root too.
+        let mut capabilities = rustix::thread::capabilities(None).expect("capabilities");
+        capabilities.effective = rustix::thread::CapabilitySet::empty();
+        rustix::thread::set_capabilities(None, capabilities).expect("dropped");
+        Store::open(&path, 1, Wall(0))
+            .expect_err("read-only")
+            .to_string()
+    });
+    let error = opened.join().expect("a thread");
     assert!(error.contains("own the directory"), "{error}");
 }
 
@@ -279,6 +283,9 @@ fn a_file_with_an_altered_byte_is_refused_or_its_rows_are_quarantined_and_it_nev
 
 #[test]
 fn every_acknowledged_put_survives_a_kill() {
+    if let Some(dir) = std::env::var_os(CHILD) {
+        return write_until_killed(dir.as_ref());
+    }
     let dir = tempfile::tempdir().expect("a folder");
     let mut rng = Rng::from_seed(u64::from(std::process::id()));
     let mut acknowledged = BTreeSet::new();
@@ -286,7 +293,7 @@ fn every_acknowledged_put_survives_a_kill() {
         let mut child = Command::new(std::env::current_exe().expect("this test"))
             .args([
                 "--exact",
-                "store::child_that_writes_until_it_is_killed",
+                "store::every_acknowledged_put_survives_a_kill",
                 "--nocapture",
             ])
             .env(CHILD, dir.path())
@@ -329,13 +336,9 @@ fn every_acknowledged_put_survives_a_kill() {
     println!("{} acknowledged puts outlived 8 kills", acknowledged.len());
 }
 
-/// Not a test of its own: the process that the test above starts and kills.
-#[test]
-fn child_that_writes_until_it_is_killed() {
-    let Some(dir) = std::env::var_os(CHILD).map(PathBuf::from) else {
-        return;
-    };
-    let (mut store, loaded) = open(&dir);
+/// The subprocess of the test above.
+fn write_until_killed(dir: &Path) {
+    let (mut store, loaded) = open(dir);
     let mut registry = Registry::restore(loaded.node, loaded.hlc, loaded.registers);
     for n in 0.. {
         let name = format!("{}-{n}", loaded.epoch);
@@ -346,11 +349,10 @@ fn child_that_writes_until_it_is_killed() {
 }
 
 #[test]
+#[ignore = "requires root"]
 fn a_full_disk_refuses_a_put_keeps_earlier_ones_and_works_again_when_there_is_space() {
     let folder = tempfile::tempdir().expect("a folder");
-    let Some(disk) = SmallDisk::mount(folder.path(), "1536k") else {
-        return;
-    };
+    let disk = SmallDisk::mount(folder.path(), "1536k");
     let dir = disk.path().join("data");
     let (mut store, loaded) = open(&dir);
     let mut registry = Registry::restore(loaded.node, loaded.hlc, loaded.registers);
@@ -413,11 +415,10 @@ fn a_full_disk_refuses_a_put_keeps_earlier_ones_and_works_again_when_there_is_sp
 }
 
 #[test]
+#[ignore = "requires root"]
 fn a_node_starts_on_a_full_disk_with_all_rows_and_a_higher_epoch_each_time() {
     let folder = tempfile::tempdir().expect("a folder");
-    let Some(disk) = SmallDisk::mount(folder.path(), "3m") else {
-        return;
-    };
+    let disk = SmallDisk::mount(folder.path(), "3m");
     let dir = disk.path().join("data");
     fill(&dir, 20);
     let ballast = disk.fill();
@@ -451,10 +452,6 @@ fn open(dir: &Path) -> (Store, Loaded) {
 
 fn file(dir: &Path) -> PathBuf {
     dir.join("registry.redb")
-}
-
-fn is_root() -> bool {
-    rustix::process::getuid().is_root()
 }
 
 fn put_in_memory(

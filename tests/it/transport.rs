@@ -951,13 +951,9 @@ async fn an_address_of_the_other_family_is_refused_with_an_explanation() {
 
 const CHILD: &str = "MAELSTROM_TEST_TRANSPORT_CHILD";
 
-/// Not a test of its own: the tests below run it in a process that they kill.
-#[tokio::test]
-async fn child_of_the_tests_that_kill() {
-    let Ok(port) = std::env::var(CHILD) else {
-        return;
-    };
-    let (port, number) = port.split_once(' ').expect("port and start");
+/// The main function of a [`Child`].
+async fn run_child(arguments: &str) {
+    let (port, number) = arguments.split_once(' ').expect("port and start");
     let listen = format!("127.0.0.1:{port}").parse().expect("an address");
     // The kernel accepts connections, so nobody needs to read them.
     let http = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
@@ -988,7 +984,7 @@ impl Child {
         let mut process = std::process::Command::new(std::env::current_exe().expect("this test"))
             .args([
                 "--exact",
-                "transport::child_of_the_tests_that_kill",
+                "transport::a_killed_process_is_detected_by_the_next_packet_to_it",
                 "--nocapture",
             ])
             .env(CHILD, format!("{port} {number}"))
@@ -1027,6 +1023,10 @@ impl Drop for Child {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_killed_process_is_detected_by_the_next_packet_to_it() {
+    // Every `Child` re-executes this test, because a test binary has no other entry point.
+    if let Ok(arguments) = std::env::var(CHILD) {
+        return run_child(&arguments).await;
+    }
     let mut child = Child::new();
     let mut one = node(1);
     one.transport.dial(child.at, SOON).await.expect("connected");

@@ -5,9 +5,9 @@ use std::path::Path;
 
 use serde_json::json;
 
+use crate::support::assert_root;
 use crate::support::cluster::dir;
 use crate::support::daemon::Daemon;
-use crate::support::is_root;
 use crate::support::laptop::assert_has;
 use crate::support::maelctl::{code_and_text, expect};
 
@@ -31,10 +31,9 @@ fn run(node: &Daemon, name: &str, script: &str, more: &serde_json::Value) -> Str
 }
 
 #[test]
+#[ignore = "requires root"]
 fn a_program_reads_nothing_of_its_node_or_of_another_program_and_the_api_refuses_it() {
-    if !is_root() {
-        return;
-    }
+    assert_root();
     let node = node("users");
     expect(0, &node, "cfg put OWN=mine --secret");
     let bank =
@@ -75,10 +74,9 @@ fn a_program_reads_nothing_of_its_node_or_of_another_program_and_the_api_refuses
 }
 
 #[test]
+#[ignore = "requires root"]
 fn a_program_that_writes_in_a_folder_of_root_is_warned_at_the_put_and_its_failure_names_the_file() {
-    if !is_root() {
-        return;
-    }
+    assert_root();
     let node = node("read-only");
     let folder = tempfile::tempdir().expect("a folder");
     std::fs::set_permissions(&folder, std::fs::Permissions::from_mode(0o755)).expect("a mode");
@@ -110,10 +108,9 @@ fn a_program_that_writes_in_a_folder_of_root_is_warned_at_the_put_and_its_failur
 }
 
 #[test]
+#[ignore = "requires root"]
 fn the_user_is_the_named_one_or_the_owner_of_the_folder_and_a_put_names_what_it_cannot_read() {
-    if !is_root() {
-        return;
-    }
+    assert_root();
     let node = node("named-users");
     let folder = tempfile::tempdir().expect("a folder");
     let set_mode = |mode| {
@@ -162,10 +159,9 @@ fn the_user_is_the_named_one_or_the_owner_of_the_folder_and_a_put_names_what_it_
 }
 
 #[test]
+#[ignore = "requires root"]
 fn no_variable_of_a_component_acts_while_its_process_is_still_root() {
-    if !is_root() {
-        return;
-    }
+    assert_root();
     let node = node("preload");
     let folder = tempfile::tempdir().expect("a folder");
     std::fs::set_permissions(&folder, std::fs::Permissions::from_mode(0o700)).expect("a mode");
@@ -184,10 +180,9 @@ fn no_variable_of_a_component_acts_while_its_process_is_still_root() {
 }
 
 #[test]
+#[ignore = "requires root"]
 fn another_user_cannot_send_events_to_a_function() {
-    if !is_root() {
-        return;
-    }
+    assert_root();
     let node = node("function-port");
     let script = "while curl -s --noproxy '*' $AWS_LAMBDA_RUNTIME_API/2018-06-01/runtime/invocation/next; do :; done";
     let function = json!({"kind": "function", "command": ["sh", "-c", script], "min": 1});
@@ -210,10 +205,9 @@ fn another_user_cannot_send_events_to_a_function() {
 }
 
 #[test]
+#[ignore = "requires root"]
 fn a_program_cannot_make_the_node_connect_to_the_admin_api_for_it() {
-    if !is_root() {
-        return;
-    }
+    assert_root();
     let node = node("deputy");
     let api = node.ports.api;
     let server = "exec busybox httpd -f -p 127.0.0.1:$PORT";

@@ -74,10 +74,9 @@ fn check(node: &Daemon, words: &[&str], code: i32, part: &str) {
 }
 
 #[test]
+#[ignore = "requires root and dockerd"]
 fn components_that_share_a_volume_move_together_and_a_failed_move_changes_nothing() {
-    let Some(machines) = Machines::start("move", 2) else {
-        return;
-    };
+    let machines = Machines::start("move", 2);
     let mut cluster = machines.cluster();
     let db =
         json!({"volumes": ["data:/data"], "env": {"BIND": "0.0.0.0", "WITNESS": "/data/lines"}});
@@ -103,7 +102,7 @@ fn components_that_share_a_volume_move_together_and_a_failed_move_changes_nothin
         "has a volume files already",
     );
     machines.engines[to].call("DELETE", "/volumes/files", None);
-    let disk = SmallDisk::mount(&machines.engines[to].volumes(), "8m").expect("as root");
+    let disk = SmallDisk::mount(&machines.engines[to].volumes(), "8m");
     check(&cluster.nodes[to], &move_it, 1, "no space left");
     assert!(!new.exists());
     disk.unmount();
@@ -174,10 +173,9 @@ fn components_that_share_a_volume_move_together_and_a_failed_move_changes_nothin
 }
 
 #[test]
+#[ignore = "requires root and dockerd"]
 fn the_removal_of_a_volume_waits_for_the_last_instance_that_had_it() {
-    let Some(machines) = Machines::start("remove", 1) else {
-        return;
-    };
+    let machines = Machines::start("remove", 1);
     let cluster = machines.cluster();
     let node = &cluster.nodes[0];
     // The program ignores this signal, so it ends only after the grace.

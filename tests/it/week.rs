@@ -15,7 +15,6 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::applications::has_applications;
 use crate::support::cluster::{Cluster, components, dir};
 use crate::support::daemon::{Daemon, Ports, binary, free_port, try_exchange};
 use crate::support::maelctl::code_and_text;
@@ -308,10 +307,8 @@ fn drain_machine(cluster: &Cluster) {
 }
 
 #[test]
+#[ignore = "requires root and the Debian applications"]
 fn whatever_a_team_does_with_its_machines_no_order_is_lost_and_no_work_is_done_twice() {
-    if !has_applications() {
-        return;
-    }
     let database = Database::create();
     let mut cluster = Cluster::start_with("week", 3, &["--drain-timeout", "4s"]);
     deploy(&cluster, &database);

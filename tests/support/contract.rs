@@ -72,20 +72,18 @@ pub trait Bench: Send + Sync + 'static {
 /// [`Bench`], or `None` to skip all tests.
 #[macro_export]
 macro_rules! contract_tests {
-    ($bench:expr; $($(#[$attribute:meta])* $name:ident),* $(,)?) => {
-        $(
-            $(#[$attribute])*
-            #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-            async fn $name() {
-                let bench: Option<_> = $bench;
-                if let Some(bench) = bench {
-                    contract::$name(bench).await;
-                }
-            }
-        )*
+    (@test [$(#[$attribute:meta])*] $bench:expr, $name:ident) => {
+        #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+        $(#[$attribute])*
+        async fn $name() {
+            contract::$name($bench).await;
+        }
     };
-    ($bench:expr) => {
-        $crate::contract_tests!($bench;
+    (@each $attributes:tt $bench:expr; $($name:ident),* $(,)?) => {
+        $($crate::contract_tests!(@test $attributes $bench, $name);)*
+    };
+    ($bench:expr $(, #[$attribute:meta])*) => {
+        $crate::contract_tests!(@each [$(#[$attribute])*] $bench;
             an_instance_starts_and_answers,
             an_instance_gets_its_identity_in_its_environment,
             an_instance_has_a_port_of_its_own,

@@ -1,38 +1,27 @@
 //! Small in-memory file systems, to test full disks. Needs root.
 
-#![allow(
-    dead_code,
-    clippy::print_stderr,
-    reason = "each test uses its part, and says what did not run"
-)]
 #![allow(unreachable_pub, reason = "shared by tests only")]
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
-
-/// With the value 1, a test fails if it cannot mount. `CI=true` has the same effect.
-const MUST: &str = "MAELSTROM_TEST_ROOT";
 
 /// A mounted file system. Dropping it unmounts it.
 pub struct SmallDisk(PathBuf);
 
 impl SmallDisk {
     /// Creates the directory `at` and mounts there. `size` has the format of the mount option.
-    /// Returns `None` if this machine cannot mount; the test then ends.
-    pub fn mount(at: &Path, size: &str) -> Option<Self> {
+    pub fn mount(at: &Path, size: &str) -> Self {
         std::fs::create_dir_all(at).expect("a directory");
         let options = format!("size={size}");
         let mounted = Command::new("mount")
             .args(["-t", "tmpfs", "-o", &options, "tmpfs"])
             .arg(at)
             .status();
-        if mounted.is_ok_and(|status| status.success()) {
-            return Some(Self(at.to_owned()));
-        }
-        let is = |name: &str, value: &str| std::env::var(name).is_ok_and(|set| set == value);
-        assert!(!is(MUST, "1") && !is("CI", "true"), "no small disk");
-        eprintln!("!!!! NOT RUN: this test needs root to mount a small disk");
-        None
+        assert!(
+            mounted.expect("mount runs").success(),
+            "cannot mount a tmpfs, which requires root"
+        );
+        Self(at.to_owned())
     }
 
     /// Unmounts it, and keeps what the directory had before.

@@ -4,12 +4,7 @@
 //! The image is removed with the last test that uses it. Images of killed test runs are removed by
 //! the next run.
 
-#![allow(
-    dead_code,
-    unreachable_pub,
-    clippy::print_stdout,
-    reason = "each test file uses its part"
-)]
+#![allow(dead_code, unreachable_pub, reason = "each test file uses its part")]
 
 use std::io::{self, Read, Write};
 use std::os::unix::net::UnixStream;
@@ -21,9 +16,6 @@ use serde_json::Value;
 
 /// The label on all test images. Its value is the process id of the test run.
 const LABEL: &str = "maelstrom.test.pid";
-
-/// With the value 1, tests fail if Docker is missing.
-const MUST: &str = "MAELSTROM_TEST_DOCKER";
 
 /// Docker's socket.
 pub fn socket() -> PathBuf {
@@ -124,27 +116,20 @@ pub struct TestImage {
 }
 
 impl TestImage {
-    /// The image, shared by all tests of this run. Prints a notice and returns `None` without
-    /// Docker.
-    pub fn get() -> Option<Arc<Self>> {
+    /// The image, shared by all tests of this process. Panics without Docker.
+    pub fn get() -> Arc<Self> {
         static IMAGE: Mutex<Weak<TestImage>> = Mutex::new(Weak::new());
         let mut shared = IMAGE.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(image) = shared.upgrade() {
-            return Some(image);
+            return image;
         }
-        if call("GET", "/_ping", "text/plain", b"").is_err() {
-            assert!(
-                std::env::var(MUST).as_deref() != Ok("1"),
-                "{MUST}=1, and no Docker answers on {:?}",
-                socket()
-            );
-            println!("NOT RUN: docker");
-            return None;
+        if let Err(error) = call("GET", "/_ping", "text/plain", b"") {
+            panic!("no Docker engine at {}: {error}", socket().display());
         }
         sweep();
         let image = Arc::new(Self::build());
         *shared = Arc::downgrade(&image);
-        Some(image)
+        image
     }
 
     fn build() -> Self {

@@ -3,12 +3,6 @@
 //!
 //! Must not know what a test checks.
 
-#![allow(
-    dead_code,
-    clippy::print_stderr,
-    clippy::unwrap_in_result,
-    reason = "each test uses its part, and says what did not run"
-)]
 #![allow(unreachable_pub, reason = "shared by tests only")]
 
 use std::path::PathBuf;
@@ -28,16 +22,9 @@ pub struct Machines {
 }
 
 impl Machines {
-    /// Also moves this thread to the switch, from where it reaches the HTTP ports of all nodes. Returns
-    /// `None` if this machine cannot do that; the test then ends.
-    pub fn start(test: &str, count: u8) -> Option<Self> {
-        let hosts = Hosts::build(count)?;
-        if Command::new("dockerd").arg("--version").output().is_err() {
-            let is_required = std::env::var("MAELSTROM_TEST_DOCKER").as_deref() == Ok("1");
-            assert!(!is_required, "dockerd is not installed");
-            eprintln!("!!!! NOT RUN: this test needs dockerd");
-            return None;
-        }
+    /// Also moves this thread to the switch, from where it reaches the HTTP ports of all nodes.
+    pub fn start(test: &str, count: u8) -> Self {
+        let hosts = Hosts::build(count);
         let mut machines = Self {
             engines: Vec::new(),
             hosts,
@@ -52,7 +39,7 @@ impl Machines {
             machines.engines.push(engine);
         }
         machines.hosts.enter_switch().expect("at the switch");
-        Some(machines)
+        machines
     }
 
     /// Starts a node on each machine.

@@ -18,16 +18,11 @@ pub mod witness;
 
 pub use cluster::{daemon, relay, sample};
 
-/// Whether the tests run as root. If not, the test says so and ends.
-#[expect(clippy::print_stderr, reason = "says what did not run")]
-pub fn is_root() -> bool {
-    let is_root = rustix::process::geteuid().is_root();
-    if !is_root {
-        assert!(
-            std::env::var_os("MAELSTROM_TEST_ROOT").is_none(),
-            "the tests do not run as root"
-        );
-        eprintln!("!!!! NOT RUN: it needs root");
-    }
-    is_root
+/// Fails early, with a clearer message than the permission error that would follow.
+#[track_caller]
+pub fn assert_root() {
+    assert!(
+        rustix::process::geteuid().is_root(),
+        "this test requires root: run `./scripts/test system`"
+    );
 }

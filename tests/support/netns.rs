@@ -1,15 +1,10 @@
 //! Hosts that can be isolated: network namespaces on one bridge, connected by veth pairs, with
 //! iptables rules.
 //!
-//! Needs root, `ip` and `iptables`. Without them a test prints that it did not run, or fails where
-//! they are required. Packets are dropped silently, as with a dead host: there are no "port
-//! unreachable" answers.
+//! Needs root, `ip` and `iptables`. Packets are dropped silently, as with a dead host: there are
+//! no "port unreachable" responses.
 
-#![allow(
-    dead_code,
-    clippy::print_stderr,
-    reason = "each test uses its part, and says what did not run"
-)]
+#![allow(dead_code, reason = "each test uses its part")]
 #![allow(unreachable_pub, reason = "shared by tests only")]
 
 use std::net::{IpAddr, Ipv4Addr};
@@ -17,9 +12,6 @@ use std::process::Command;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use super::cluster::daemon::{Ports, Site};
-
-/// With the value 1, tests fail if namespaces do not work. `CI=true` has the same effect.
-const MUST: &str = "MAELSTROM_TEST_ROOT";
 
 /// The prefix of the namespaces of these tests. The process id of the test run follows.
 const PREFIX: &str = "maelstrom";
@@ -37,24 +29,11 @@ pub struct Hosts {
 }
 
 impl Hosts {
-    /// Returns `None` if this machine cannot create namespaces; the test then ends.
-    pub fn build(count: u8) -> Option<Self> {
+    /// Panics if this machine cannot create network namespaces.
+    pub fn build(count: u8) -> Self {
         remove_leftovers();
-        match Self::try_build(count) {
-            Ok(hosts) => Some(hosts),
-            Err(why) => {
-                let is =
-                    |name: &str, value: &str| std::env::var(name).is_ok_and(|set| set == value);
-                assert!(
-                    !is(MUST, "1") && !is("CI", "true"),
-                    "no hosts in network namespaces: {why}"
-                );
-                eprintln!(
-                    "!!!! NOT RUN: this test needs network namespaces (root, iproute2, iptables): {why}"
-                );
-                None
-            }
-        }
+        Self::try_build(count)
+            .expect("network namespaces, which require root, iproute2 and iptables")
     }
 
     /// Like [`Self::build`], but returns the reason for a failure.

@@ -6,15 +6,14 @@
 #![allow(
     dead_code,
     clippy::disallowed_methods,
-    clippy::print_stderr,
-    reason = "each test uses its part, in real time, and says what did not run"
+    reason = "each test uses its part, in real time"
 )]
 #![allow(unreachable_pub, reason = "shared by tests only")]
 
 use std::collections::BTreeMap;
 use std::io::{BufRead as _, BufReader};
 use std::net::{Ipv4Addr, SocketAddr};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
@@ -23,9 +22,7 @@ use aws_sdk_sqs::config::Credentials;
 use aws_sdk_sqs::types::QueueAttributeName;
 use maelstrom::source::sqs::client::{Clients, Location};
 
-/// The directory of the servers, set by `scripts/test`. If it is set, a test fails when a server is
-/// missing.
-const MUST: &str = "MAELSTROM_TEST_SQS";
+use super::cluster::sample::tools_dir;
 
 /// The region of all queues. Both servers keep queues of different regions apart.
 pub const REGION: &str = "us-east-1";
@@ -76,6 +73,19 @@ pub enum Kind {
     Moto,
 }
 
+impl Kind {
+    pub fn is_installed(self) -> bool {
+        self.program().exists()
+    }
+
+    fn program(self) -> PathBuf {
+        tools_dir().join(match self {
+            Self::Fauxqs => "fauxqs/node",
+            Self::Moto => "moto/bin/python",
+        })
+    }
+}
+
 /// A running server. It keeps its queues in memory.
 pub struct Server {
     child: Child,
@@ -84,36 +94,22 @@ pub struct Server {
 }
 
 impl Server {
-    /// Prints a notice and returns `None` if the server is neither installed nor required.
-    pub fn start(kind: Kind) -> Option<Self> {
+    /// Panics if the server is not installed.
+    pub fn start(kind: Kind) -> Self {
         Self::start_on(kind, Ipv4Addr::LOCALHOST)
     }
 
     /// Starts the server at another address of this machine.
-    pub fn start_on(kind: Kind, host: Ipv4Addr) -> Option<Self> {
-        let home = home();
-        let program = program(kind, &home);
-        if !program.exists() {
-            let missing = format!(
-                "{kind:?} is not in {}: ./scripts/test installs it",
-                home.display()
-            );
-            assert!(
-                std::env::var_os(MUST).is_none(),
-                "{MUST} is set, and {missing}"
-            );
-            eprintln!("!!!! NOT RUN: {missing}");
-            return None;
-        }
-        Some(Self::launch(kind, host, &home, &program))
-    }
-
-    fn launch(kind: Kind, host: Ipv4Addr, home: &Path, program: &Path) -> Self {
-        let mut command = Command::new(program);
+    pub fn start_on(kind: Kind, host: Ipv4Addr) -> Self {
+        assert!(
+            kind.is_installed(),
+            "{kind:?} is not installed: run `./scripts/tools fauxqs moto`"
+        );
+        let mut command = Command::new(kind.program());
         match kind {
             Kind::Fauxqs => command
                 .args(["--no-warnings", "--input-type=module", "--eval", FAUXQS])
-                .current_dir(home.join("fauxqs")),
+                .current_dir(tools_dir().join("fauxqs")),
             Kind::Moto => command.args(["-c", MOTO]),
         };
         command.arg(host.to_string());
@@ -151,27 +147,6 @@ impl Drop for Server {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
-    }
-}
-
-fn home() -> PathBuf {
-    let set = |name: &str| {
-        std::env::var_os(name)
-            .filter(|value| !value.is_empty())
-            .map(PathBuf::from)
-    };
-    let cache = || {
-        set("XDG_CACHE_HOME")
-            .or_else(|| set("HOME").map(|home| home.join(".cache")))
-            .unwrap_or_default()
-    };
-    set(MUST).unwrap_or_else(|| cache().join("maelstrom-tests"))
-}
-
-fn program(kind: Kind, home: &Path) -> PathBuf {
-    match kind {
-        Kind::Fauxqs => home.join("fauxqs/node"),
-        Kind::Moto => home.join("moto/bin/python"),
     }
 }
 

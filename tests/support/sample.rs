@@ -10,6 +10,19 @@ pub fn build_dir() -> PathBuf {
     option_env!("CARGO_TARGET_TMPDIR").map_or_else(std::env::temp_dir, PathBuf::from)
 }
 
+/// The cache in which `scripts/tools` installs third-party programs.
+pub fn tools_dir() -> PathBuf {
+    let var = |name| {
+        std::env::var_os(name)
+            .filter(|value| !value.is_empty())
+            .map(PathBuf::from)
+    };
+    var("MAELSTROM_TOOLS").unwrap_or_else(|| {
+        let cache = var("XDG_CACHE_HOME").or_else(|| Some(var("HOME")?.join(".cache")));
+        cache.unwrap_or_default().join("maelstrom-tools")
+    })
+}
+
 /// The sample component, built once per run. As an example, cargo would build it only when all
 /// targets are requested.
 pub fn testapp() -> PathBuf {

@@ -28,6 +28,7 @@
 //!
 //! Environment:
 //! - `FORWARD=<address>`: forwards connections to that address and does nothing else
+//! - `ECHO`: echoes lines over TCP instead of serving HTTP, and sends `bye` after a half-close
 //! - `START_DELAY_MS`, `EXIT_AT_ONCE=<code>`, `NEVER_LISTEN`
 //! - `FAILS_TO_LOAD=<ms>`: like gunicorn without its application, it listens, accepts nothing, and
 //!   ends after that time
@@ -113,6 +114,16 @@ fn main() {
     if let Some(ms) = env("FAILS_TO_LOAD") {
         std::thread::sleep(Duration::from_millis(ms.parse().unwrap_or(0)));
         exit(3);
+    }
+    if env("ECHO").is_some() {
+        for stream in listener.incoming().flatten() {
+            std::thread::spawn(move || {
+                for line in BufReader::new(&stream).lines() {
+                    (&stream).write_all((line? + "\n").as_bytes())?;
+                }
+                (&stream).write_all(b"bye\n")
+            });
+        }
     }
     if let Some(to) = env("FORWARD") {
         for stream in listener.incoming().flatten() {

@@ -99,12 +99,11 @@ impl Stage {
         if faketime().is_none() {
             missing.push("no libfaketime (Debian: faketime): no clock is shifted".to_owned());
         }
-        stage.queues = Server::start_on(Kind::Fauxqs, stage.ground.shared());
-        if stage.queues.is_none() {
-            missing.push(
-                "no server that speaks SQS (scripts/queue-servers installs it): no queues"
-                    .to_owned(),
-            );
+        if Kind::Fauxqs.is_installed() {
+            stage.queues = Some(Server::start_on(Kind::Fauxqs, stage.ground.shared()));
+        } else {
+            missing
+                .push("no SQS server (`scripts/tools fauxqs` installs it): no queues".to_owned());
         }
         for sentence in &missing {
             clock.say(&format!("!!!! MISSING: {sentence}"));

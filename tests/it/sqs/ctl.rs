@@ -44,254 +44,241 @@ fn put_source(daemon: &Daemon, source: &str, queue: &str, endpoint: &str) -> Str
     said
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn queues_are_listed_with_their_depth_and_that_of_their_dead_letters() {
-    for kind in [Kind::Fauxqs, Kind::Moto] {
-        let Some(server) = Server::start(kind) else {
-            return;
-        };
-        let client = queue::clients(server.address).await.calls;
-        let (jobs, dead) = queue::create_with_dlq(&client, "jobs", 3, 30).await;
-        queue::create(&client, "plain-one", &[]).await;
-        queue::create(&client, "plain-two", &[]).await;
-        queue::send(&client, &jobs, &["a", "b", "c"].map(str::to_owned), |_| {
-            None
-        })
-        .await;
-        queue::send(&client, &dead, &["d".to_owned()], |_| None).await;
-        client
-            .receive_message()
-            .queue_url(&jobs)
+test_both_servers!(queues_are_listed_with_their_depth_and_that_of_their_dead_letters);
+async fn queues_are_listed_with_their_depth_and_that_of_their_dead_letters(kind: Kind) {
+    let server = Server::start(kind);
+    let client = queue::clients(server.address).await.calls;
+    let (jobs, dead) = queue::create_with_dlq(&client, "jobs", 3, 30).await;
+    queue::create(&client, "plain-one", &[]).await;
+    queue::create(&client, "plain-two", &[]).await;
+    queue::send(&client, &jobs, &["a", "b", "c"].map(str::to_owned), |_| {
+        None
+    })
+    .await;
+    queue::send(&client, &dead, &["d".to_owned()], |_| None).await;
+    client
+        .receive_message()
+        .queue_url(&jobs)
+        .send()
+        .await
+        .expect("received");
+
+    let daemon = node_with("jobs", "jobs", &server.endpoint());
+    let url = put_source(&daemon, "by-url", &jobs, &server.endpoint());
+    assert!(!url.contains("warning"), "{url}");
+    let endpoint = server.endpoint();
+    let prefix = [
+        "es",
+        "put",
+        "plain",
+        "--component",
+        "worker",
+        "--sqs",
+        "plain-",
+        "--prefix",
+        "--path",
+        "/",
+    ];
+    let (code, _, said) = maelctl(
+        &daemon,
+        &[&prefix[..], &["--endpoint", &endpoint, "--disabled"]].concat(),
+    );
+    assert!(
+        code == 0 && said.matches("no redrive policy").count() == 2,
+        "{said}"
+    );
+
+    let list = json(maelctl(&daemon, &["queue", "ls", "-o", "json"]));
+    let items = list["items"].as_array().expect("items");
+    let names: Vec<_> = items
+        .iter()
+        .map(|item| (item["name"].as_str(), item["source"].as_str()))
+        .collect();
+    let all = [
+        ("jobs", "by-url"),
+        ("jobs", "jobs"),
+        ("plain-one", "plain"),
+        ("plain-two", "plain"),
+    ];
+    assert_eq!(
+        names,
+        all.map(|(name, source)| (Some(name), Some(source))),
+        "{kind:?}"
+    );
+    for item in &items[..2] {
+        assert_eq!(
+            (&item["messages"], &item["in_flight"]),
+            (&2.into(), &1.into()),
+            "{item}"
+        );
+        assert_eq!(
+            (&item["dlq"], &item["dlq_messages"]),
+            (&"jobs-dead".into(), &1.into()),
+            "{item}"
+        );
+        assert_eq!(item["max_receives"], 3, "{item}");
+    }
+    assert_eq!(
+        (&items[2]["dlq"], &items[2]["messages"]),
+        (&Value::Null, &0.into())
+    );
+    let (_, table, _) = maelctl(&daemon, &["queue", "ls"]);
+    assert!(
+        table.starts_with("QUEUE") && table.contains("jobs-dead"),
+        "{table}"
+    );
+}
+
+test_both_servers!(peek_leaves_messages_in_the_queue_and_warns_that_it_counts_as_a_receive);
+async fn peek_leaves_messages_in_the_queue_and_warns_that_it_counts_as_a_receive(kind: Kind) {
+    let server = Server::start(kind);
+    let client = queue::clients(server.address).await.calls;
+    let (jobs, dead) = queue::create_with_dlq(&client, "jobs", 5, 300).await;
+    let bodies: Vec<String> = (0..25).map(|number| format!("body {number}")).collect();
+    queue::send(&client, &jobs, &bodies, |_| None).await;
+    queue::send(&client, &dead, &["died".to_owned()], |_| None).await;
+    let daemon = node_with("jobs", "jobs", &server.endpoint());
+
+    let outcome = maelctl(
+        &daemon,
+        &["queue", "peek", "jobs", "-n", "20", "-o", "json"],
+    );
+    assert!(
+        outcome.2.contains("received once more") && outcome.2.contains("after 5"),
+        "{}",
+        outcome.2
+    );
+    let shown = json(outcome);
+    let messages = shown["messages"].as_array().expect("messages");
+    let seen: BTreeSet<_> = messages
+        .iter()
+        .filter_map(|message| message["body"].as_str())
+        .collect();
+    assert_eq!((messages.len(), seen.len()), (20, 20), "each once");
+    assert!(
+        messages
+            .iter()
+            .all(|message| message["receives"] == 1 && message["sent_at"].is_string()),
+        "{shown}"
+    );
+    assert_eq!(
+        queue::depth(&client, &jobs).await,
+        (25, 0),
+        "all are visible again"
+    );
+
+    let (code, table, note) = maelctl(&daemon, &["queue", "peek", "jobs", "--dlq"]);
+    assert!(
+        code == 0 && table.contains("died") && note.is_empty(),
+        "{table}{note}"
+    );
+    assert_eq!(queue::depth(&client, &dead).await, (1, 0));
+}
+
+test_both_servers!(dead_letters_go_back_in_order_with_their_attributes_and_none_is_lost);
+async fn dead_letters_go_back_in_order_with_their_attributes_and_none_is_lost(kind: Kind) {
+    let server = Server::start(kind);
+    let client = queue::clients(server.address).await.calls;
+    let (orders, dead) = queue::create_with_dlq(&client, "orders.fifo", 1, 30).await;
+    let text = MessageAttributeValue::builder()
+        .data_type("String")
+        .string_value("eu")
+        .build()
+        .expect("a value");
+    for number in 0..23 {
+        let send = client
+            .send_message()
+            .queue_url(&dead)
+            .message_body(format!("{number:02}"));
+        let send = send
+            .message_group_id(format!("g{}", number % 2))
+            .message_deduplication_id(number.to_string());
+        send.message_attributes("zone", text.clone())
             .send()
             .await
-            .expect("received");
-
-        let daemon = node_with("jobs", "jobs", &server.endpoint());
-        let url = put_source(&daemon, "by-url", &jobs, &server.endpoint());
-        assert!(!url.contains("warning"), "{url}");
-        let endpoint = server.endpoint();
-        let prefix = [
-            "es",
-            "put",
-            "plain",
-            "--component",
-            "worker",
-            "--sqs",
-            "plain-",
-            "--prefix",
-            "--path",
-            "/",
-        ];
-        let (code, _, said) = maelctl(
-            &daemon,
-            &[&prefix[..], &["--endpoint", &endpoint, "--disabled"]].concat(),
-        );
-        assert!(
-            code == 0 && said.matches("no redrive policy").count() == 2,
-            "{said}"
-        );
-
-        let list = json(maelctl(&daemon, &["queue", "ls", "-o", "json"]));
-        let items = list["items"].as_array().expect("items");
-        let names: Vec<_> = items
-            .iter()
-            .map(|item| (item["name"].as_str(), item["source"].as_str()))
-            .collect();
-        let all = [
-            ("jobs", "by-url"),
-            ("jobs", "jobs"),
-            ("plain-one", "plain"),
-            ("plain-two", "plain"),
-        ];
-        assert_eq!(
-            names,
-            all.map(|(name, source)| (Some(name), Some(source))),
-            "{kind:?}"
-        );
-        for item in &items[..2] {
-            assert_eq!(
-                (&item["messages"], &item["in_flight"]),
-                (&2.into(), &1.into()),
-                "{item}"
-            );
-            assert_eq!(
-                (&item["dlq"], &item["dlq_messages"]),
-                (&"jobs-dead".into(), &1.into()),
-                "{item}"
-            );
-            assert_eq!(item["max_receives"], 3, "{item}");
-        }
-        assert_eq!(
-            (&items[2]["dlq"], &items[2]["messages"]),
-            (&Value::Null, &0.into())
-        );
-        let (_, table, _) = maelctl(&daemon, &["queue", "ls"]);
-        assert!(
-            table.starts_with("QUEUE") && table.contains("jobs-dead"),
-            "{table}"
-        );
+            .expect("sent");
     }
-}
+    let daemon = node_with("orders", "orders.fifo", &server.endpoint());
+    let (code, _, refusal) = maelctl(&daemon, &["queue", "redrive", "orders.fifo"]);
+    assert!(
+        code == 2 && refusal.contains("--yes"),
+        "without a terminal nothing is done: {refusal}"
+    );
+    let (code, out, error) = maelctl(
+        &daemon,
+        &["queue", "redrive", "orders.fifo", "--max", "3", "--yes"],
+    );
+    assert!(
+        code == 0 && out.contains("3 messages moved from orders-dead.fifo"),
+        "{kind:?}: {out}{error}"
+    );
+    assert_eq!(queue::depth(&client, &dead).await, (20, 0));
+    let moved = json(maelctl(
+        &daemon,
+        &["queue", "redrive", "orders.fifo", "--yes", "-o", "json"],
+    ));
+    assert_eq!(
+        (&moved["moved"], &moved["started"]),
+        (&20.into(), &false.into()),
+        "{kind:?}: {moved}"
+    );
+    assert_eq!(queue::depth(&client, &dead).await, (0, 0));
 
-#[tokio::test(flavor = "multi_thread")]
-async fn peek_leaves_messages_in_the_queue_and_warns_that_it_counts_as_a_receive() {
-    for kind in [Kind::Fauxqs, Kind::Moto] {
-        let Some(server) = Server::start(kind) else {
-            return;
-        };
-        let client = queue::clients(server.address).await.calls;
-        let (jobs, dead) = queue::create_with_dlq(&client, "jobs", 5, 300).await;
-        let bodies: Vec<String> = (0..25).map(|number| format!("body {number}")).collect();
-        queue::send(&client, &jobs, &bodies, |_| None).await;
-        queue::send(&client, &dead, &["died".to_owned()], |_| None).await;
-        let daemon = node_with("jobs", "jobs", &server.endpoint());
-
-        let outcome = maelctl(
-            &daemon,
-            &["queue", "peek", "jobs", "-n", "20", "-o", "json"],
-        );
-        assert!(
-            outcome.2.contains("received once more") && outcome.2.contains("after 5"),
-            "{}",
-            outcome.2
-        );
-        let shown = json(outcome);
-        let messages = shown["messages"].as_array().expect("messages");
-        let seen: BTreeSet<_> = messages
-            .iter()
-            .filter_map(|message| message["body"].as_str())
-            .collect();
-        assert_eq!((messages.len(), seen.len()), (20, 20), "each once");
-        assert!(
-            messages
-                .iter()
-                .all(|message| message["receives"] == 1 && message["sent_at"].is_string()),
-            "{shown}"
-        );
-        assert_eq!(
-            queue::depth(&client, &jobs).await,
-            (25, 0),
-            "all are visible again"
-        );
-
-        let (code, table, note) = maelctl(&daemon, &["queue", "peek", "jobs", "--dlq"]);
-        assert!(
-            code == 0 && table.contains("died") && note.is_empty(),
-            "{table}{note}"
-        );
-        assert_eq!(queue::depth(&client, &dead).await, (1, 0));
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn dead_letters_go_back_in_order_with_their_attributes_and_none_is_lost() {
-    for kind in [Kind::Fauxqs, Kind::Moto] {
-        let Some(server) = Server::start(kind) else {
-            return;
-        };
-        let client = queue::clients(server.address).await.calls;
-        let (orders, dead) = queue::create_with_dlq(&client, "orders.fifo", 1, 30).await;
-        let text = MessageAttributeValue::builder()
-            .data_type("String")
-            .string_value("eu")
-            .build()
-            .expect("a value");
-        for number in 0..23 {
-            let send = client
-                .send_message()
-                .queue_url(&dead)
-                .message_body(format!("{number:02}"));
-            let send = send
-                .message_group_id(format!("g{}", number % 2))
-                .message_deduplication_id(number.to_string());
-            send.message_attributes("zone", text.clone())
-                .send()
-                .await
-                .expect("sent");
-        }
-        let daemon = node_with("orders", "orders.fifo", &server.endpoint());
-        let (code, _, refusal) = maelctl(&daemon, &["queue", "redrive", "orders.fifo"]);
-        assert!(
-            code == 2 && refusal.contains("--yes"),
-            "without a terminal nothing is done: {refusal}"
-        );
-        let (code, out, error) = maelctl(
-            &daemon,
-            &["queue", "redrive", "orders.fifo", "--max", "3", "--yes"],
-        );
-        assert!(
-            code == 0 && out.contains("3 messages moved from orders-dead.fifo"),
-            "{kind:?}: {out}{error}"
-        );
-        assert_eq!(queue::depth(&client, &dead).await, (20, 0));
-        let moved = json(maelctl(
-            &daemon,
-            &["queue", "redrive", "orders.fifo", "--yes", "-o", "json"],
-        ));
-        assert_eq!(
-            (&moved["moved"], &moved["started"]),
-            (&20.into(), &false.into()),
-            "{kind:?}: {moved}"
-        );
-        assert_eq!(queue::depth(&client, &dead).await, (0, 0));
-
-        let mut seen: Vec<(String, String)> = Vec::new();
-        while seen.len() < 23 {
-            let receive = client
-                .receive_message()
+    let mut seen: Vec<(String, String)> = Vec::new();
+    while seen.len() < 23 {
+        let receive = client
+            .receive_message()
+            .queue_url(&orders)
+            .max_number_of_messages(10);
+        let receive = receive
+            .message_system_attribute_names(Said::All)
+            .message_attribute_names("All");
+        let got = receive
+            .send()
+            .await
+            .expect("received")
+            .messages
+            .unwrap_or_default();
+        assert!(!got.is_empty(), "{kind:?}: after {seen:?}");
+        for message in got {
+            let group = message
+                .attributes()
+                .and_then(|all| all.get(&Said::MessageGroupId))
+                .cloned();
+            let zone = message.message_attributes().and_then(|all| all.get("zone"));
+            assert_eq!(
+                zone.and_then(|zone| zone.string_value()),
+                Some("eu"),
+                "{kind:?}: {message:?}"
+            );
+            seen.push((
+                group.unwrap_or_default(),
+                message.body.clone().unwrap_or_default(),
+            ));
+            let handle = message.receipt_handle.unwrap_or_default();
+            client
+                .delete_message()
                 .queue_url(&orders)
-                .max_number_of_messages(10);
-            let receive = receive
-                .message_system_attribute_names(Said::All)
-                .message_attribute_names("All");
-            let got = receive
+                .receipt_handle(handle)
                 .send()
                 .await
-                .expect("received")
-                .messages
-                .unwrap_or_default();
-            assert!(!got.is_empty(), "{kind:?}: after {seen:?}");
-            for message in got {
-                let group = message
-                    .attributes()
-                    .and_then(|all| all.get(&Said::MessageGroupId))
-                    .cloned();
-                let zone = message.message_attributes().and_then(|all| all.get("zone"));
-                assert_eq!(
-                    zone.and_then(|zone| zone.string_value()),
-                    Some("eu"),
-                    "{kind:?}: {message:?}"
-                );
-                seen.push((
-                    group.unwrap_or_default(),
-                    message.body.clone().unwrap_or_default(),
-                ));
-                let handle = message.receipt_handle.unwrap_or_default();
-                client
-                    .delete_message()
-                    .queue_url(&orders)
-                    .receipt_handle(handle)
-                    .send()
-                    .await
-                    .expect("deleted");
-            }
+                .expect("deleted");
         }
-        for group in ["g0", "g1"] {
-            let bodies: Vec<&String> = seen
-                .iter()
-                .filter(|(of, _)| of == group)
-                .map(|(_, body)| body)
-                .collect();
-            assert!(bodies.is_sorted(), "{kind:?}: {bodies:?}");
-        }
+    }
+    for group in ["g0", "g1"] {
+        let bodies: Vec<&String> = seen
+            .iter()
+            .filter(|(of, _)| of == group)
+            .map(|(_, body)| body)
+            .collect();
+        assert!(bodies.is_sorted(), "{kind:?}: {bodies:?}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires fauxqs"]
 async fn an_interrupted_redrive_can_be_repeated_and_loses_nothing() {
-    let Some(server) = Server::start(Kind::Fauxqs) else {
-        return;
-    };
+    let server = Server::start(Kind::Fauxqs);
     let proxy = Proxy::start(server.address);
     let client = queue::clients(server.address).await.calls;
     let (jobs, dead) = queue::create_with_dlq(&client, "jobs", 3, 30).await;
@@ -320,10 +307,9 @@ async fn an_interrupted_redrive_can_be_repeated_and_loses_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires fauxqs"]
 async fn redrive_lets_the_service_move_the_messages_unless_a_maximum_is_given() {
-    let Some(server) = Server::start(Kind::Fauxqs) else {
-        return;
-    };
+    let server = Server::start(Kind::Fauxqs);
     let proxy = Proxy::start(server.address);
     let client = queue::clients(server.address).await.calls;
     let (_, dead) = queue::create_with_dlq(&client, "jobs", 3, 30).await;
@@ -378,48 +364,43 @@ async fn redrive_lets_the_service_move_the_messages_unless_a_maximum_is_given() 
     );
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_purge_needs_a_confirmation_and_empties_only_the_named_queue() {
-    for kind in [Kind::Fauxqs, Kind::Moto] {
-        let Some(server) = Server::start(kind) else {
-            return;
-        };
-        let client = queue::clients(server.address).await.calls;
-        let (jobs, dead) = queue::create_with_dlq(&client, "jobs", 3, 30).await;
-        for url in [&jobs, &dead] {
-            queue::send(&client, url, &["a".to_owned(), "b".to_owned()], |_| None).await;
-        }
-        let daemon = node_with("jobs", "jobs", &server.endpoint());
-        let (code, _, error) = maelctl(&daemon, &["queue", "purge", "jobs"]);
-        assert!(code == 2 && error.contains("--yes"), "{error}");
-        assert_eq!(queue::depth(&client, &jobs).await.0, 2);
-        let (code, out, error) = maelctl(&daemon, &["queue", "purge", "jobs", "--dlq", "--yes"]);
-        assert!(
-            code == 0 && out.contains("queue jobs-dead purged (about 2 messages)"),
-            "{out}{error}"
-        );
-        assert_eq!(
-            (
-                queue::depth(&client, &jobs).await.0,
-                queue::depth(&client, &dead).await.0
-            ),
-            (2, 0)
-        );
-        assert_eq!(maelctl(&daemon, &["queue", "purge", "jobs", "--yes"]).0, 0);
-        assert_eq!(queue::depth(&client, &jobs).await.0, 0);
-        let (code, _, error) = maelctl(&daemon, &["queue", "purge", "job", "--yes"]);
-        assert!(
-            code == 5 && error.contains("did you mean jobs?"),
-            "only queues that a source reads: {error}"
-        );
+test_both_servers!(a_purge_needs_a_confirmation_and_empties_only_the_named_queue);
+async fn a_purge_needs_a_confirmation_and_empties_only_the_named_queue(kind: Kind) {
+    let server = Server::start(kind);
+    let client = queue::clients(server.address).await.calls;
+    let (jobs, dead) = queue::create_with_dlq(&client, "jobs", 3, 30).await;
+    for url in [&jobs, &dead] {
+        queue::send(&client, url, &["a".to_owned(), "b".to_owned()], |_| None).await;
     }
+    let daemon = node_with("jobs", "jobs", &server.endpoint());
+    let (code, _, error) = maelctl(&daemon, &["queue", "purge", "jobs"]);
+    assert!(code == 2 && error.contains("--yes"), "{error}");
+    assert_eq!(queue::depth(&client, &jobs).await.0, 2);
+    let (code, out, error) = maelctl(&daemon, &["queue", "purge", "jobs", "--dlq", "--yes"]);
+    assert!(
+        code == 0 && out.contains("queue jobs-dead purged (about 2 messages)"),
+        "{out}{error}"
+    );
+    assert_eq!(
+        (
+            queue::depth(&client, &jobs).await.0,
+            queue::depth(&client, &dead).await.0
+        ),
+        (2, 0)
+    );
+    assert_eq!(maelctl(&daemon, &["queue", "purge", "jobs", "--yes"]).0, 0);
+    assert_eq!(queue::depth(&client, &jobs).await.0, 0);
+    let (code, _, error) = maelctl(&daemon, &["queue", "purge", "job", "--yes"]);
+    assert!(
+        code == 5 && error.contains("did you mean jobs?"),
+        "only queues that a source reads: {error}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires fauxqs"]
 async fn a_put_warns_about_problems_of_its_queue_and_is_never_refused() {
-    let Some(server) = Server::start(Kind::Fauxqs) else {
-        return;
-    };
+    let server = Server::start(Kind::Fauxqs);
     let client = queue::clients(server.address).await.calls;
     queue::create_with_dlq(&client, "once", 1, 30).await;
     queue::create_with_dlq(&client, "good.fifo", 5, 30).await;
@@ -458,10 +439,9 @@ async fn a_put_warns_about_problems_of_its_queue_and_is_never_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires fauxqs"]
 async fn an_error_of_the_service_is_shown_with_what_to_do_about_it() {
-    let Some(server) = Server::start(Kind::Fauxqs) else {
-        return;
-    };
+    let server = Server::start(Kind::Fauxqs);
     let proxy = Proxy::start(server.address);
     let client = queue::clients(server.address).await.calls;
     queue::create(&client, "jobs", &[]).await;
@@ -498,10 +478,9 @@ async fn an_error_of_the_service_is_shown_with_what_to_do_about_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires fauxqs"]
 async fn a_node_without_credentials_or_region_says_what_is_missing() {
-    let Some(server) = Server::start(Kind::Fauxqs) else {
-        return;
-    };
+    let server = Server::start(Kind::Fauxqs);
     let endpoint = server.endpoint();
     for (lacks, more, words) in [
         (

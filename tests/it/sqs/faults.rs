@@ -28,21 +28,21 @@ struct Stage {
 }
 
 impl Stage {
-    async fn new() -> Option<Self> {
-        let server = Server::start(Kind::Fauxqs)?;
+    async fn new() -> Self {
+        let server = Server::start(Kind::Fauxqs);
         let client = queue::clients(server.address).await.calls;
         let proxy = Proxy::start(server.address);
         let node = Daemon::start("process");
         let worker = json!({"command": [testapp()], "concurrency": 50});
         node.put("components", "worker", &worker.to_string());
         let log = node.dir.join("handled.log");
-        Some(Self {
+        Self {
             node,
             log,
             client,
             proxy,
             _server: server,
-        })
+        }
     }
 
     fn read(&self, queue: &str) {
@@ -133,10 +133,9 @@ fn texts(count: u32) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires fauxqs"]
 async fn messages_of_an_answer_that_broke_off_are_received_again_and_handled_once() {
-    let Some(stage) = Stage::new().await else {
-        return;
-    };
+    let stage = Stage::new().await;
     let (jobs, dead) = queue::create_with_dlq(&stage.client, "jobs", 5, 30).await;
     let bodies = texts(40);
     stage.send(&jobs, &bodies).await;
@@ -180,11 +179,10 @@ async fn messages_of_an_answer_that_broke_off_are_received_again_and_handled_onc
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires fauxqs"]
 async fn a_fifo_receive_whose_answer_was_lost_is_repeated_with_the_same_attempt_id_and_order_is_kept()
  {
-    let Some(stage) = Stage::new().await else {
-        return;
-    };
+    let stage = Stage::new().await;
     let (line, _) = queue::create_with_dlq(&stage.client, "line.fifo", 9, 30).await;
     let bodies: Vec<String> = (0..30)
         .map(|number| format!("g{}-{number:03}", number % 3))
@@ -227,19 +225,19 @@ async fn a_fifo_receive_whose_answer_was_lost_is_repeated_with_the_same_attempt_
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires fauxqs"]
 async fn while_deletes_are_unavailable_messages_stay_invisible_and_are_not_handled_again() {
     without_deletes(Fault::Unavailable).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires fauxqs"]
 async fn while_deletes_are_throttled_messages_stay_invisible_and_are_not_handled_again() {
     without_deletes(Fault::Throttled).await;
 }
 
 async fn without_deletes(fault: Fault) {
-    let Some(stage) = Stage::new().await else {
-        return;
-    };
+    let stage = Stage::new().await;
     let (jobs, dead) = queue::create_with_dlq(&stage.client, "jobs", 5, 30).await;
     stage
         .proxy
@@ -281,25 +279,26 @@ async fn without_deletes(fault: Fault) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires fauxqs"]
 async fn an_unavailable_service_gets_few_calls_and_no_message_is_lost() {
     storm(Fault::Unavailable).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires fauxqs"]
 async fn a_service_that_throttles_gets_few_calls_and_no_message_is_lost() {
     storm(Fault::Throttled).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires fauxqs"]
 async fn expired_credentials_cause_few_calls_and_the_problem_says_what_to_do() {
     storm(Fault::Expired).await;
 }
 
 /// Tests a source while every receive fails for some time.
 async fn storm(fault: Fault) {
-    let Some(stage) = Stage::new().await else {
-        return;
-    };
+    let stage = Stage::new().await;
     let (jobs, dead) = queue::create_with_dlq(&stage.client, "jobs", 5, 30).await;
     stage.send(&jobs, &texts(50)).await;
     stage.proxy.set(fault, &["ReceiveMessage"], 1000);
@@ -342,10 +341,9 @@ async fn storm(fault: Fault) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires fauxqs"]
 async fn slow_answers_cause_no_repeated_work() {
-    let Some(stage) = Stage::new().await else {
-        return;
-    };
+    let stage = Stage::new().await;
     let (jobs, dead) = queue::create_with_dlq(&stage.client, "jobs", 5, 30).await;
     stage.send(&jobs, &texts(30)).await;
     // Less than the deadline of a call, and a third of the visibility timeout.

@@ -36,9 +36,7 @@ async fn receive(client: &aws_sdk_sqs::Client, url: &str, wait: i32) -> Vec<Mess
 }
 
 async fn check(kind: Kind) {
-    let Some(server) = Server::start(kind) else {
-        return;
-    };
+    let server = Server::start(kind);
     let clients = queue::clients(server.address).await;
     let client = &clients.calls;
 
@@ -141,41 +139,39 @@ async fn got_handle(
 }
 
 #[tokio::test]
+#[ignore = "requires fauxqs"]
 async fn fauxqs_takes_messages_groups_and_redrive_policies_from_our_client() {
     check(Kind::Fauxqs).await;
 }
 
 #[tokio::test]
+#[ignore = "requires moto"]
 async fn moto_takes_messages_groups_and_redrive_policies_from_our_client() {
     check(Kind::Moto).await;
 }
 
-#[tokio::test]
-async fn a_long_poll_ends_with_the_message_it_waited_for() {
-    for kind in [Kind::Fauxqs, Kind::Moto] {
-        let Some(server) = Server::start(kind) else {
-            return;
-        };
-        let proxy = Proxy::start(server.address);
-        let clients = queue::clients(proxy.address).await;
-        let url = queue::create(&clients.calls, "late", &[]).await;
-        let (polls, place) = (clients.polls.clone(), url.clone());
-        let waiting = tokio::spawn(async move { receive(&polls, &place, 20).await });
-        // Wait until the poll has reached the server before there is anything to receive.
-        let end = Instant::now() + Duration::from_secs(30);
-        while proxy.count("ReceiveMessage").calls == 0 {
-            assert!(Instant::now() < end, "no poll");
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-        queue::send(&clients.calls, &url, &["now".to_owned()], |_| None).await;
-        let got = waiting.await.expect("no panic");
-        assert_eq!(
-            got.iter().filter_map(Message::body).collect::<Vec<_>>(),
-            ["now"],
-            "{kind:?}"
-        );
-        assert_eq!(proxy.count("ReceiveMessage").calls, 1, "{kind:?}");
+test_both_servers!(a_long_poll_ends_with_the_message_it_waited_for);
+async fn a_long_poll_ends_with_the_message_it_waited_for(kind: Kind) {
+    let server = Server::start(kind);
+    let proxy = Proxy::start(server.address);
+    let clients = queue::clients(proxy.address).await;
+    let url = queue::create(&clients.calls, "late", &[]).await;
+    let (polls, place) = (clients.polls.clone(), url.clone());
+    let waiting = tokio::spawn(async move { receive(&polls, &place, 20).await });
+    // Wait until the poll has reached the server before there is anything to receive.
+    let end = Instant::now() + Duration::from_secs(30);
+    while proxy.count("ReceiveMessage").calls == 0 {
+        assert!(Instant::now() < end, "no poll");
+        tokio::time::sleep(Duration::from_millis(5)).await;
     }
+    queue::send(&clients.calls, &url, &["now".to_owned()], |_| None).await;
+    let got = waiting.await.expect("no panic");
+    assert_eq!(
+        got.iter().filter_map(Message::body).collect::<Vec<_>>(),
+        ["now"],
+        "{kind:?}"
+    );
+    assert_eq!(proxy.count("ReceiveMessage").calls, 1, "{kind:?}");
 }
 
 /// Answers every call with the same JSON and counts the calls.
