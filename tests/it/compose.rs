@@ -3,7 +3,6 @@
 
 use std::path::Path;
 use std::process::Command;
-use std::sync::Once;
 
 use crate::support::cluster::Cluster;
 use crate::support::daemon::Daemon;
@@ -12,7 +11,6 @@ use crate::support::machines::Machines;
 
 /// A laptop with the sample projects and their images.
 fn laptop() -> Laptop {
-    static BUILT: Once = Once::new();
     let laptop = Laptop::new();
     let samples = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/projects/.");
     let run = |script: &str| {
@@ -25,10 +23,10 @@ fn laptop() -> Laptop {
         assert_eq!(code, 0, "{script}: {text}");
     };
     run("cp -r \"$0\" .");
-    BUILT.call_once(|| {
-        run("cd image; cp \"$(command -v busybox)\" busybox; cc -O2 -static -w -o tcp tcp.c; cp tcp proxy
-             for target in db cache web; do docker build -q --target $target -t sample-$target:1 .; done");
-    });
+    // One build at a time, so that later ones hit the build cache and the tags do not move.
+    let _lock = crate::support::sample::lock(&samples);
+    run("cd image; cp \"$(command -v busybox)\" busybox; cc -O2 -static -w -o tcp tcp.c; cp tcp proxy
+         for target in db cache web; do docker build -q --target $target -t sample-$target:1 .; done");
     laptop
 }
 

@@ -3,7 +3,6 @@
 use std::num::NonZeroU16;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 
 use maelstrom::failure::Phase;
 use maelstrom::id::InstanceId;
@@ -91,7 +90,6 @@ impl Bench for ProcessBench {
 
 /// The error with which a component fails to start.
 async fn refusal(workload: Workload, port: Option<NonZeroU16>) -> String {
-    static NEXT: AtomicU64 = AtomicU64::new(7_000);
     let dir = tempfile::tempdir().expect("a directory");
     let logs = Arc::new(LogBook::open(dir.path()).expect("a log book"));
     let (events, _receiver) = mpsc::channel(8);
@@ -101,7 +99,7 @@ async fn refusal(workload: Workload, port: Option<NonZeroU16>) -> String {
     let component = Arc::new(component("api", workload, port));
     let spec = InstanceSpec {
         // What remains is found by this id, and other tests run at the same time.
-        id: InstanceId::new(&component.name, NEXT.fetch_add(1, Ordering::Relaxed)),
+        id: InstanceId::new(&component.name, contract::unique()),
         component,
         version: "1".into(),
         cfg: Vec::new(),

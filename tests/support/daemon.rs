@@ -11,15 +11,17 @@
 )]
 #![allow(unreachable_pub, reason = "shared by tests only")]
 
-use std::collections::BTreeSet;
-use std::hash::{BuildHasher as _, RandomState};
 use std::io::{Read as _, Write as _};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
+
+#[path = "ports.rs"]
+mod ports;
+
+pub use ports::free_port;
 
 /// The longest wait for anything in these tests.
 pub const PATIENCE: Duration = Duration::from_secs(180);
@@ -33,34 +35,6 @@ pub const CLOUD: [(&str, &str); 4] = [
     ("AWS_EC2_METADATA_DISABLED", "true"),
 ];
 
-/// The ports that were handed out. Tests of one process run in parallel.
-static GIVEN: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
-
-/// Below the ephemeral ports that the system gives to clients and instances, so a port that is free
-/// now is still free when its daemon starts or restarts.
-const PORTS: std::ops::Range<u64> = 10_000..32_000;
-
-fn fresh(is_free: impl Fn(SocketAddr) -> bool) -> u16 {
-    loop {
-        // Random, because several test processes may run on one machine.
-        let random = RandomState::new().hash_one(()) % (PORTS.end - PORTS.start);
-        let port = u16::try_from(PORTS.start + random).expect("a port");
-        let given = || {
-            GIVEN
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .insert(port)
-        };
-        if is_free((Ipv4Addr::LOCALHOST, port).into()) && given() {
-            return port;
-        }
-    }
-}
-
-pub fn free_port() -> u16 {
-    fresh(|address| TcpListener::bind(address).is_ok())
-}
-
 /// The ports of a daemon.
 #[derive(Debug, Clone, Copy)]
 pub struct Ports {
@@ -72,11 +46,10 @@ pub struct Ports {
 
 impl Ports {
     pub fn free() -> Self {
-        let peer = fresh(|address| UdpSocket::bind(address).is_ok());
         Self {
             http: free_port(),
             api: free_port(),
-            peer,
+            peer: free_port(),
         }
     }
 }

@@ -178,15 +178,6 @@ impl Drop for Engine {
     }
 }
 
-/// The files of the sample component, as a tarball for [`Engine::import`].
-pub fn sample() -> anyhow::Result<Vec<u8>> {
-    let files = image::stage();
-    let mut tar = Command::new("tar");
-    let tar = tar.arg("-C").arg(&files).args(["-cf", "-", "."]).output()?;
-    std::fs::remove_dir_all(files)?;
-    Ok(tar.stdout)
-}
-
 /// Waits until `done`. Returns false after [`PATIENCE`].
 fn until(mut done: impl FnMut() -> bool) -> bool {
     let start = Instant::now();

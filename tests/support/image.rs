@@ -9,10 +9,11 @@
 use std::io::{self, Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use serde_json::Value;
+
+use super::sample;
 
 /// The label on all test images. Its value is the process id of the test run.
 const LABEL: &str = "maelstrom.test.pid";
@@ -133,14 +134,7 @@ impl TestImage {
     }
 
     fn build() -> Self {
-        let root = stage();
-        let tar = Command::new("tar")
-            .arg("-C")
-            .arg(&root)
-            .args(["-cf", "-", "."])
-            .output()
-            .expect("tar runs");
-        assert!(tar.status.success(), "tar failed");
+        let tar = tarball().expect("the files of the image");
         let pid = std::process::id();
         let name = format!("maelstrom-test:{pid}-{}", super::contract::unique());
         let (repository, tag) = name.split_once(':').expect("a tag");
@@ -149,7 +143,7 @@ impl TestImage {
         let path =
             format!("/images/create?fromSrc=-&repo={repository}&tag={tag}&changes={changes}");
         let (status, answer) =
-            call("POST", &path, "application/x-tar", &tar.stdout).expect("Docker answers");
+            call("POST", &path, "application/x-tar", &tar).expect("Docker answers");
         assert!(
             status == 200,
             "{status} {}",
@@ -219,49 +213,19 @@ fn sweep() {
     }
 }
 
-/// Creates the root directory of the image: a static build of the sample component, and a static
-/// shell if the machine has one.
-pub fn stage() -> PathBuf {
-    let base = option_env!("CARGO_TARGET_TMPDIR").map_or_else(std::env::temp_dir, PathBuf::from);
-    // Tests of one process run in parallel.
-    let thread = std::thread::current().id();
-    let root = base.join(format!("image-{}-{thread:?}", std::process::id()));
-    let _ = std::fs::remove_dir_all(&root);
-    std::fs::create_dir_all(root.join("bin")).expect("a directory");
-    std::fs::create_dir_all(root.join("tmp")).expect("a directory");
-    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/support/testapp.rs");
-    let built = base.join("testapp-static");
-    let newer = |one: &Path, other: &Path| {
-        let time = |path: &Path| path.metadata().and_then(|meta| meta.modified()).ok();
-        time(one) > time(other)
-    };
-    if !newer(&built, &source) {
-        // Build under another name first: another test run may build at the same moment.
-        let fresh = root.join("fresh");
-        let rustc = std::env::var_os("RUSTC").unwrap_or_else(|| "rustc".into());
-        let status = Command::new(rustc)
-            .args([
-                "--edition",
-                "2024",
-                "-O",
-                "-C",
-                "target-feature=+crt-static",
-                "-C",
-                "strip=symbols",
-                "-o",
-            ])
-            .arg(&fresh)
-            .arg(&source)
-            .status();
-        assert!(
-            status.expect("rustc runs").success(),
-            "the sample component does not build"
-        );
-        std::fs::rename(&fresh, &built).expect("in place");
+/// The root file system of the image: the sample component and a static shell.
+pub fn tarball() -> io::Result<Vec<u8>> {
+    let mut tar = tar::Builder::new(Vec::new());
+    tar.mode(tar::HeaderMode::Deterministic);
+    tar.sparse(false);
+    for (source, name) in [
+        (Path::new("/"), "bin"),
+        (Path::new("/"), "tmp"),
+        (Path::new("/bin/busybox"), "bin/sh"),
+        (&sample::static_testapp(), "testapp"),
+    ] {
+        let added = tar.append_path_with_name(source, name);
+        added.map_err(|error| io::Error::other(format!("{}: {error}", source.display())))?;
     }
-    std::fs::copy(&built, root.join("testapp")).expect("copied");
-    if Path::new("/bin/busybox").exists() {
-        std::fs::copy("/bin/busybox", root.join("bin/sh")).expect("copied");
-    }
-    root
+    tar.into_inner()
 }

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use super::cluster::{self, Cluster};
-use super::engine::{self, Engine};
+use super::engine::Engine;
 use super::netns::Hosts;
 
 /// Declare it before its cluster, so that the nodes end before their engines.
@@ -31,7 +31,7 @@ impl Machines {
             test: test.to_owned(),
             dir: cluster::dir(&format!("{test}-engines")),
         };
-        let image = engine::sample().expect("the files of the image");
+        let image = super::image::tarball().expect("the files of the image");
         for (index, site) in machines.hosts.sites().into_iter().enumerate() {
             let (dir, netns) = (machines.dir.join(index.to_string()), site.netns);
             let engine = Engine::start(dir, netns.expect("a namespace")).expect("an engine");

@@ -1,13 +1,27 @@
-//! Builds the sample component of the tests. Must not know what runs it.
+//! Builds the sample programs of the tests, and locates third-party tools.
 
 #![allow(unreachable_pub, reason = "shared by tests only")]
 
-use std::path::PathBuf;
-use std::sync::LazyLock;
+use std::fs::File;
+use std::path::{Path, PathBuf};
+use std::process::Command;
 
-/// The directory for what tests build. Cargo sets the variable for tests and benchmarks only.
+/// Cargo's scratch directory, `target/tmp`.
 pub fn build_dir() -> PathBuf {
-    option_env!("CARGO_TARGET_TMPDIR").map_or_else(std::env::temp_dir, PathBuf::from)
+    // Cargo sets the variable for tests and benchmarks, but not for examples.
+    let dir = option_env!("CARGO_TARGET_TMPDIR").map_or_else(
+        || {
+            let example = std::env::current_exe().expect("own path");
+            example
+                .ancestors()
+                .nth(3)
+                .expect("the target directory")
+                .join("tmp")
+        },
+        PathBuf::from,
+    );
+    std::fs::create_dir_all(&dir).expect("a scratch directory");
+    dir
 }
 
 /// The cache in which `scripts/tools` installs third-party programs.
@@ -23,23 +37,51 @@ pub fn tools_dir() -> PathBuf {
     })
 }
 
-/// The sample component, built once per run. As an example, cargo would build it only when all
-/// targets are requested.
+/// The sample component.
 pub fn testapp() -> PathBuf {
-    static BUILT: LazyLock<PathBuf> = LazyLock::new(|| {
-        let path = build_dir().join(format!("testapp-{}", std::process::id()));
-        let rustc = std::env::var_os("RUSTC").unwrap_or_else(|| "rustc".into());
-        let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/support/testapp.rs");
-        let mut built = std::process::Command::new(rustc);
-        built
-            .args(["--edition", "2024", "-O", "-o"])
-            .arg(&path)
-            .arg(source);
+    compile("testapp.rs", "testapp", &["-O"])
+}
+
+/// The sample component, statically linked for images without a libc.
+pub fn static_testapp() -> PathBuf {
+    let flags = ["-O", "-Ctarget-feature=+crt-static", "-Cstrip=symbols"];
+    compile("testapp.rs", "testapp-static", &flags)
+}
+
+/// The sample Lambda function.
+pub fn testfunction() -> PathBuf {
+    compile("testfunction.rs", "testfunction", &[])
+}
+
+/// Locks an existing file until the result is dropped. Unlike a mutex, this also works under
+/// nextest, where each test is a process.
+pub fn lock(path: &Path) -> File {
+    let file = File::open(path).expect("a file to lock");
+    file.lock().expect("a file lock");
+    file
+}
+
+/// Compiles a file of this directory unless the binary is up to date. Cargo builds examples only
+/// when all targets are requested.
+fn compile(source: &str, name: &str, flags: &[&str]) -> PathBuf {
+    let source = Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("tests/support")
+        .join(source);
+    let binary = build_dir().join(name);
+    let modified = |path: &Path| path.metadata().and_then(|meta| meta.modified()).ok();
+    let _lock = lock(&source);
+    if modified(&binary) <= modified(&source) {
+        let partial = binary.with_extension("partial");
+        let status = Command::new(std::env::var_os("RUSTC").unwrap_or_else(|| "rustc".into()))
+            .args(["--edition", "2024", "-o"])
+            .args([&partial, &source])
+            .args(flags)
+            .status();
         assert!(
-            built.status().expect("rustc runs").success(),
-            "the sample component does not build"
+            status.expect("rustc runs").success(),
+            "cannot compile {name}"
         );
-        path
-    });
-    BUILT.clone()
+        std::fs::rename(partial, &binary).expect("renamed");
+    }
+    binary
 }

@@ -14,12 +14,12 @@ use serde_json::Value;
 use super::Options;
 use super::clock::{self, Clock};
 use super::cluster::daemon;
-use super::cluster::sample::testapp;
 use super::ground::Ground;
 use super::history::{Answer, Fault, History, Write};
 use super::nodes::{ANSWER, Node, send};
 use super::queue::{Kind, Server};
-use super::support::engine::{self, Engine};
+use super::support::engine::Engine;
+use super::support::image;
 use super::work::{self, Ledger};
 
 /// The prefix of the directory of every run. The process id follows.
@@ -127,7 +127,7 @@ impl Stage {
         let count = self.engines.len();
         let first = if count < 4 { count - 1 } else { count - 2 };
         let mut start = || {
-            let tar = engine::sample()?;
+            let tar = image::tarball()?;
             for index in first..count {
                 let netns = self.ground.sites[index]
                     .netns
@@ -351,7 +351,6 @@ impl Drop for Stage {
             .for_each(|pid| send(pid, "KILL"));
         self.engines.clear();
         sweep(&self.root);
-        let _ = std::fs::remove_file(testapp());
     }
 }
 

@@ -12,25 +12,10 @@ use serde_json::{Value as Json, json};
 
 use super::{Reply, Supervisor, until};
 
-/// The sample function, built once per run.
+/// The path of the sample function.
 pub(crate) fn sample() -> &'static str {
-    static BUILT: LazyLock<String> = LazyLock::new(|| {
-        let folder =
-            option_env!("CARGO_TARGET_TMPDIR").map_or_else(std::env::temp_dir, PathBuf::from);
-        let path = folder.join(format!("testfunction-{}", std::process::id()));
-        let rustc = std::env::var_os("RUSTC").unwrap_or_else(|| "rustc".into());
-        let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/support/testfunction.rs");
-        let built = Command::new(rustc)
-            .args(["--edition", "2024", "-o"])
-            .args([&path, Path::new(source)])
-            .status();
-        assert!(
-            built.expect("rustc runs").success(),
-            "the function does not build"
-        );
-        path.to_string_lossy().into_owned()
-    });
-    &BUILT
+    static PATH: LazyLock<PathBuf> = LazyLock::new(crate::support::sample::testfunction);
+    PATH.to_str().expect("a UTF-8 path")
 }
 
 fn function(settings: Json) -> Supervisor {
