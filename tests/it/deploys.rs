@@ -1,12 +1,12 @@
 //! Deploys that run a job first, and what Ctrl-C does to a job that somebody waits for.
 
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Stdio};
 
 use serde_json::json;
 
 use crate::support::cluster::Cluster;
-use crate::support::daemon::Daemon;
+use crate::support::daemon::{Daemon, kill};
 use crate::support::maelctl::{address, command};
 use crate::support::sample::testapp;
 use crate::support::successor::Successor;
@@ -31,9 +31,7 @@ fn end(child: Child) -> (i32, String) {
 }
 
 fn interrupt(child: &Child) {
-    let id = child.id().to_string();
-    let sent = Command::new("kill").args(["-INT", &id]).status();
-    assert!(sent.expect("kill runs").success());
+    kill(child.id(), "INT").expect("signalled");
 }
 
 /// A job that says when it begins and how it ends. It ends when there is a file `go`, or after Ctrl-C.

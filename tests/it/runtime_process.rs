@@ -12,6 +12,7 @@ use maelstrom::runtime::{BoxFuture, InstanceSpec, LogBook, Owner, Runtime, Runti
 use tokio::sync::mpsc;
 
 use crate::support::contract::{self, Bench, component, eventually, new_owner, quiet};
+use crate::support::daemon::kill;
 use crate::support::sample::testapp;
 
 crate::contract_tests!(ProcessBench);
@@ -71,11 +72,7 @@ impl Bench for ProcessBench {
     }
 
     fn kill<'a>(&'a self, started: &'a Started) -> BoxFuture<'a, ()> {
-        let status = std::process::Command::new("kill")
-            .args(["-KILL", &started.handle])
-            .status()
-            .expect("kill");
-        assert!(status.success());
+        kill(&started.handle, "KILL").expect("signalled");
         // Its port is closed a moment before it has ended.
         let stat = format!("/proc/{}/stat", started.handle);
         let is_running = move || {

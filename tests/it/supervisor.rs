@@ -14,6 +14,8 @@ use std::time::Duration;
 
 use serde_json::{Value as Json, json};
 
+use crate::support::daemon::kill;
+
 /// A supervisor that ends with the test.
 struct Supervisor {
     child: Child,
@@ -85,9 +87,7 @@ impl Supervisor {
     }
 
     fn signal(&self, name: &str) {
-        let id = self.child.id().to_string();
-        let sent = Command::new("kill").args(["-s", name, &id]).status();
-        assert!(sent.expect("kill").success());
+        kill(self.child.id(), name).expect("signalled");
     }
 
     /// Its exit code, and the one in the file.

@@ -2,13 +2,13 @@
 //! daemons, and `maelctl` as a user runs it.
 
 use std::io::{BufRead as _, BufReader};
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Stdio};
 use std::sync::mpsc;
 
 use serde_json::{Value, json};
 
 use crate::support::cluster::Cluster;
-use crate::support::daemon::{Daemon, PATIENCE};
+use crate::support::daemon::{Daemon, PATIENCE, kill};
 use crate::support::maelctl::{address, command, maelctl};
 
 /// A running `maelctl` and its output lines.
@@ -135,11 +135,7 @@ fn every_node_shows_the_events_of_all_nodes_even_of_one_that_is_dead() {
         &["events", "-f", "--component", "api"],
     );
     follow.until("created");
-    let killed = Command::new("kill")
-        .args(["-9", handle])
-        .status()
-        .expect("kill runs");
-    assert!(killed.success());
+    kill(handle, "KILL").expect("signalled");
     let line = follow.until("crashed");
     assert!(
         line.contains(&format!("n{place}")) && line.contains("api-"),

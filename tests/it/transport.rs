@@ -26,7 +26,7 @@ use maelstrom::transport::{
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::mpsc::Receiver;
 
-use crate::support::daemon::Ports;
+use crate::support::daemon::{Ports, kill};
 use crate::support::relay::Relay;
 
 /// Long enough for a busy machine. Only a failing test waits this long.
@@ -1002,10 +1002,7 @@ impl Child {
     }
 
     fn signal(&self, name: &str) {
-        let sent = std::process::Command::new("kill")
-            .args([&format!("-{name}"), &self.process.id().to_string()])
-            .status();
-        assert!(sent.expect("kill runs").success());
+        kill(self.process.id(), name).expect("signalled");
     }
 
     fn kill(&mut self) {

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use serde_json::json;
 
-use crate::support::daemon::Daemon;
+use crate::support::daemon::{Daemon, kill};
 use crate::support::maelctl::code_and_text as maelctl;
 
 /// A program that notes when it begins, and works until it is told to end.
@@ -25,9 +25,7 @@ fn a_worker_always_runs_and_gets_no_events() {
     daemon.until("it is ready", || daemon.states() == ["ready"]);
     let process = daemon.instances()[0]["handle"].clone();
     let process = process.as_str().expect("its id");
-    let mut kill = std::process::Command::new("kill");
-    let killed = kill.args(["-9", process]).status();
-    assert!(killed.expect("kill").success());
+    kill(process, "KILL").expect("signalled");
     daemon.until("it runs again", || begins(&file) == 2);
     assert_eq!(maelctl(&daemon, &["scale", "mails", "0"]).0, 0);
     daemon.until("none runs", || daemon.instances().is_empty());

@@ -12,7 +12,6 @@
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -64,10 +63,7 @@ fn end_instances(dir: &Path) {
     for process in processes {
         let folder = std::fs::read_link(process.path().join("cwd"));
         if folder.is_ok_and(|folder| folder.starts_with(dir)) {
-            let _ = Command::new("kill")
-                .arg("-9")
-                .arg(process.file_name())
-                .status();
+            let _ = daemon::kill(process.file_name().display(), "KILL");
         }
     }
 }

@@ -18,6 +18,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
+use rustix::process::{Pid, Signal};
+
 #[path = "ports.rs"]
 mod ports;
 
@@ -34,6 +36,25 @@ pub const CLOUD: [(&str, &str); 4] = [
     ("AWS_REGION", "us-east-1"),
     ("AWS_EC2_METADATA_DISABLED", "true"),
 ];
+
+/// Sends a signal, named without the `SIG` prefix. Minimal systems have no `kill` binary.
+pub fn kill(pid: impl ToString, name: &str) -> std::io::Result<()> {
+    let signal = match name {
+        "CONT" => Signal::CONT,
+        "HUP" => Signal::HUP,
+        "INT" => Signal::INT,
+        "KILL" => Signal::KILL,
+        "QUIT" => Signal::QUIT,
+        "STOP" => Signal::STOP,
+        "TERM" => Signal::TERM,
+        "USR1" => Signal::USR1,
+        "USR2" => Signal::USR2,
+        _ => panic!("unknown signal {name}"),
+    };
+    let pid = pid.to_string().parse().ok().and_then(Pid::from_raw);
+    let pid = pid.ok_or(std::io::ErrorKind::InvalidInput)?;
+    Ok(rustix::process::kill_process(pid, signal)?)
+}
 
 /// The ports of a daemon.
 #[derive(Debug, Clone, Copy)]
@@ -232,10 +253,7 @@ impl Daemon {
     }
 
     pub fn signal(&self, name: &str) {
-        let status = Command::new("kill")
-            .args([&format!("-{name}"), &self.child.id().to_string()])
-            .status();
-        assert!(status.expect("kill runs").success());
+        kill(self.pid(), name).expect("signalled");
     }
 
     /// The JSON answer to a GET request.
@@ -290,9 +308,7 @@ impl Daemon {
     /// Sends SIGTERM unless that was done before, and does not wait.
     pub fn ask_to_stop(&self) {
         if !self.asked.swap(true, std::sync::atomic::Ordering::Relaxed) {
-            let _ = Command::new("kill")
-                .args(["-TERM", &self.child.id().to_string()])
-                .status();
+            let _ = kill(self.pid(), "TERM");
         }
     }
 

@@ -3,10 +3,9 @@
 #![allow(unreachable_pub, reason = "shared by tests only")]
 
 use std::path::Path;
-use std::process::Command;
 use std::time::Duration;
 
-use super::daemon::Daemon;
+use super::daemon::{Daemon, kill};
 
 /// A successor is not a child of the test, so it is stopped by its process id.
 pub struct Successor(u32);
@@ -40,9 +39,7 @@ impl Successor {
     }
 
     pub fn signal(&self, name: &str) {
-        let _ = Command::new("kill")
-            .args([&format!("-{name}"), &self.0.to_string()])
-            .status();
+        let _ = kill(self.0, name);
     }
 }
 

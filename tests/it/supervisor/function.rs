@@ -2,7 +2,6 @@
 
 use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::sync::LazyLock;
 use std::time::Duration;
 
@@ -11,6 +10,7 @@ use base64::prelude::BASE64_STANDARD;
 use serde_json::{Value as Json, json};
 
 use super::{Reply, Supervisor, until};
+use crate::support::daemon::kill;
 
 /// The path of the sample function.
 pub(crate) fn sample() -> &'static str {
@@ -150,10 +150,7 @@ fn an_event_waits_for_the_next_process_if_the_last_one_was_killed_while_it_was_i
     let function = function(json!({}));
     let (mut process, _) = state(&function);
     for _ in 0..20 {
-        let killed = Command::new("kill")
-            .args(["-9", &process.to_string()])
-            .status();
-        assert!(killed.expect("kill").success());
+        kill(process, "KILL").expect("signalled");
         let (next, calls) = state(&function);
         assert_eq!((next != process, calls), (true, 1));
         process = next;
