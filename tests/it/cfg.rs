@@ -4,7 +4,6 @@
 
 use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use serde_json::{Value, json};
 
@@ -175,12 +174,12 @@ fn a_secret_reaches_an_instance_on_another_node_changes_without_failed_requests_
         cluster.until("the new certificate is in use", || {
             certificate() == SECRETS[3]
         });
-        // Let the replaced instances drain under load.
-        std::thread::sleep(Duration::from_millis(500));
+        cluster.until("the replaced instances have drained", || {
+            other.instances().len() == 1
+        });
     });
     all_served(&cluster, &answers);
     assert_ne!(variable(other, "MAELSTROM_INSTANCE_ID"), before);
-    cluster.until("the old ones are gone", || other.instances().len() == 1);
 
     let mut controls = 0;
     for node in &cluster.nodes {

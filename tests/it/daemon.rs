@@ -2,7 +2,6 @@
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
-use std::time::Duration;
 
 use serde_json::{Value, json};
 
@@ -492,7 +491,6 @@ fn a_changed_definition_is_rolled_out_without_a_failed_request() {
         let instances = daemon.instances();
         instances.len() == 1 && instances[0]["id"] != first
     });
-    std::thread::sleep(Duration::from_millis(10));
     assert_eq!(daemon.ask("api.localhost", "/").0, 200);
 }
 

@@ -1,5 +1,6 @@
 //! Deploys that run a job first, and what Ctrl-C does to a job that somebody waits for.
 
+use std::io::{BufRead as _, BufReader};
 use std::path::Path;
 use std::process::{Child, Stdio};
 
@@ -74,14 +75,13 @@ fn deploys_of_a_component_at_two_nodes_run_their_jobs_one_after_the_other() {
     let (status, refusal) = two.api("PUT", "/v1/components/shop", &document.to_string());
     assert_eq!(status, 409, "{refusal}");
     assert!(refusal.contains("runs job migrate since"), "{refusal}");
-    let second = put(two, "2");
-    // Long enough for it to begin, if nothing held it back.
-    std::thread::sleep(std::time::Duration::from_secs(2));
+    let mut second = put(two, "2");
+    let mut progress = BufReader::new(second.stderr.as_mut().expect("piped")).lines();
+    assert!(progress.any(|line| line.expect("text").contains("waiting: component shop")));
     assert_eq!(said(&dir.join("said")), "begin\n");
     std::fs::write(dir.join("go"), "").expect("written");
     let ended = [first, second].map(end);
     assert_eq!(ended.each_ref().map(|(code, _)| *code), [0, 0], "{ended:?}");
-    assert!(ended[1].1.contains("waiting: component shop"), "{ended:?}");
     assert_eq!(said(&dir.join("said")), "begin\nend\nbegin\nend\n");
     let shop = two.get_json("/v1/components/shop");
     assert_eq!(shop["definition"]["env"]["MARK"], "2", "{shop}");

@@ -9,7 +9,7 @@ use std::process::{Child, Command};
 
 use serde_json::json;
 
-use crate::support::daemon::{Daemon, exchange, free_port};
+use crate::support::daemon::{Daemon, consistently, exchange, free_port};
 use crate::support::maelctl::{code_and_text, maelctl_at};
 use crate::support::{assert_root, sample};
 
@@ -106,16 +106,18 @@ fn the_requests_of_a_source_on_hold_wait_until_it_is_resumed() {
     maelctl(&node, "es put app -c app --http-host app.localhost");
     maelctl(&node, "es hold app");
     assert!(maelctl(&node, "es ls").contains("held"));
+    let window = std::time::Duration::from_millis(500);
     std::thread::scope(|scope| {
         let request = scope.spawn(|| node.get("app.localhost"));
-        std::thread::sleep(std::time::Duration::from_millis(500));
-        assert!(node.instances().is_empty() && !request.is_finished());
+        consistently(window, "the request is held", || {
+            node.instances().is_empty() && !request.is_finished()
+        });
         maelctl(&node, "es resume app");
         assert_eq!(request.join().expect("a thread"), 200);
 
         maelctl(&node, "es hold app");
         let request = scope.spawn(|| node.get("app.localhost"));
-        std::thread::sleep(std::time::Duration::from_millis(500));
+        consistently(window, "the request is held", || !request.is_finished());
         maelctl(
             &node,
             "es put app -c app --http-host app.localhost --allow 10.0.0.0/8",

@@ -3,7 +3,6 @@
 
 use std::collections::BTreeSet;
 use std::net::TcpStream;
-use std::time::Duration;
 
 use serde_json::json;
 
@@ -162,8 +161,7 @@ fn stopping_a_node_under_load_fails_no_request_at_the_other_nodes() {
     let node = cluster.nodes.remove(home);
     let answers = under_load(&entrances, "/", || {
         node.stop();
-        // The other nodes notice it one after the other.
-        std::thread::sleep(Duration::from_secs(1));
+        cluster.all_alive();
     });
     all_served(&cluster, &answers);
     // As above, two nodes may have started an instance.

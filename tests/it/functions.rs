@@ -7,7 +7,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use crate::supervisor::function::sample;
-use crate::support::daemon::{Daemon, free_port};
+use crate::support::daemon::{Daemon, consistently, free_port};
 use crate::support::image::TestImage;
 use crate::support::successor::Successor;
 
@@ -128,8 +128,9 @@ fn calls_by_name_are_neither_refused_nor_cut_while_the_daemon_is_replaced() {
         });
         let _successor = Successor::of(&daemon);
         // Longer than requests to the admin API may go on.
-        std::thread::sleep(Duration::from_secs(6));
-        assert!(!long.is_finished(), "{}", daemon.log());
+        consistently(Duration::from_secs(6), "the call stays open", || {
+            !long.is_finished()
+        });
         std::fs::write(daemon.dir.join("go-on"), "").expect("written");
         let (head, body) = long.join().expect("a thread");
         assert!(head.starts_with("http/1.1 200"), "{head}");

@@ -14,6 +14,7 @@ use crate::proxy::rig::Way;
 use crate::support::cluster::Cluster;
 use crate::support::daemon::{Daemon, Ports, Site, free_port};
 use crate::support::maelctl::code_and_text;
+use crate::support::netns::Hosts;
 use crate::support::sample;
 use crate::support::successor::Successor;
 
@@ -30,6 +31,7 @@ struct Lab {
     /// Of the nodes: https, redirects. Of pebble: ACME, management, DNS, management of DNS.
     ports: [u16; 6],
     folder: tempfile::TempDir,
+    _network: Hosts,
 }
 
 impl Drop for Lab {
@@ -47,11 +49,16 @@ fn output(command: &mut Command) -> String {
 
 impl Lab {
     fn start(test: &str, nodes: u8) -> Self {
+        // Chromium aborts requests with ERR_NETWORK_CHANGED when an interface appears, which on the
+        // host happens whenever a container starts.
+        let network = Hosts::build(0);
+        network.enter_switch().expect("a network namespace");
         let mut lab = Self {
             cluster: Cluster::empty(),
             programs: Vec::new(),
             ports: std::array::from_fn(|_| free_port()),
             folder: tempfile::tempdir().expect("a folder"),
+            _network: network,
         };
         lab.self_signed("ca", "IP:127.0.0.1");
         lab.set_dns(&[]);

@@ -30,7 +30,8 @@ fn a_rolling_restart_loses_no_acknowledged_put() {
                 if try_put(apis[round % apis.len()], &name) {
                     acknowledged.insert(name);
                 }
-                if done.load(Ordering::Relaxed) {
+                // A slow machine takes longer to reach the minimum.
+                if done.load(Ordering::Relaxed) && (acknowledged.len() > 50 || round > 1_000) {
                     break;
                 }
                 std::thread::sleep(Duration::from_millis(5));

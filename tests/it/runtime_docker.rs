@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::num::{NonZeroU16, NonZeroU32};
 use std::path::Path;
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use maelstrom::failure::Phase;
 use maelstrom::id::{InstanceId, NodeId};
@@ -303,11 +303,10 @@ async fn a_container_has_time_to_stop_only_if_something_in_it_handles_the_signal
             !node.logs.last_lines(&spec.id, 1).is_empty()
         })
         .await;
-        let begun = Instant::now();
-        let grace = Duration::from_secs(60);
-        let stopped = node.runtime.stop(&spec.id, "SIGTERM", grace).await;
-        stopped.expect("stopped");
-        assert!(begun.elapsed() < grace / 2, "{script}");
+        // Waiting out the grace period would hang the test.
+        let stop = node.runtime.stop(&spec.id, "SIGTERM", 60 * PATIENCE);
+        let stopped = tokio::time::timeout(PATIENCE, stop).await;
+        stopped.expect(script).expect("stopped");
         let mut lines = node.logs.last_lines(&spec.id, 10);
         lines.retain(|line| line != "over");
         assert_eq!(lines, expected, "{script}");
@@ -899,15 +898,10 @@ async fn a_frozen_instance_can_be_stopped_by_someone_else() {
     let started = node.start(&spec).await;
     node.runtime.freeze(&spec.id).await.expect("frozen");
     let path = format!("/containers/{}/stop?t=30", started.handle);
-    let begin = Instant::now();
     tokio::task::spawn_blocking(move || image::json("POST", &path, None))
         .await
         .expect("stopped");
-    assert!(
-        begin.elapsed() < Duration::from_secs(20),
-        "Docker waited for a frozen process: {:?}",
-        begin.elapsed()
-    );
+    // A process that stayed frozen would get SIGKILL, and exit with 137.
     assert_eq!(node.exit().await.code, Some(143));
 }
 

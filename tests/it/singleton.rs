@@ -1,8 +1,6 @@
 //! Strict singletons on real nodes: updates, drains and a killed daemon. Partitions are in
 //! `netns.rs`.
 
-use std::time::Duration;
-
 use serde_json::json;
 
 use crate::support::cluster::Cluster;
@@ -68,9 +66,13 @@ fn the_instance_of_a_daemon_that_was_killed_is_gone_before_the_next_one_starts()
     cluster.nodes[0].put("components", "one", &component);
     let (first, was) = until_ready(&cluster, &witness, None);
     let index: usize = was.trim_start_matches('n').parse().expect("a number");
-    // A new node gives no votes until most of those that were there have told it that they know it.
-    // One that dies before that is missed by those that joined with it.
-    std::thread::sleep(Duration::from_secs(3));
+    // A joining node votes only after a majority has acknowledged it, which may need the victim.
+    cluster.until("all nodes are voters", || {
+        cluster
+            .nodes
+            .iter()
+            .all(|node| node.log().contains("voter=true"))
+    });
     let home = cluster.kill_9(index);
     let (second, _) = until_ready(&cluster, &witness, Some(&first));
     witness.never_two();

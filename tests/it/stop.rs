@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde_json::json;
 
-use crate::support::daemon::Daemon;
+use crate::support::daemon::{Daemon, consistently};
 use crate::support::maelctl::code_and_text as maelctl;
 use crate::support::sample::testapp;
 
@@ -50,9 +50,9 @@ fn a_stopped_component_rests_until_it_is_started_also_after_a_deploy_and_a_resta
     assert!(code != 0 && text.contains("is stopped"), "{code} {text}");
 
     let daemon = Daemon::start_in(daemon.kill_9(), "process", &[]);
-    std::thread::sleep(Duration::from_secs(2));
-    assert_eq!(daemon.get("web.localhost"), 503);
-    assert_eq!(lines(&ran), count);
+    consistently(Duration::from_secs(2), "both stay stopped", || {
+        daemon.get("web.localhost") == 503 && lines(&ran) == count
+    });
     let (_, text) = maelctl(&daemon, &["comp", "ls"]);
     assert_eq!(text.matches("stopped").count(), 2, "{text}");
 
@@ -92,8 +92,7 @@ fn a_job_that_is_stopped_is_not_tried_again_and_one_of_an_old_revision_ends_with
         text.contains("stopped")
     });
     // A retry would come after a second.
-    std::thread::sleep(Duration::from_secs(2));
-    assert_eq!(lines(&begun), 1);
+    consistently(Duration::from_secs(2), "no retry", || lines(&begun) == 1);
 
     assert_eq!(maelctl(&daemon, &["cron", "run", "nightly"]).0, 0);
     daemon.until("it runs again", || lines(&begun) == 2);
@@ -126,8 +125,7 @@ fn a_job_that_is_stopped_after_a_restart_of_its_daemon_is_not_tried_again_either
         text.contains("stopped")
     });
     // A retry would come after a second.
-    std::thread::sleep(Duration::from_secs(2));
-    assert_eq!(lines(&begun), 1);
+    consistently(Duration::from_secs(2), "no retry", || lines(&begun) == 1);
 }
 
 #[test]

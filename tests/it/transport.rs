@@ -1018,6 +1018,47 @@ impl Drop for Child {
     }
 }
 
+/// Awaits `event` while probing the child periodically, as the failure detector does. One probe is
+/// not enough: signals are asynchronous, and any packet that is still in flight counts as its ACK.
+async fn while_probing<T>(
+    transport: Transport,
+    child: &Child,
+    event: impl Future<Output = T>,
+) -> T {
+    let mut event = std::pin::pin!(event);
+    let mut interval = tokio::time::interval(Duration::from_millis(200));
+    loop {
+        tokio::select! {
+            biased;
+            result = &mut event => return result,
+            _ = interval.tick() => {
+                transport.send_datagram(NodeId(2), child.at, Bytes::from_static(b"probe"));
+            }
+        }
+    }
+}
+
+/// UDP payload in both directions, in bytes.
+fn traffic(node: &Node) -> u64 {
+    let connections = node.transport.connections();
+    connections
+        .iter()
+        .map(|view| view.bytes_out + view.bytes_in)
+        .sum()
+}
+
+/// Waits until the handshake, its ACKs and path MTU discovery are over.
+async fn until_quiescent(node: &Node) {
+    soon(async {
+        let mut before = 0;
+        while traffic(node) != before {
+            before = traffic(node);
+            tokio::time::sleep(Duration::from_millis(1500)).await;
+        }
+    })
+    .await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_killed_process_is_detected_by_the_next_packet_to_it() {
     // Every `Child` re-executes this test, because a test binary has no other entry point.
@@ -1027,15 +1068,13 @@ async fn a_killed_process_is_detected_by_the_next_packet_to_it() {
     let mut child = Child::new();
     let mut one = node(1);
     one.transport.dial(child.at, SOON).await.expect("connected");
-    tokio::time::sleep(Duration::from_millis(300)).await;
+    until_quiescent(&one).await;
     child.kill();
-    let before = SystemTime::now();
     assert!(
         one.transport
             .send_datagram(NodeId(2), child.at, Bytes::from_static(b"probe"))
     );
     assert_eq!(one.closed().await, (NodeId(2), Ending::Reset));
-    println!("noticed after {:?}", before.elapsed().unwrap_or_default());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -1044,8 +1083,7 @@ async fn the_end_of_a_watched_process_is_detected_without_any_packet() {
     let mut one = node(1);
     one.transport.dial(child.at, SOON).await.expect("connected");
     one.transport.watch(&[NodeId(2)].into());
-    // Long enough to open the watch connection and for all sent packets to be acknowledged.
-    tokio::time::sleep(Duration::from_millis(500)).await;
+    until_quiescent(&one).await;
     child.kill();
     assert_eq!(one.closed().await, (NodeId(2), Ending::Reset));
 }
@@ -1070,10 +1108,8 @@ async fn silence_after_a_packet_is_reported_and_an_answer_is_not() {
     }
     assert!(heard, "it was acknowledged");
     child.signal("STOP");
-    one.transport
-        .send_datagram(NodeId(2), child.at, Bytes::from_static(b"probe"));
     let silent = |incoming| matches!(incoming, Incoming::Silent { node: NodeId(2) }).then_some(());
-    one.until(silent).await;
+    while_probing(one.transport.clone(), &child, one.until(silent)).await;
     child.signal("CONT");
 }
 
@@ -1082,7 +1118,7 @@ async fn a_process_restarted_at_the_same_address_is_known_as_a_new_one() {
     let mut child = Child::new();
     let mut one = node(1);
     one.transport.dial(child.at, SOON).await.expect("connected");
-    tokio::time::sleep(Duration::from_millis(300)).await;
+    until_quiescent(&one).await;
     child.kill();
     let child = Child::at(child.at.port(), 2);
     // The new process has the same key as the old one, and so can reset the old connection.
@@ -1128,22 +1164,8 @@ async fn a_new_process_that_dials_first_replaces_the_connection_of_the_old_one()
 async fn idle_connections_send_next_to_nothing() {
     let (one, two) = (node(1), node(2));
     one.dial(&two).await.expect("connected");
-    let sum = || {
-        one.transport
-            .connections()
-            .iter()
-            .map(|view| view.bytes_out + view.bytes_in)
-            .sum::<u64>()
-    };
-    // Until the handshake and the search for the largest packet are over.
-    let mut before = 0;
-    for _ in 0..10 {
-        if sum() == before {
-            break;
-        }
-        before = sum();
-        tokio::time::sleep(Duration::from_millis(1500)).await;
-    }
+    let sum = || traffic(&one);
+    until_quiescent(&one).await;
     let before = sum();
     let seconds = std::env::var("MAELSTROM_TEST_IDLE_SECONDS")
         .ok()
@@ -1151,22 +1173,6 @@ async fn idle_connections_send_next_to_nothing() {
         .unwrap_or(2);
     tokio::time::sleep(Duration::from_secs(seconds)).await;
     let bytes = sum() - before;
-    one.transport
-        .send_datagram(two.id, two.at, vec![0; 21].into());
-    tokio::time::sleep(Duration::from_millis(500)).await;
-    let before_probes = sum();
-    for _ in 0..10 {
-        one.transport
-            .send_datagram(two.id, two.at, vec![0; 21].into());
-        tokio::time::sleep(Duration::from_millis(2)).await;
-        two.transport
-            .send_datagram(one.id, one.at, vec![0; 21].into());
-        tokio::time::sleep(Duration::from_millis(98)).await;
-    }
-    println!(
-        "{} bytes for a probe of 21 bytes and its answer",
-        (sum() - before_probes) / 10
-    );
     println!("{bytes} bytes of UDP payload, both ways, in {seconds} s");
     assert!(bytes < 60 * seconds + 300, "{bytes} bytes in {seconds} s");
 }

@@ -16,7 +16,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use crate::support::cluster::{Cluster, components, dir};
-use crate::support::daemon::{Daemon, Ports, binary, free_port, try_exchange};
+use crate::support::daemon::{Daemon, Ports, binary, consistently, free_port, try_exchange};
 use crate::support::maelctl::code_and_text;
 use crate::support::successor::Successor;
 
@@ -263,8 +263,11 @@ fn restore_test(cluster: &Cluster) {
     assert!(restored.status.success(), "{restored:?}");
     let look = Daemon::start_in(data, "process", &["--alone"]);
     assert!(components(&look).contains("shop"), "{}", look.log());
-    // Long enough for a worker to start, if it did.
-    thread::sleep(Duration::from_secs(2));
+    consistently(Duration::from_secs(2), "no worker starts", || {
+        look.instances()
+            .iter()
+            .all(|one| one["component"] != "worker")
+    });
     drop(look);
     let _ = std::fs::remove_file(file);
 }

@@ -26,7 +26,7 @@ mod ports;
 pub use ports::free_port;
 
 /// The longest wait for anything in these tests.
-pub const PATIENCE: Duration = Duration::from_secs(180);
+pub const PATIENCE: Duration = Duration::from_secs(90);
 
 /// Credentials for the servers that stand in for SQS. Without the last entry the SDK would ask for
 /// cloud metadata, which takes seconds outside a cloud.
@@ -54,6 +54,21 @@ pub fn kill(pid: impl ToString, name: &str) -> std::io::Result<()> {
     let pid = pid.to_string().parse().ok().and_then(Pid::from_raw);
     let pid = pid.ok_or(std::io::ErrorKind::InvalidInput)?;
     Ok(rustix::process::kill_process(pid, signal)?)
+}
+
+/// Asserts that a condition stays true for `window`, for events that must not happen and so cannot
+/// be awaited. A slow machine cannot make this fail.
+#[track_caller]
+pub fn consistently(window: Duration, what: &str, mut holds: impl FnMut() -> bool) {
+    let start = Instant::now();
+    loop {
+        let is_last = start.elapsed() >= window;
+        assert!(holds(), "{what}: violated after {:?}", start.elapsed());
+        if is_last {
+            return;
+        }
+        std::thread::sleep(Duration::from_millis(50));
+    }
 }
 
 /// The ports of a daemon.

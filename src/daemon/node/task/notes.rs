@@ -43,6 +43,10 @@ impl Notes {
                     let more = (&notes.known.met, notes.known.grants_after);
                     writer.note(KNOWN_MORE, &more).await;
                     writer.note(KNOWN, &notes.known).await;
+                    tracing::debug!(
+                        voter = !notes.known.is_newcomer,
+                        "persisted the known nodes"
+                    );
                     // The channel is only closed when the daemon stops.
                     let known = notes.known.clone();
                     let _ = messages.send(Message::KnownSaved(known)).await;
