@@ -110,10 +110,10 @@ fn compare(counts: &[(String, f64)], compiler: &str) -> anyhow::Result<ExitCode>
         println!("{name:<24} {count:>10} {before:>10} {change:>+7.1}%{mark}");
     }
     let (theirs, renew) = (recorded("compiler")?, "./scripts/bench counts --write");
-    if *theirs != compiler {
-        println!("!!!! NOT COMPARED: the record is of {theirs}, and this is {compiler}: {renew}");
-        return Ok(ExitCode::SUCCESS);
-    }
+    ensure!(
+        *theirs == compiler,
+        "the baseline was recorded with {theirs}, not {compiler}: use that toolchain, or run {renew}"
+    );
     ensure!(
         !is_worse,
         "a request costs over 5 % more than recorded. If it has to: {renew}"

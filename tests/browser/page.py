@@ -260,7 +260,7 @@ async def play(options, processes):
 
 async def main():
     parser = argparse.ArgumentParser(prog='scripts/browser-test page')
-    parser.add_argument('--queues', type=Path, required=True, help='where scripts/queue-servers has installed fauxqs')
+    parser.add_argument('--queues', type=Path, required=True, help='where scripts/tools has installed fauxqs')
     parser.add_argument('--within', type=float, default=float('inf'), metavar='SECONDS', help='fail at a longer delay')
     parser.add_argument('--screenshots', type=Path, metavar='FOLDER', help='write the pictures of the docs there')
     parser.add_argument('--minutes', type=float, default=10, help='of history before the first picture')

@@ -1,0 +1,31 @@
+# shellcheck shell=bash
+# Shared by the scripts of this directory, which source it from the repository root.
+
+export MAELSTROM_TOOLS="${MAELSTROM_TOOLS:-${XDG_CACHE_HOME:-$HOME/.cache}/maelstrom-tools}"
+# Servers are installed in directories that an unprivileged user's PATH may lack.
+export PATH="$PATH:/usr/sbin:/sbin"
+
+has() { command -v "$1" >/dev/null; }
+
+# Runs a command as root, with this user's environment and Rust toolchain.
+as_root() {
+    if [ "$(id -u)" -eq 0 ]; then
+        "$@"
+    else
+        sudo --preserve-env --set-home env PATH="$PATH" CARGO_HOME="${CARGO_HOME:-$HOME/.cargo}" \
+            RUSTUP_HOME="${RUSTUP_HOME:-$HOME/.rustup}" "$@"
+    fi
+}
+
+# Asks on the terminal and exits unless the user agrees. CI=true or ASSUME_YES=1 skips the prompt.
+confirm() { # confirm HOW-TO-SKIP
+    local reply
+    if [ "${CI:-}" = true ] || [ "${ASSUME_YES:-}" = 1 ]; then return; fi
+    if ! (: </dev/tty) 2>/dev/null; then
+        echo "error: no terminal to ask for confirmation; $1 to proceed" >&2
+        exit 1
+    fi
+    printf 'Continue? [y/N] ' >/dev/tty
+    read -r reply </dev/tty
+    [[ "$reply" = [yY]* ]] || { echo "Aborted; nothing was changed." >&2 && exit 1; }
+}
