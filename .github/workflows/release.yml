@@ -17,7 +17,7 @@ jobs:
     timeout-minutes: 60
     steps:
       - uses: actions/checkout@v4
-      - run: rustup toolchain install stable --profile minimal && rustup default stable
+      - uses: ./.github/actions/toolchain
       - run: ./scripts/package
       - uses: actions/upload-artifact@v4
         with:
@@ -35,10 +35,10 @@ jobs:
       contents: write
     steps:
       - uses: actions/download-artifact@v4
-      - run: cat */SHA256SUMS >SHA256SUMS
+      - run: cat ./*/SHA256SUMS >SHA256SUMS
       # Fails if the tag is not the version of Cargo.toml.
-      - run: ls */maelstrom_"${GITHUB_REF_NAME#v}"_*.deb
-      - run: gh release create "$GITHUB_REF_NAME" --verify-tag --generate-notes SHA256SUMS */*.deb */*.tar.gz
+      - run: ls ./*/maelstrom_"${GITHUB_REF_NAME#v}"_*.deb
+      - run: gh release create "$GITHUB_REF_NAME" --verify-tag --generate-notes SHA256SUMS ./*/*.deb ./*/*.tar.gz
         env:
           GH_TOKEN: ${{ github.token }}
           GH_REPO: ${{ github.repository }}
