@@ -1,6 +1,6 @@
 //! The simulated part of `chaos` under `cargo test`: worlds that failed once, and a few new ones.
 //!
-//! `scripts/test` tries many more with an optimized build.
+//! `scripts/test nightly` tries many more with an optimized build.
 
 #![allow(dead_code, reason = "parts of a command, of which tests use some")]
 
