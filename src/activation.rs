@@ -35,7 +35,6 @@ use crate::model::Component;
 use crate::model::node_target::NodeTarget;
 use crate::model::units::round_bytes;
 use crate::model::volume_move::Access;
-use crate::planted::{self, Bug};
 
 use crate::endpoints::EndpointSet;
 use crate::rng::Rng;
@@ -217,11 +216,7 @@ impl Activation {
 
     /// The bytes that its instances reserve, including those that are draining or stopping.
     pub fn reserved_memory(&self) -> u64 {
-        let counted = self
-            .instances
-            .values()
-            .filter(|i| !(i.is_leaving() && planted::is(Bug::LeavingUncounted)));
-        counted.fold(0, |sum, instance| {
+        self.instances.values().fold(0, |sum, instance| {
             sum.saturating_add(instance.component.memory_reserve)
         })
     }

@@ -8,7 +8,6 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::model::alert::{Alert, AlertFormat};
-use crate::planted::{self, Bug};
 use crate::rng::Rng;
 use crate::time::{Backoff, Mono, Now};
 
@@ -230,9 +229,6 @@ impl Notifier {
         let marks: Vec<Mark> = marks.cloned().collect();
         self.sending = Some(marks.clone());
         self.next_repeat = now.after(REPEAT);
-        if planted::is(Bug::ToldBeforeSent) {
-            self.change(now, |this| this.ledger.told(&marks));
-        }
         let more = self.sightings.values().filter(|one| !one.is_marked).count();
         Some(Message { marks, more })
     }

@@ -11,7 +11,6 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::planted::{self, Bug};
 use crate::time::{Backoff, Wall};
 
 const MINUTE: Duration = Duration::from_secs(60);
@@ -213,7 +212,7 @@ impl Record {
                     count,
                     refusals,
                 });
-                if fault != Fault::Passing || planted::is(Bug::OrderForgotten) {
+                if fault != Fault::Passing {
                     self.order = None;
                 }
             }

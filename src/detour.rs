@@ -7,7 +7,6 @@
 use std::time::Duration;
 
 use crate::id::NodeId;
-use crate::planted::{self, Bug};
 
 /// After this time a relay is looked for again: it may have lost its connection, or
 /// be farther away than another one.
@@ -56,13 +55,9 @@ struct Search {
 impl Detour {
     /// Where to send something that the node does not receive directly.
     pub fn way(&self, traffic: Traffic, now: Duration) -> Way {
-        if planted::is(Bug::NotRelayed) {
-            return Way::None;
-        }
         match self.current(now) {
             Some(search) => search.relay.map_or(Way::None, Way::Through),
             None if traffic == Traffic::Call && now < CALL_PATIENCE => Way::None,
-            None if traffic == Traffic::Call && planted::is(Bug::CallsNotRelayed) => Way::None,
             None => Way::Search,
         }
     }

@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::planted::{self, Bug};
 use crate::time::Wall;
 
 /// The name of the row.
@@ -122,10 +121,7 @@ impl Keyring {
     /// cluster: the [`Generation::id`] of its newest secret, or `None` if it is away.
     pub fn completed(&self, holders: &[Option<String>], now: Wall) -> Option<Self> {
         let newest = self.newest().id();
-        let has_it = |holder: &Option<String>| match holder {
-            Some(id) => *id == newest,
-            None => planted::is(Bug::AbsentNodeLockedOut),
-        };
+        let has_it = |holder: &Option<String>| holder.as_ref() == Some(&newest);
         let first = self.0.len() - self.live().len();
         let last = match holders.iter().all(has_it) {
             true => self.0.len() - 1,
@@ -146,7 +142,7 @@ impl Keyring {
 /// that was away and has rotated alone, so a majority goes on.
 pub fn must_stop(reached: usize, others: usize) -> bool {
     let is_majority = reached > 0 && (reached + 1) * 2 > others + 1;
-    !is_majority || planted::is(Bug::MajorityLockedOut)
+    !is_majority
 }
 
 #[cfg(test)]

@@ -471,9 +471,7 @@ impl Node {
         now: Now,
     ) {
         for name in components {
-            if !planted::is(Bug::OldDefinitionPlanned) {
-                self.summaries.remove(&name);
-            }
+            self.summaries.remove(&name);
             if self.instances.get(&name).is_some() || self.definitions.has_minimum(&name) {
                 self.define(&name, now);
             }
@@ -484,9 +482,6 @@ impl Node {
     /// The definition in force, with the orders of operators.
     fn component(&self, name: &ComponentName) -> Option<(Arc<Component>, String)> {
         let (mut component, fingerprint) = self.definitions.component(name)?;
-        if planted::is(Bug::StopForgotten) {
-            Arc::make_mut(&mut component).orders = Default::default();
-        }
         let access = component.access(self.view.me());
         if access != component.orders.access {
             Arc::make_mut(&mut component).orders.access = access;
@@ -619,7 +614,7 @@ impl Node {
         let (has_listened, has_disk) = self.readiness;
         self.update_info(|info| {
             info.serves_sources = has_listened && has_disk;
-            info.lacks_disk = has_listened && !has_disk && !planted::is(Bug::FullDiskRests);
+            info.lacks_disk = has_listened && !has_disk;
         });
     }
 

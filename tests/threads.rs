@@ -1,7 +1,7 @@
 //! The permits of `src/endpoints/permits.rs` with threads: loom runs that very file in every order of
 //! steps, and with every stale read, that the memory model allows on any processor.
 //!
-//! The planted bug is that the fences do nothing.
+//! A mutant whose fences do nothing must fail.
 
 #[path = "../src/endpoints/permits.rs"]
 #[allow(dead_code, unreachable_pub, reason = "these tests use a part of it")]
@@ -11,7 +11,7 @@ use std::cell::Cell;
 use std::sync::Arc;
 
 use loom::thread;
-use maelstrom::{id, metrics, planted, time};
+use maelstrom::{id, metrics, time};
 
 use id::{ComponentName, InstanceId};
 use permits::{Endpoint, EndpointSet};

@@ -32,7 +32,7 @@ const TABLE: &[Row] = &[
           why: "definitions are values: names, times and hashes are all they need" },
     Row { floor: 1, modules: &["metrics"], floors: &[], also: &["id", "time", "hash", "wire", "model"],
           why: "numbers are values, and know nothing of who counts them" },
-    Row { floor: 1, modules: &["endpoints"], floors: &[], also: &["id", "time", "planted", "metrics"],
+    Row { floor: 1, modules: &["endpoints"], floors: &[], also: &["id", "time", "metrics"],
           why: "endpoints are what a core and the data plane share: permits and meters" },
     Row { floor: 2, modules: &["crdt", "detour", "gossip", "router", "activation", "placement", "rollout", "schedule", "consumer", "timeline", "alerts", "certificates", "keyring"], floors: &[1], also: &[],
           why: "a core imports words, never a sibling: what two cores share goes through the node" },

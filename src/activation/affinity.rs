@@ -5,7 +5,6 @@ use std::sync::Arc;
 use super::instance::State;
 use super::queue::AFFINITY_WAIT;
 use super::{Activation, Effect};
-use crate::planted::{self, Bug};
 use crate::time::Mono;
 
 impl Activation {
@@ -22,7 +21,7 @@ impl Activation {
             if let Some(endpoint) = endpoint.filter(|one| one.try_acquire_again()) {
                 self.queue.cancel(ticket);
                 out.push(Effect::Grant(ticket, Arc::clone(endpoint)));
-            } else if now.since(since) >= AFFINITY_WAIT || planted::is(Bug::AffinityWaitSkipped) {
+            } else if now.since(since) >= AFFINITY_WAIT {
                 self.queue.unbind(ticket);
             }
         }

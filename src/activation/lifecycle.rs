@@ -171,9 +171,6 @@ impl Activation {
         if self.instances.values().all(Instance::is_leaving)
             && let Some(failure) = self.starts.failure(&self.component.name, now.mono)
         {
-            if planted::is(Bug::WaiterForgotten) {
-                self.queue.pop();
-            }
             self.refuse_all(&failure, out);
         }
     }

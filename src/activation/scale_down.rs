@@ -12,7 +12,6 @@ use crate::id::InstanceId;
 use crate::model::component::Kind;
 use crate::model::event_kind::EventKind;
 use crate::model::node_target::NodeTarget;
-use crate::planted::{self, Bug};
 use crate::time::Mono;
 
 /// The least time that a draining instance has to finish its events, however short the component's
@@ -187,7 +186,7 @@ impl Activation {
                 continue;
             }
             if unused >= component.idle_timeout && present > self.target.count {
-                if is_ready && !endpoint.close_if_idle() && !planted::is(Bug::BusyStopped) {
+                if is_ready && !endpoint.close_if_idle() {
                     continue;
                 }
                 ready -= u32::from(is_ready) * serves;

@@ -11,7 +11,6 @@ use crate::id::InstanceId;
 use crate::model::Component;
 use crate::model::component::{Affinity, Kind, START_TIMEOUT};
 use crate::model::event_kind::EventKind;
-use crate::planted::{self, Bug};
 use crate::rng::Rng;
 use crate::time::{Mono, Now};
 
@@ -111,7 +110,7 @@ impl Activation {
             }
             let is_for_demand = self.component.kind != Kind::Job && present >= self.min_awake();
             let (kept, until) = self.head_start();
-            let has_head_start = now.mono < until && !planted::is(Bug::StartForEach);
+            let has_head_start = now.mono < until;
             if is_for_demand && has_head_start && room.starts <= kept {
                 self.next_start = Some(until);
                 return;

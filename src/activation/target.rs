@@ -7,7 +7,6 @@ use super::instance::{Instance, State};
 use crate::model::Component;
 use crate::model::component::{Kind, RestartOrder, Workload};
 use crate::model::node_target::NodeTarget;
-use crate::planted::{self, Bug};
 
 /// How long events for a job wait before their node starts more instances than it is to have.
 const JOB_WAIT: Duration = Duration::from_secs(1);
@@ -37,9 +36,6 @@ impl Activation {
                 .instances
                 .values()
                 .any(|instance| instance.state == State::Ready);
-        if is_asked && planted::is(Bug::StartForEach) {
-            return self.target.count.max(self.queue.len());
-        }
         let count = self.target.count.max(u32::from(replaces || is_asked));
         if self.ignored_port.is_some() {
             count.min(1)

@@ -20,7 +20,6 @@ use crate::model::trial::{
 };
 use crate::model::units::format_duration;
 use crate::model::volume_move::Access;
-use crate::planted::{self, Bug};
 use crate::time::Mono;
 
 /// When [`Stage::Counting`] and [`Stage::Long`] begin.
@@ -149,7 +148,7 @@ impl Activation {
         let stays = length.saturating_mul(if is_of_use { STANDBY_FACTOR } else { 1 });
         let may_keep = self.may_have_standby();
         self.trial.standby.take_if(|(id, since)| {
-            let is_over = now.since(*since) >= stays && !planted::is(Bug::StandbyStays);
+            let is_over = now.since(*since) >= stays;
             !may_keep || is_over || !self.instances.get(id).is_some_and(is_replaced)
         });
         if may_keep && self.trial.may_keep {

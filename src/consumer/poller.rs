@@ -15,7 +15,6 @@ use super::{
     ReceiveError,
 };
 use crate::model::source::{Refused, Sqs};
-use crate::planted::{self, Bug};
 use crate::rng::Rng;
 use crate::time::{Backoff, Mono};
 
@@ -410,7 +409,6 @@ impl Poller {
         for ((name, queue), (limit, used)) in self.queues.iter_mut().zip(shares) {
             let limit = match queue.is_at_limit() {
                 true => used.held,
-                false if planted::is(Bug::ConcurrencyNotDivided) => allowed,
                 false => limit,
             };
             queue.consumer.set_long_poll(wait);

@@ -7,7 +7,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::{CALL_MAX, Call, Consumer, Effect, EntryResult, Held, State, backoff};
-use crate::planted::{self, Bug};
 use crate::time::Mono;
 
 /// A message can be held this long after its receive, however often the timeout is extended: the
@@ -145,9 +144,7 @@ impl Consumer {
 
 /// The new visibility timeout from now on; `None` if it must not or need not be extended.
 fn extension(held: &Held, now: Mono, visibility: Duration) -> Option<Duration> {
-    if matches!(held.state, State::Releasing(_) | State::Expired(_))
-        || planted::is(Bug::LeaseNotExtended)
-    {
+    if matches!(held.state, State::Releasing(_) | State::Expired(_)) {
         return None;
     }
     let length = visibility.min(held.since.after(HOLD_MAX).since(now));

@@ -7,8 +7,6 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use crate::planted::{self, Bug};
-
 #[derive(Debug, Default)]
 struct Group {
     waiting: VecDeque<u64>,
@@ -173,9 +171,8 @@ impl WaitingMessages {
         let Some(group) = self.groups.get(name) else {
             return;
         };
-        let may_go = group.busy == 0 || planted::is(Bug::GroupOvertaken);
         match group.waiting.front() {
-            Some(first) if may_go => _ = self.ready.insert((*first, Arc::clone(name))),
+            Some(first) if group.busy == 0 => _ = self.ready.insert((*first, Arc::clone(name))),
             Some(first) => _ = self.ready.remove(&(*first, Arc::clone(name))),
             None if group.busy == 0 => _ = self.groups.remove(name),
             None => {}

@@ -16,7 +16,6 @@ use serde::{Deserialize, Serialize};
 use crate::crdt::owned::{Owned, OwnedRow, OwnedVersion};
 use crate::crdt::row::{Key, ROW_MAX, Row};
 use crate::id::NodeId;
-use crate::planted::{self, Bug};
 
 /// The most removed rows that are kept as tombstones, so that deltas can report them; a peer that
 /// is further behind gets a snapshot. A component whose last instance ended leaves one, so this is
@@ -242,17 +241,11 @@ impl StatusReplica {
         match head {
             // From an earlier start, or applied before. That includes a snapshot that was overtaken
             // on its way.
-            Some(known)
-                if known >= (delta.epoch, delta.upto)
-                    && !planted::is(Bug::OldIncarnationAccepted) =>
-            {
-                return Ok((DeltaAck::Applied, Vec::new()));
-            }
-            Some((_, upto)) if planted::is(Bug::NewIncarnationIgnored) && upto >= delta.upto => {
+            Some(known) if known >= (delta.epoch, delta.upto) => {
                 return Ok((DeltaAck::Applied, Vec::new()));
             }
             Some(known) if known >= (delta.epoch, delta.from) && known.0 == delta.epoch => {}
-            _ if delta.from == 0 || planted::is(Bug::GapInDeltas) => {}
+            _ if delta.from == 0 => {}
             Some(_) | None => return Ok((DeltaAck::NeedSnapshot, Vec::new())),
         }
         let mut changed = Vec::new();

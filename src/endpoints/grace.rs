@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use super::Endpoint;
-use crate::planted::{self, Bug};
 use crate::time::Mono;
 
 /// How long a connection stays open after its instance began to stop. Pages can finish what they
@@ -28,7 +27,7 @@ impl Grace {
     /// been silent for that long. If the successor cannot start before the instance is gone, a
     /// WebSocket ends at once, and an event stream after ten seconds even if it is active.
     pub fn is_over(&mut self, endpoint: &Endpoint, frames: Option<u64>, now: Mono) -> bool {
-        if !endpoint.is_ending() || planted::is(Bug::GraceNeverEnds) {
+        if !endpoint.is_ending() {
             return false;
         }
         if std::mem::replace(&mut self.frames, frames) != frames {

@@ -12,7 +12,6 @@ use arc_swap::{ArcSwap, ArcSwapOption};
 use super::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering, fence};
 use crate::id::{ComponentName, InstanceId};
 use crate::metrics::{Meter, Sums};
-use crate::planted::{self, Bug};
 use crate::time::Mono;
 
 /// When an instance passed each step of its start: what the event of a cold start waited for.
@@ -126,7 +125,6 @@ impl Endpoint {
     /// Acquires a permit if one is free and the instance takes new clients.
     pub fn try_acquire(&self) -> bool {
         self.acquire_unless(CLOSED | RETIRING)
-            || (planted::is(Bug::RetiringIgnored) && self.try_acquire_again())
     }
 
     /// The same for a client that has been at this instance before.
@@ -215,7 +213,7 @@ impl Endpoint {
 
     /// Open WebSockets and event streams.
     pub fn connections(&self) -> u32 {
-        self.connections.load(Ordering::SeqCst) * u32::from(!planted::is(Bug::ConnectionsUncounted))
+        self.connections.load(Ordering::SeqCst)
     }
 
     /// Closes the instance if nobody uses it. Returns true if it was idle and is closed now.

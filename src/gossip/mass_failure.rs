@@ -6,7 +6,6 @@
 use std::collections::VecDeque;
 
 use super::times::{FREEZE_MAX, FREEZE_WINDOW};
-use crate::planted::{self, Bug};
 use crate::time::Mono;
 
 #[derive(Debug, Default)]
@@ -39,17 +38,12 @@ impl MassFailure {
         self.losses.push_back(now);
         let lost = self.losses.len();
         let before = alive + lost;
-        if lost < 2 || lost * 3 <= before || planted::is(Bug::FreezeMissed) {
+        if lost < 2 || lost * 3 <= before {
             return false;
         }
         let previous = self.frozen.map_or(0, |(before, _)| before);
         let fresh = self.frozen.is_none();
-        let until = if planted::is(Bug::FreezeNeverEnds) {
-            Mono(u64::MAX)
-        } else {
-            now.after(FREEZE_MAX)
-        };
-        self.frozen = Some((before.max(previous), until));
+        self.frozen = Some((before.max(previous), now.after(FREEZE_MAX)));
         fresh
     }
 

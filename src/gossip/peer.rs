@@ -9,7 +9,6 @@ use serde::{Deserialize, Serialize};
 
 use super::packet::node_id;
 use crate::id::NodeId;
-use crate::planted::{self, Bug};
 
 /// One incarnation of a node. Two peers with the same node id are ordered: see [`Peer::wins_over`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -46,7 +45,7 @@ impl Peer {
 /// is known: it was started at another time, and does not use the same port. Both are given by their start
 /// and by where their packets come from. The known process keeps the ID as long as it answers.
 pub fn is_another(known: (u64, SocketAddr), new: (u64, SocketAddr)) -> bool {
-    known.0 != new.0 && known.1 != new.1 && !planted::is(Bug::CopyLetIn)
+    known.0 != new.0 && known.1 != new.1
 }
 
 impl fmt::Display for Peer {

@@ -16,7 +16,6 @@ use super::times::{ACCUSERS, HELPERS, PROBE_PERIOD, PROBE_TIMEOUT, SUSPICION};
 use super::{Event, Member, Membership, Peer, State};
 use crate::hash::Hash64;
 use crate::id::NodeId;
-use crate::planted::{self, Bug};
 use crate::time::Mono;
 
 /// The most probes and indirect pings at a time. A node in a cluster of 50 has 3; these limits
@@ -162,9 +161,6 @@ impl Membership {
         for asker in askers {
             self.detector.indirect_pings.remove(&(node, asker));
             self.answer(asker, &Packet::Reached(node));
-        }
-        if planted::is(Bug::RefutationIgnored) && self.state(node) == Some(State::Suspect) {
-            return;
         }
         let Some(probe) = self.detector.probes.remove(&node) else {
             return;
@@ -396,10 +392,7 @@ impl Membership {
             self.detector.forget(node);
             return;
         };
-        let confirmed = match probe.cause {
-            Cause::Routine => planted::is(Bug::VerdictAtOnce),
-            Cause::Refused => true,
-        };
+        let confirmed = matches!(probe.cause, Cause::Refused);
         if confirmed || probe.verdict_at().is_some_and(|at| at <= now) {
             self.detector.forget(node);
             self.record_and_broadcast(member.peer, State::Down, now);

@@ -7,7 +7,6 @@ use super::packet::Packet;
 use super::times::{BACKLOG, LATE, STALE};
 use super::{Event, Membership, Output, Peer, State};
 use crate::id::NodeId;
-use crate::planted::{self, Bug};
 use crate::time::Mono;
 
 impl Membership {
@@ -49,8 +48,6 @@ impl Membership {
 
     /// Records what this node learned of a member first-hand. If it is new, the others are told.
     pub(super) fn record_and_broadcast(&mut self, peer: Peer, state: State, now: Mono) {
-        let is_death = state == State::Left && planted::is(Bug::FarewellAsDeath);
-        let state = if is_death { State::Down } else { state };
         if self.record_state(peer, state, now) {
             self.broadcast((peer, state), now);
         }

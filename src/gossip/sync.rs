@@ -19,7 +19,6 @@ use super::probe::Cause;
 use super::times::CONTACT_DOWN_EVERY;
 use super::{BadPacket, Event, Member, Membership, Peer, State};
 use crate::id::NodeId;
-use crate::planted::{self, Bug};
 use crate::time::Mono;
 
 /// A join is repeated after 200 ms, and after twice as long each time, up to this many tries; then
@@ -248,7 +247,7 @@ impl Membership {
             incarnation,
             ..self.me
         };
-        if self.leaving.is_none() && me.wins_over(&self.me) && !planted::is(Bug::GivenUpForGood) {
+        if self.leaving.is_none() && me.wins_over(&self.me) {
             self.me = me;
             self.event(Event::Renewed(me));
             self.broadcast((me, State::Alive), now);
@@ -434,7 +433,7 @@ impl Membership {
             (State::Down, true) => {
                 // The sender may have no way to tell it, for example because both are behind
                 // routers.
-                if *notified < NOTIFIED_MAX && !planted::is(Bug::DeathNotPassedOn) {
+                if *notified < NOTIFIED_MAX {
                     *notified += 1;
                     self.send_intro(&peer, false, Some((peer, State::Down)));
                 }

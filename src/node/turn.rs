@@ -14,7 +14,6 @@ use crate::gossip::{Event, Output as Gossip, State};
 use crate::id::{ComponentName, NodeId};
 use crate::placement::assignments::{Assignments, Output as Assignment};
 use crate::placement::scheduler::{Definition, Output as Plan};
-use crate::planted::{self, Bug};
 use crate::time::{Mono, Now};
 
 /// How often one turn goes through all cores at most. Some rounds are enough; a node that needs more
@@ -93,7 +92,6 @@ impl Node {
         let paused = self.last_turn.replace(now).map(|last| now.since(last));
         if let Some(assignments) = &mut self.assignments
             && let Some(paused) = paused.filter(|paused| *paused > STANDSTILL)
-            && !planted::is(Bug::StandstillIgnored)
         {
             assignments.listen(now.mono);
             self.outputs.push_back(Output::StoodStill(paused));
@@ -122,8 +120,7 @@ impl Node {
                 self.publish_load(&name, now.mono);
             }
         }
-        let is_loaded = !self.published.is_empty() && !planted::is(Bug::LoadNotChecked);
-        if self.next_load_check.is_none() && is_loaded {
+        if self.next_load_check.is_none() && !self.published.is_empty() {
             self.next_load_check = Some(now.mono.after(LOAD_CHECK));
         }
     }
@@ -151,9 +148,7 @@ impl Node {
                 self.status_sync.start(peer, now.mono);
             }
             Event::Down(peer) | Event::Left(peer) => {
-                if !planted::is(Bug::GoneStillCounted) {
-                    self.drop_status(peer.node);
-                }
+                self.drop_status(peer.node);
                 self.update_members(now.mono);
                 self.tell_registry(PeerChange::Unreachable(peer.node));
             }
@@ -359,7 +354,7 @@ impl Node {
             let nodes = self.view.status().source_nodes(self.nodes.clone());
             assignments.handle_nodes(nodes);
         }
-        if std::mem::take(&mut self.changes.claims) && !planted::is(Bug::ClaimsNotPassed) {
+        if std::mem::take(&mut self.changes.claims) {
             assignments.handle_claims(&self.view.status().partitions);
         }
         assignments.settle(now.mono);

@@ -11,7 +11,6 @@ use crate::id::NodeId;
 use crate::model::Component;
 use crate::placement::PlacementSnapshot;
 use crate::placement::forwarding::Destination;
-use crate::planted::{self, Bug};
 use crate::time::{Mono, Now};
 
 /// A node that did nothing for longer than this stood still: its process was stopped, or its machine
@@ -62,7 +61,7 @@ impl ClusterView {
     pub fn current_since(&self, now: Now) -> Option<Mono> {
         let current = *self.current.read().unwrap_or_else(PoisonError::into_inner);
         let (since, last_turn) = current?;
-        (now.since(last_turn) <= STANDSTILL || planted::is(Bug::StandstillIgnored)).then_some(since)
+        (now.since(last_turn) <= STANDSTILL).then_some(since)
     }
 
     /// Records a turn of the node.

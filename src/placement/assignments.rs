@@ -19,7 +19,6 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::id::{NodeId, SourceName};
-use crate::planted::{self, Bug};
 use crate::time::Mono;
 
 use super::elect;
@@ -115,10 +114,9 @@ struct Source {
 impl Source {
     /// Whether another node claims a partition.
     fn is_taken(&self, partition: u32) -> bool {
-        self.claims.values().any(|claim| {
-            claim.held.contains(&partition)
-                || (claim.leaving.contains(&partition) && !planted::is(Bug::PartitionTakenEarly))
-        })
+        self.claims
+            .values()
+            .any(|claim| claim.held.contains(&partition) || claim.leaving.contains(&partition))
     }
 
     /// Begins to leave the partitions that other nodes claim as well, and returns them.
@@ -214,7 +212,7 @@ impl Assignments {
                 .flatten()
                 .filter(|(node, _)| **node != self.me);
             let new: BTreeMap<_, _> = new.map(|(node, claim)| (*node, claim.clone())).collect();
-            if source.claims != new && !(new.is_empty() && planted::is(Bug::PartitionNeverFree)) {
+            if source.claims != new {
                 source.claims = new;
                 self.dirty.insert(name.clone());
             }

@@ -9,7 +9,6 @@ use std::collections::BTreeSet;
 use crate::hash::Hash64;
 use crate::id::NodeId;
 use crate::model::blob::Digest;
-use crate::planted::{self, Bug};
 
 /// How many nodes keep each artifact, so that any one node may be lost.
 pub const COPIES: usize = 2;
@@ -43,10 +42,7 @@ pub fn shortage(
     holders: &BTreeSet<NodeId>,
     staying: &BTreeSet<NodeId>,
 ) -> Shortage {
-    let kept = match planted::is(Bug::DrainedCopyCounts) {
-        true => holders.len(),
-        false => holders.intersection(staying).count(),
-    };
+    let kept = holders.intersection(staying).count();
     Shortage {
         count: COPIES.min(staying.len()).saturating_sub(kept),
         candidates: ranked(digest, staying.difference(holders).copied()),

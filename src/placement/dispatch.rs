@@ -12,7 +12,6 @@ use crate::failure::{Failure, Phase};
 use crate::id::{InstanceId, NodeId};
 use crate::model::Component;
 use crate::placement::forwarding::Destination;
-use crate::planted::{self, Bug};
 use crate::time::Backoff;
 
 /// The most peers that are asked to take one request; then it waits on this node. Each one costs a
@@ -181,8 +180,7 @@ impl Dispatch {
 
     /// Lets a call begin again after a pause. False if the failure is final.
     fn outlasts(&mut self, failure: &Failure) -> bool {
-        let may_wait = is_passing(failure) && !planted::is(Bug::CallRefused);
-        let Some(call) = self.call.as_mut().filter(|_| may_wait) else {
+        let Some(call) = self.call.as_mut().filter(|_| is_passing(failure)) else {
             return false;
         };
         call.rounds += 1;
@@ -244,13 +242,11 @@ impl Dispatch {
         let home = home.filter(|home| self.failure.is_some() && !self.tried.contains(home));
         if let Some(node) = node.or(home).filter(|_| self.peers_left > 0) {
             self.peers_left -= 1;
-            if !planted::is(Bug::RefusalForgotten) {
-                self.tried.push(node);
-            }
+            self.tried.push(node);
             return Step::Forward(node);
         }
         match self.failure.take() {
-            Some(Failure::NoRoom { .. }) if !planted::is(Bug::RefusedForMemory) => {
+            Some(Failure::NoRoom { .. }) => {
                 *self = Self {
                     peer_unreachable: self.peer_unreachable,
                     waits_for_memory: true,

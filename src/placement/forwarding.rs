@@ -8,7 +8,6 @@
 //! Knows nothing of requests, connections or time.
 
 use crate::id::NodeId;
-use crate::planted::{self, Bug};
 
 /// What another node reported of its instances of the component.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -87,7 +86,7 @@ pub fn choose(
         return Destination::Node(best.node);
     }
     match first() {
-        Some(node) if node != me && !planted::is(Bug::ColdEverywhere) => Destination::First(node),
+        Some(node) if node != me => Destination::First(node),
         Some(_) | None => Destination::Local,
     }
 }

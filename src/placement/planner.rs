@@ -41,7 +41,6 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 
 use crate::id::{ComponentName, NodeId};
-use crate::planted::{self, Bug};
 
 use super::rendezvous::{InverseWeight, Key};
 use super::view::{ComponentNeeds, Node, NodeMode, Presence, Singleton, View};
@@ -121,8 +120,7 @@ struct Host {
 
 impl Host {
     fn is_open(&self) -> bool {
-        self.node.presence.keeps_instances()
-            && (self.node.mode == NodeMode::Active || planted::is(Bug::DrainIgnored))
+        self.node.presence.keeps_instances() && self.node.mode == NodeMode::Active
     }
 }
 

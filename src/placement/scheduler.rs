@@ -10,7 +10,6 @@
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::hash::BuildHasher as _;
 use std::num::NonZeroU32;
 use std::sync::Arc;
 
@@ -277,14 +276,7 @@ impl Scheduler {
             self.planner.handle_node(*id, None);
         }
         for (id, node) in &changed {
-            let mut node = (*node).clone();
-            if planted::is(Bug::StalePlan) && !node.presence.keeps_instances() {
-                continue;
-            }
-            if planted::is(Bug::PrefersItself) && **id == self.me {
-                node.weight = node.weight.saturating_add(node.weight.get());
-            }
-            self.planner.handle_node(**id, Some(node));
+            self.planner.handle_node(**id, Some((*node).clone()));
         }
         let acts = |node: &Node| {
             let presence = node.presence.can_act();
@@ -339,12 +331,6 @@ impl Scheduler {
         touched.extend(self.planner.settle().into_keys());
         for name in touched {
             self.target(&name);
-        }
-        if planted::is(Bug::HashedOrder) {
-            let hasher = std::hash::RandomState::new();
-            self.outputs
-                .make_contiguous()
-                .sort_by_cached_key(|output| hasher.hash_one(format!("{output:?}")));
         }
     }
 

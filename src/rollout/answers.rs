@@ -12,7 +12,6 @@ use crate::model::component::Rollout;
 use crate::model::trial::{
     CLIENTS, LAST_ANSWERS, Stage, TRIAL_ANSWERS, Tally, TrialReport, Usual, is_too_many, is_unusual,
 };
-use crate::planted::{self, Bug};
 
 /// So many failures among the last answers of the old revision show an outage.
 const TELLING: u64 = 3;
@@ -103,7 +102,7 @@ impl Evidence {
         is_other: impl FnOnce(&Revision) -> bool,
     ) -> Option<Decision> {
         let revision = all.get(number).filter(|_| all.is_on_trial(number, age))?;
-        if !self.is_bad() || (revision.is_healthy() && planted::is(Bug::HealthyNotJudged)) {
+        if !self.is_bad() {
             let outcome = self.has_passed().then_some(Outcome::Proven)?;
             return Some(Decision {
                 outcome,

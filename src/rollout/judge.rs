@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::model::component::Rollout;
-use crate::planted::{self, Bug};
 use crate::rollout::revisions::{ChangeReason, Outcome, Revision, Revisions};
 
 /// How long an instance must serve for its definition to be healthy. Equal to the time that an
@@ -125,7 +124,7 @@ fn judge(
             observed.failures,
             why.unwrap_or_else(|| "the reason is unknown".to_owned())
         )
-    } else if observed.tried >= deadline || planted::is(Bug::DeadlineAtOnce) {
+    } else if observed.tried >= deadline {
         let late = format!(
             "not ready within {}",
             crate::model::units::format_duration(deadline)

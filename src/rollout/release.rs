@@ -12,7 +12,6 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::id::{ComponentName, NodeId, SourceName};
-use crate::planted::{self, Bug};
 use crate::time::{Mono, Wall};
 
 /// How long all components must be ready for a release to be done. Many programs start and answer, but
@@ -154,7 +153,7 @@ impl Release {
         }
         *ready_since = None;
         let step = |(name, part): (&ComponentName, &Part)| {
-            let may_begin = self.may_begin(name, parts) || planted::is(Bug::ReleaseInAnyOrder);
+            let may_begin = self.may_begin(name, parts);
             let name = name.clone();
             match (part.differs, part.runs && !self.ran.contains(&name)) {
                 (false, true) if part.health == Health::Ready => Some(Step::Ran(name)),
@@ -220,7 +219,7 @@ impl Project {
         copies.dedup();
         let mut merged = copies.pop()?;
         let release = &mut merged.release;
-        let is_reopened = !copies.is_empty() && !planted::is(Bug::ReleaseStaysClosed);
+        let is_reopened = !copies.is_empty();
         for other in copies {
             merged.members.extend(other.members);
             release.put.extend(other.release.put);

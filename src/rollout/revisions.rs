@@ -12,7 +12,6 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::model::trial::TRIAL_MAX;
-use crate::planted::{self, Bug};
 use crate::time::Wall;
 
 /// How many revisions are kept, including the current one. People go back by one or two, and
@@ -317,10 +316,9 @@ impl Revisions {
     /// The revision that a rollback goes back to: the newest one before `number` that has another
     /// definition and has served, or is in `serving`.
     pub fn good_before(&self, number: u32, serving: &BTreeSet<String>) -> Option<&Revision> {
-        let takes_any = planted::is(Bug::BackToUntried);
         self.others_before(number).find(|revision| {
             let serves = serving.contains(&revision.fingerprint) && !revision.has_errors();
-            revision.is_healthy() || serves || takes_any
+            revision.is_healthy() || serves
         })
     }
 

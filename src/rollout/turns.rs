@@ -12,7 +12,6 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::id::{ComponentName, NodeId};
-use crate::planted::{self, Bug};
 use crate::time::{Mono, Wall};
 
 /// How long a deploy keeps its turn without a word: its node may stand still for some seconds.
@@ -59,8 +58,7 @@ impl Turns {
             None => {}
         }
         let first = line.first().map(|(first, _)| first);
-        let other = first.filter(|first| first.id != deploy.id);
-        other.filter(|_| !planted::is(Bug::TurnIgnored)).cloned()
+        first.filter(|first| first.id != deploy.id).cloned()
     }
 
     /// The order in which a deploy asks the nodes: all at once after the first one. That is the same for all

@@ -17,7 +17,6 @@ use crate::id::SourceName;
 use crate::model::component::Kind;
 use crate::model::invalid::Refusal;
 use crate::model::source::{Cron, Delivery, Missed, Overlap};
-use crate::planted::{self, Bug};
 use crate::time::{Backoff, Wall};
 
 /// A run that starts within this time after its planned time is on time. Longer than another node
@@ -123,7 +122,7 @@ impl Runs {
 
     /// Removes what a clock that was ahead for a while has written.
     fn undo_clock_error(&self, ledger: &mut Ledger, now: Wall) {
-        if ledger.newest() > now.after(CLOCK_TOLERANCE) && !planted::is(Bug::FutureBelieved) {
+        if ledger.newest() > now.after(CLOCK_TOLERANCE) {
             ledger.forget_beyond(
                 self.horizon(now),
                 now,
@@ -250,9 +249,6 @@ impl Runs {
 
     /// Decides the planned times that have come.
     fn decide(&self, ledger: &mut Ledger, now: Wall) {
-        if planted::is(Bug::DecidedAgain) {
-            ledger.decided = ledger.decided.min(earlier(now, self.shift));
-        }
         let (floor, last) = (ledger.floor(), earlier(now, self.shift));
         let due = |from: Wall| {
             self.times
@@ -260,12 +256,6 @@ impl Runs {
                 .take_while(move |planned| *planned <= last)
         };
         if due(floor).next().is_none() {
-            return;
-        }
-        if planted::is(Bug::MissedForgotten)
-            && due(floor).next() < Some(earlier(last, HOLDER_CHECK))
-        {
-            ledger.decided = last;
             return;
         }
         let most = match self.missed {
@@ -326,7 +316,7 @@ impl Runs {
                 planned.after(self.shift),
             );
             let is_begun = ledger.run(run.id()).is_some() || ledger.is_done(run.id());
-            if is_begun && !planted::is(Bug::DecidedAgain) {
+            if is_begun {
                 // It was fired early, by a clock that was ahead.
                 continue;
             }

@@ -17,7 +17,6 @@ use super::ledger::{Holder, Ledger, Outcome, Run, RunId, RunKey, Status};
 use super::runs::{Runs, Turn};
 use crate::id::NodeId;
 use crate::model::component::Kind;
-use crate::planted::{self, Bug};
 use crate::rng::Rng;
 use crate::time::{Mono, Now};
 
@@ -287,8 +286,7 @@ impl Worker {
             Input::NotRecorded => {
                 let unrecorded = self.unrecorded();
                 self.cannot_write = true;
-                let goes_on = unrecorded.is_some() || planted::is(Bug::UnrecordedRun);
-                self.handle_recorded(goes_on, now);
+                self.handle_recorded(unrecorded.is_some(), now);
                 self.unwritten = unrecorded.or_else(|| self.unwritten.take());
                 self.write_after = now.mono.after(RETRY_PAUSE);
                 if facts.is_stopping {
@@ -519,11 +517,10 @@ impl Worker {
         let rules = self.rules.as_ref().filter(|_| self.may_decide(facts));
         let soon = now.wall.after(EARLY);
         let is_lost = |run: &Run| self.is_lost(run, facts);
-        let taken =
-            match rules.filter(|_| facts.kind == Kind::Job && !planted::is(Bug::RunNotTakenOver)) {
-                Some(rules) => rules.take_over(&mut new, self.me, &is_lost),
-                None => Vec::new(),
-            };
+        let taken = match rules.filter(|_| facts.kind == Kind::Job) {
+            Some(rules) => rules.take_over(&mut new, self.me, &is_lost),
+            None => Vec::new(),
+        };
         let is_taken = |run: &Run| taken.iter().any(|taken| taken.key() == run.key());
         let is_lost = |run: &Run| is_lost(run) && !is_taken(run);
         let turn = rules.map(|rules| rules.turn(&mut new, soon, self.me, &is_lost));
@@ -576,14 +573,13 @@ impl Worker {
         if holder == self.me {
             return !self.runs.contains_key(&run.key());
         }
-        let is_gone = match facts.members.get(&holder.node) {
+        match facts.members.get(&holder.node) {
             // An earlier process of this node.
             _ if holder.node == self.me.node => true,
             Some(Some(start)) => *start > holder.incarnation,
             Some(None) => true,
             None => facts.now.mono.since(self.began) > GONE_AFTER,
-        };
-        is_gone && !planted::is(Bug::LostRunKept)
+        }
     }
 
     /// Claims the next run that must be claimed.

@@ -9,7 +9,6 @@ use crate::crdt::replica::Replica;
 use crate::crdt::replica::frame::Frame;
 use crate::crdt::replica::pull::Pull;
 use crate::id::NodeId;
-use crate::planted::{self, Bug};
 use crate::time::{Mono, Wall};
 
 /// The most peers that are tracked: as many as in the largest simulated cluster, with room to
@@ -225,13 +224,6 @@ impl Replica {
     pub(super) fn end_pull(&mut self) {
         let Some(pull) = self.pull.take() else { return };
         self.stats.stalled += 1;
-        if let Some(context) = pull
-            .context
-            .as_ref()
-            .filter(|_| planted::is(Bug::GapProven))
-        {
-            self.registry.adopt(context);
-        }
         self.after_pull(pull.peer, pull.has_changed);
         let generation = self.generation;
         let Some(step) = self.peers.get(&pull.peer).map(|peer| peer.step) else {
