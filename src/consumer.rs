@@ -325,6 +325,9 @@ impl Consumer {
                 me.counters.failed += 1;
                 me.counters.exhausted +=
                     u64::from(me.options.max_receives.is_some_and(|max| receives >= max));
+                if planted::is(Bug::DeletedAfterFailure) {
+                    return State::Handled;
+                }
                 State::Releasing(backoff(me.options.backoff, receives, &mut me.rng))
             };
             let state = match outcome {
@@ -332,9 +335,6 @@ impl Consumer {
                 Outcome::Done(report) if stop || !report.is_good(id) => failed(self),
                 Outcome::Done(_) => State::Handled,
                 Outcome::Refused if may_bury => State::DeadLetter,
-                Outcome::Failed | Outcome::TimedOut if planted::is(Bug::DeletedAfterFailure) => {
-                    State::Handled
-                }
                 Outcome::Refused | Outcome::Failed | Outcome::TimedOut => failed(self),
                 Outcome::Busy(Some(after)) => State::Releasing(*after),
                 Outcome::Busy(None) => failed(self),

@@ -365,7 +365,10 @@ impl Node {
     /// store.
     pub fn prepare_to_leave(&mut self) -> bool {
         let is_new = !self.known.is_newcomer && self.membership.alive_count() > 0;
-        if is_new && !planted::is(Bug::ReturnsAsVoter) {
+        if planted::is(Bug::ReturnsAsVoter) {
+            return is_new;
+        }
+        if is_new {
             self.known.is_newcomer = true;
             self.outputs
                 .push_back(Output::SaveKnown(self.known.clone()));

@@ -10,27 +10,14 @@
 )]
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "it is a command")]
 
-#[cfg(feature = "planted")]
-#[path = "../alerts.rs"]
-mod alerts;
-#[cfg(feature = "planted")]
-#[path = "../certificates.rs"]
-mod certificates;
 mod churn;
 mod hunt;
-#[cfg(feature = "planted")]
-#[path = "../keyring.rs"]
-mod keyring;
 mod minimize;
 #[cfg(feature = "planted")]
 mod mutants;
 #[allow(dead_code, reason = "every simulation uses a part of it")]
 #[path = "../net.rs"]
 mod net;
-#[allow(dead_code, reason = "every simulation uses a part of it")]
-#[cfg(feature = "planted")]
-#[path = "../projects.rs"]
-mod projects;
 #[cfg(feature = "daemon")]
 mod real;
 #[allow(dead_code, reason = "every simulation uses a part of it")]
@@ -45,6 +32,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand, ValueEnum};
+use maelstrom::planted::Bug;
 
 use hunt::{Hunt, Nodes};
 use sim::script::Script;
@@ -106,6 +94,10 @@ enum Command {
         /// The most lines to print for each node.
         #[arg(long, default_value_t = 60)]
         lines: usize,
+        /// Activates this mutant.
+        #[cfg(feature = "planted")]
+        #[arg(long)]
+        mutant: Option<Bug>,
     },
     /// Removes everything from a failing world that is not needed for the failure, and writes the
     /// rest to a file.
@@ -117,15 +109,12 @@ enum Command {
         #[arg(long, default_value = "world.json")]
         out: PathBuf,
     },
-    /// Plants known bugs one after the other and counts the worlds until each is caught. Needs
-    /// `--features planted`.
+    /// Checks that each mutant's scenario passes unmutated and violates its safety property when
+    /// mutated. Needs `--features planted`.
     Mutants {
-        /// The most worlds to try for each bug.
-        #[arg(long, default_value_t = 2_000)]
-        seeds: u64,
-        /// Only these bugs.
+        /// Only these mutants.
         #[arg(long, value_delimiter = ',')]
-        only: Vec<String>,
+        only: Vec<Bug>,
     },
     /// Breaks real daemons with containers, queues and load for some minutes.
     #[cfg(feature = "daemon")]
@@ -193,16 +182,22 @@ fn run(command: Command) -> anyhow::Result<ExitCode> {
             world,
             nodes,
             lines,
-        } => Ok(ExitCode::from(hunt::replay(&read(&world, nodes)?, lines))),
+            #[cfg(feature = "planted")]
+            mutant,
+        } => {
+            #[cfg(feature = "planted")]
+            maelstrom::planted::plant(mutant);
+            Ok(ExitCode::from(hunt::replay(&read(&world, nodes)?, lines)))
+        }
         Command::Minimize { world, nodes, out } => {
             Ok(ExitCode::from(minimize::run(&read(&world, nodes)?, &out)?))
         }
         #[cfg(feature = "planted")]
-        Command::Mutants { seeds, only } => Ok(ExitCode::from(mutants::run(seeds, &only)?)),
+        Command::Mutants { only } => Ok(ExitCode::from(mutants::run(&only))),
         #[cfg(not(feature = "planted"))]
         Command::Mutants { .. } => {
             anyhow::bail!(
-                "this build has no planted bugs: cargo run --release --features planted --example chaos -- mutants"
+                "this build has no mutants: cargo run --release --no-default-features --features cli,planted --example chaos -- mutants"
             )
         }
         #[cfg(feature = "daemon")]

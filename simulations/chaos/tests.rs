@@ -71,11 +71,11 @@ fn minimizing_keeps_only_what_makes_a_world_fail() {
 
 #[cfg(feature = "planted")]
 #[test]
-fn a_bug_is_planted_in_one_thread_only() {
+fn a_mutant_is_active_on_one_thread_only() {
     use maelstrom::planted::{Bug, is, plant};
 
     plant(Some(Bug::ShownEarly));
-    assert!(is(Bug::ShownEarly) && !is(Bug::OldLetIn));
+    assert!(is(Bug::ShownEarly) && !is(Bug::OldValueAccepted));
     std::thread::scope(|scope| {
         scope
             .spawn(|| assert!(!is(Bug::ShownEarly)))

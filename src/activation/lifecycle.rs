@@ -85,7 +85,9 @@ impl Activation {
         // A job is not checked: it ends when its work is done.
         instance.checking = instance.component.kind == Kind::Job;
         let mut limit = instance.component.concurrency.get();
-        limit += u32::from(planted::is(Bug::JobReused) && instance.component.kind == Kind::Job);
+        if planted::is(Bug::JobReused) {
+            limit += 1;
+        }
         let (timings, meter) = (
             instance.timings,
             self.endpoints.meter(&instance.fingerprint),

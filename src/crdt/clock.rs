@@ -80,11 +80,10 @@ impl Clock {
     /// rows to be overwritten. More than 65,536 timestamps in one millisecond run into the next.
     /// Returns `None` beyond [`Hlc::LAST`]; the clock is unchanged then.
     pub fn tick(&mut self, now: Wall, seen: Hlc) -> Option<Hlc> {
-        let seen = if planted::is(Bug::ClockNotRaised) {
-            Hlc::default()
-        } else {
-            seen
-        };
+        if planted::is(Bug::ClockNotRaised) {
+            self.last = Hlc(self.last.0 + 1).max(Hlc::from_wall(now));
+            return Some(self.last);
+        }
         let next = Hlc(self.last.max(seen).0.saturating_add(1)).max(Hlc::from_wall(now));
         if next > Hlc::LAST {
             return None;

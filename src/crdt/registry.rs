@@ -349,9 +349,10 @@ impl Registry {
             return Merged::Unchanged;
         }
         let is_old = |dot| {
-            self.context.covers(dot)
-                && !known.is_some_and(|known| known.has(dot))
-                && !planted::is(Bug::OldLetIn)
+            if planted::is(Bug::OldValueAccepted) {
+                return false;
+            }
+            self.context.covers(dot) && !known.is_some_and(|known| known.has(dot))
         };
         let Some(remote) = remote.without(is_old) else {
             return Merged::Unchanged;

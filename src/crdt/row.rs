@@ -321,8 +321,8 @@ impl Register {
             .collect();
         remaining.dedup_by_key(|sibling| sibling.dot);
         remaining.truncate(SIBLINGS_MAX);
-        if planted::is(Bug::OneOfTwoKept) && remaining.len() > 1 {
-            return self.clone();
+        if planted::is(Bug::OneOfTwoKept) {
+            remaining.truncate(1);
         }
         Self(remaining.into())
     }

@@ -203,10 +203,12 @@ impl<R> Writer<R> {
             }
             (false, false) => {
                 let (edits, mut written): (_, Vec<_>) = commit.edits.into_iter().unzip();
-                if !planted::is(Bug::UndoneInOrder) {
+                if planted::is(Bug::UndoneInOrder) {
                     written.reverse();
                 }
-                written.into_iter().for_each(|one| self.replica.undo(one));
+                for one in written.into_iter().rev() {
+                    self.replica.undo(one);
+                }
                 self.result = Some(Output::Undone { keys, edits });
             }
         }

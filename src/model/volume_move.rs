@@ -102,9 +102,10 @@ impl VolumeMove {
             Stage::Copying => {
                 next.stage = Stage::Done;
                 next.stale.remove(&self.to);
-                if !planted::is(Bug::OldCopyUsed) {
-                    next.stale.insert(self.from);
+                if planted::is(Bug::OldCopyUsed) {
+                    return next;
                 }
+                next.stale.insert(self.from);
             }
             Stage::Failed | Stage::Done => {}
         }
@@ -157,7 +158,10 @@ impl VolumeMove {
     /// Whether the source may read the data. `instances` is the number of those that mount the volume
     /// there, including those that start or stop.
     pub fn may_read(&self, instances: usize) -> bool {
-        self.stage == Stage::Copying && (instances == 0 || planted::is(Bug::CopiedInUse))
+        if planted::is(Bug::CopiedInUse) {
+            return self.stage == Stage::Copying;
+        }
+        self.stage == Stage::Copying && instances == 0
     }
 
     /// Whether `node` may write the data of the move with this number to its copy.

@@ -153,11 +153,7 @@ impl SingletonLeases {
             introductions: None,
             has_left: false,
             is_only_one_away: false,
-            no_votes_before: if has_voted && !planted::is(Bug::VotesForgotten) {
-                now.after(VOTE)
-            } else {
-                now
-            },
+            no_votes_before: if has_voted { now.after(VOTE) } else { now },
             changed: BTreeSet::new(),
         }
     }
@@ -249,6 +245,9 @@ impl SingletonLeases {
         request: &LeaseRequest,
         now: Mono,
     ) -> LeaseResponse {
+        if planted::is(Bug::VotesForgotten) {
+            self.no_votes_before = now;
+        }
         let mut response = LeaseResponse {
             known: u32::try_from(self.known.len()).unwrap_or(u32::MAX),
             is_newcomer: self.is_newcomer(),
@@ -408,9 +407,10 @@ impl SingletonLeases {
         let mut votes: Vec<(Mono, NodeId)> = votes.map(|(node, asked)| (*asked, *node)).collect();
         votes.sort_unstable_by(|one, other| other.cmp(one));
         if planted::is(Bug::MajorityOfVoters) {
-            return votes
-                .get(votes.len() / 2)
-                .map(|(asked, _)| asked.after(HOLD));
+            return Some(votes.get(votes.len() / 2)?.0.after(HOLD));
+        }
+        if planted::is(Bug::TermTooLong) {
+            return Some(votes.get(self.known.len() / 2)?.0.after(VOTE));
         }
         let mut known = self.known.len();
         loop {
@@ -424,9 +424,6 @@ impl SingletonLeases {
                 .filter(|most| *most > known)
             {
                 Some(most) => known = most,
-                None if planted::is(Bug::TermTooLong) => {
-                    return majority.last().map(|(asked, _)| asked.after(VOTE));
-                }
                 None => return majority.last().map(|(asked, _)| asked.after(HOLD)),
             }
         }

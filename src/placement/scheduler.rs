@@ -129,17 +129,22 @@ pub fn needs(component: &Component) -> Needs<'_> {
             Workload::Image(_) => Engine::Docker,
             Workload::Command(_) => Engine::Process,
         },
-        constraints: match &component.home {
-            // The home is what `node=NAME` means, whatever the node is called now.
-            Some(home) if !planted::is(Bug::NamesDecide) => {
-                let others = component.constraints.iter();
-                let others = others.filter(|one| !one.names_node()).cloned();
-                others.chain([Constraint::on(home.node)]).collect()
-            }
-            _ => Cow::Borrowed(&component.constraints),
-        },
+        constraints: constraints(component),
         reserve: component.memory_reserve,
     }
+}
+
+/// The constraints of a component, with `node=NAME` resolved to its home, which may have been renamed.
+fn constraints(component: &Component) -> Cow<'_, [Constraint]> {
+    if planted::is(Bug::NamesDecide) {
+        return Cow::Borrowed(&component.constraints);
+    }
+    let Some(home) = &component.home else {
+        return Cow::Borrowed(&component.constraints);
+    };
+    let others = component.constraints.iter();
+    let others = others.filter(|one| !one.names_node()).cloned();
+    others.chain([Constraint::on(home.node)]).collect()
 }
 
 /// What a node reports of its instances of one component.

@@ -30,9 +30,10 @@ pub fn may_grant(ledger: &Ledger, granted: Option<Wall>, planned: Wall, now: Wal
     if planned > latest || planned <= ledger.since {
         return false;
     }
-    granted.is_none_or(|granted| {
-        planned > granted || (planned == granted && planted::is(Bug::GrantedTwice))
-    })
+    if planted::is(Bug::GrantedTwice) {
+        return true;
+    }
+    granted.is_none_or(|granted| planned > granted)
 }
 
 /// The claim of a node to a planned time, and the votes for it.
@@ -51,13 +52,16 @@ impl Ballot {
     /// `known`: how many nodes the cluster has. `others`: those that can be asked, without the
     /// claimant.
     pub(super) fn new(known: usize, others: Vec<NodeId>) -> Self {
-        let known = match planted::is(Bug::MajorityOfReachable) {
-            true => others.len() + 1,
-            false => known,
-        };
+        let mut needed = known / 2 + 1;
+        if planted::is(Bug::HalfIsEnough) {
+            needed = known / 2;
+        }
+        if planted::is(Bug::MajorityOfReachable) {
+            needed = others.len().div_ceil(2) + 1;
+        }
         Self {
             granted: 0,
-            needed: known / 2 + usize::from(!planted::is(Bug::HalfIsEnough)),
+            needed,
             missing: 1,
             others,
         }

@@ -18,10 +18,12 @@ impl Replica {
         let is_proven = self.options.collect == Collect::Proven;
         let context = self.registry.context();
         let expired = self.registry.registers().filter(|(_, register)| {
+            if planted::is(Bug::DeleteForgotten) {
+                return register.is_tombstone();
+            }
             register.is_tombstone()
-                && ((register.latest().wall().0 <= before
-                    && (!is_proven || register.is_covered(context)))
-                    || planted::is(Bug::DeleteForgotten))
+                && register.latest().wall().0 <= before
+                && (!is_proven || register.is_covered(context))
         });
         let expired: Vec<Key> = expired
             .take(BATCH_MAX)

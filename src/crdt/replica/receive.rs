@@ -298,9 +298,10 @@ impl Replica {
             Merged::Changed(change) => {
                 self.stats.rows_taken += 1;
                 self.forgotten.remove(&change.key);
-                if by_pull || !planted::is(Bug::MergeNotKept) {
-                    self.dirty.insert(change.key.into(), change.encoded);
+                if planted::is(Bug::MergeNotKept) {
+                    return RowOutcome::Changed;
                 }
+                self.dirty.insert(change.key.into(), change.encoded);
                 if let Some(pull) = self.pull.as_mut().filter(|_| by_pull) {
                     pull.has_changed = true;
                 }
