@@ -178,6 +178,14 @@ pub struct Found {
     pub volumes: BTreeMap<String, String>,
 }
 
+/// A running or paused container that mounts a volume read-write.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct VolumeWriter {
+    pub volume: String,
+    /// Whether the container is not an instance of this cluster.
+    pub is_foreign: bool,
+}
+
 /// The exit code of what was killed.
 const SIGKILL: i32 = 128 + 9;
 
@@ -357,6 +365,21 @@ pub trait Runtime: fmt::Debug + Send + Sync + 'static {
     /// if this runtime has none.
     fn volume_uses(&self) -> BoxFuture<'_, Result<BTreeMap<String, bool>, RuntimeError>> {
         Box::pin(async { Ok(BTreeMap::new()) })
+    }
+
+    /// Whether a volume exists on this node.
+    fn has_volume<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<bool, RuntimeError>> {
+        let _ = name;
+        Box::pin(async { Ok(false) })
+    }
+
+    /// The containers that can write to these volumes now, whoever started them.
+    fn volume_writers<'a>(
+        &'a self,
+        names: &'a [String],
+    ) -> BoxFuture<'a, Result<Vec<VolumeWriter>, RuntimeError>> {
+        let _ = names;
+        Box::pin(async { Ok(Vec::new()) })
     }
 
     /// Removes a volume with its data. Fails if a container has it.

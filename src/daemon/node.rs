@@ -19,6 +19,7 @@ pub(crate) mod source_workers;
 mod start;
 pub(crate) mod streams;
 pub(crate) mod task;
+pub(crate) mod volume_guard;
 pub(crate) mod volumes;
 
 pub(crate) use runtime_events::open_runtime;

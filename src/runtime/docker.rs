@@ -20,7 +20,7 @@ use super::files::Files;
 use super::freezer::Freezer;
 use super::{
     Blobs, BoxFuture, Found, ImageDigest, InstanceSpec, LogBook, OnProgress, Owner, Runtime,
-    RuntimeError, RuntimeEvent, Started, listening,
+    RuntimeError, RuntimeEvent, Started, VolumeWriter, listening,
 };
 use crate::failure::Phase;
 use crate::id::{InstanceId, NodeId};
@@ -231,6 +231,23 @@ impl Runtime for DockerRuntime {
     fn volume_uses(&self) -> BoxFuture<'_, Result<BTreeMap<String, bool>, RuntimeError>> {
         Box::pin(async {
             let found = volumes::uses(&self.0.client).await;
+            found.map_err(|error| error.at(Phase::Start))
+        })
+    }
+
+    fn has_volume<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<bool, RuntimeError>> {
+        Box::pin(async move {
+            let found = volumes::exists(&self.0.client, name).await;
+            found.map_err(|error| error.at(Phase::Start))
+        })
+    }
+
+    fn volume_writers<'a>(
+        &'a self,
+        names: &'a [String],
+    ) -> BoxFuture<'a, Result<Vec<VolumeWriter>, RuntimeError>> {
+        Box::pin(async move {
+            let found = volumes::writers(&self.0.client, self.0.owner.cluster, names).await;
             found.map_err(|error| error.at(Phase::Start))
         })
     }

@@ -189,3 +189,47 @@ fn the_removal_of_a_volume_waits_for_the_last_instance_that_had_it() {
     assert_eq!(node.instances(), [Value::Null; 0]);
     assert!(!folder(&machines, 0, "data").exists());
 }
+
+fn wait_for_event(node: &Daemon, text: &str) {
+    node.until(text, || code_and_text(node, &["events"]).1.contains(text));
+}
+
+#[test]
+#[ignore = "requires root and dockerd"]
+fn a_missing_volume_blocks_its_component_until_the_operator_accepts_the_loss() {
+    let machines = Machines::start("missing", 2);
+    let mut cluster = machines.cluster();
+    put(&cluster.nodes[0], "db", &json!({"volumes": ["data:/data"]}));
+    let home = together(&cluster, 1);
+    let other = 1 - home;
+    let move_away = ["volume", "move", "data", &format!("n{other}")];
+
+    let killed = cluster.kill_9(home);
+    machines.engines[home].clear();
+    machines.engines[home].call("DELETE", "/volumes/data", None);
+    cluster.start_again(home, killed);
+    cluster.all_alive();
+
+    let node = &cluster.nodes[home];
+    wait_for_event(node, "volume data is missing");
+    check(node, &["volume", "ls"], 0, "no (missing)");
+    // The restarted node may not have the status of the target yet.
+    node.until("the move is refused", || {
+        code_and_text(node, &move_away)
+            .1
+            .contains("volume data is missing")
+    });
+    assert!(!folder(&machines, home, "data").exists());
+
+    check(node, &["volume", "rm", "data"], 0, "removed");
+    check(node, &["restart", "db"], 0, "");
+    assert_eq!(together(&cluster, 1), home);
+
+    // A moved volume is protected before any instance has mounted it on the target.
+    check(node, &["stop", "db"], 0, "");
+    check(node, &move_away, 0, "moved to");
+    machines.engines[other].call("DELETE", "/volumes/data", None);
+    check(node, &["start", "db"], 0, "");
+    wait_for_event(node, &format!("volume data is missing on node n{other}"));
+    assert!(!folder(&machines, other, "data").exists());
+}

@@ -30,7 +30,8 @@ pub(crate) enum Volume {
 #[command(
     before_help = "Examples:\n  maelctl volume rm pgdata\n  maelctl volume rm pgdata --on node2\n",
     after_help = "The data is lost. A volume that a component uses is not removed, but the old copy \
-                  that a move has left is."
+                  that a move has left is. A volume that `volume ls` shows as missing blocks its \
+                  components. Removing it accepts the loss: they start with a new volume."
 )]
 pub(crate) struct Rm {
     /// Names of the volumes
@@ -61,6 +62,7 @@ async fn list(context: &Context) -> Result<(), Failure> {
         .column("NODE", |volume| &volume.node)
         .column("COMPONENT", components)
         .column("IN USE", |volume| match (volume.moving, volume.stale) {
+            _ if volume.missing => "no (missing)",
             (true, _) => "moving",
             (false, true) => "no (old copy)",
             (false, false) if volume.in_use => "yes",

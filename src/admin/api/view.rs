@@ -158,6 +158,9 @@ pub struct VolumeView {
     /// Whether a move of the volume is under way.
     #[serde(default)]
     pub moving: bool,
+    /// Whether the volume held data and no longer exists on its node.
+    #[serde(default)]
+    pub missing: bool,
 }
 
 /// The node to which a component is bound.

@@ -10,7 +10,7 @@ use super::{Answer, ApiContext, Context};
 use crate::admin::api::{ApiError, Code, List, VolumeQuery, VolumeView};
 use crate::admin::server::{Json, Name, Query};
 use crate::daemon::cluster::peer_request::{GRANTED, PeerRequest};
-use crate::daemon::registry::rows::{homes, image_volumes};
+use crate::daemon::registry::rows::{homes, image_volumes, volume_claims};
 use crate::id::NodeId;
 use crate::model::component::VolumeKind;
 use crate::model::volume_move::Access;
@@ -67,13 +67,20 @@ pub(super) async fn remove_volume(
         return Err(ApiError::new(Code::Conflict, message));
     }
     let user = volume.components.iter().find_map(existing);
-    if let Some(user) = user.filter(|_| !volume.stale) {
+    if let Some(user) = user.as_ref().filter(|_| !volume.stale && !volume.missing) {
         let message = format!("component {user} keeps its data in volume {name}");
         let hint = format!("`maelctl comp rm {user}` first, if the data is not needed any more");
         return Err(ApiError::new(Code::Conflict, message).hint(hint));
     }
     let mut copies = others.iter().filter(|other| other.name == name);
     let is_last = !volume.stale && copies.clone().next().is_none();
+    if volume.missing {
+        // The engine is left alone: the operator may have restored the volume in the meantime.
+        context
+            .forget_volume(&volume, is_last && user.is_none())
+            .await?;
+        return Ok(Json(volume));
+    }
     // Otherwise the old copy would be all that is left, and nothing would say that it is old.
     if let Some(old) = copies.find(|other| other.stale && !volume.stale) {
         let message = format!("node {} has an old copy of volume {name}", old.node);
@@ -117,15 +124,26 @@ impl ApiContext {
     /// The volumes on this node that belong to components. Those of other programs are not ours to show or
     /// to remove.
     pub(super) async fn own_volumes(&self) -> Vec<VolumeView> {
+        // Read first, or a volume that is created during the listing would look missing.
+        let mut missing = self.catalog.read().volume_claims.on(self.node);
         let found = self.runtime.volume_uses().await;
         let found = found.inspect_err(|error| tracing::debug!(%error, "cannot list the volumes"));
         let mut users = self.volume_users();
+        match &found {
+            Ok(found) if self.runtime.copier().is_some() => {
+                missing.retain(|name| !found.contains_key(name))
+            }
+            // Without an answer from Docker, their state is unknown.
+            Ok(_) | Err(_) => missing.clear(),
+        }
         let volumes = found.unwrap_or_default().into_iter();
+        let volumes = volumes.chain(missing.iter().map(|name| (name.clone(), false)));
         let definitions = self.catalog.read();
         let moves = &definitions.volume_moves;
         let volumes = volumes.map(|(name, in_use)| VolumeView {
             stale: (moves.get(&name)).is_some_and(|last| last.access(self.node) == Access::Stale),
             moving: moves.get(&name).is_some_and(|last| last.is_under_way()),
+            missing: missing.contains(&name),
             components: users
                 .remove(&name)
                 .unwrap_or_default()
@@ -224,7 +242,20 @@ impl ApiContext {
                 }));
             }
         }
-        if is_last {
+        self.forget_volume(volume, is_last).await
+    }
+
+    /// Releases the claim of a volume that is gone. With `unbind`, homes forget it too.
+    async fn forget_volume(&self, volume: &VolumeView, unbind: bool) -> Result<(), ApiError> {
+        let node = volume.node_id.parse::<NodeId>().map_err(|_| {
+            ApiError::new(
+                Code::Internal,
+                format!("node {} sent an invalid ID", volume.node),
+            )
+        })?;
+        self.edit(volume_claims::release(node, volume.name.clone()))
+            .await?;
+        if unbind {
             let name = volume.name.clone();
             self.edit(image_volumes::forget(name, node)).await?;
         }

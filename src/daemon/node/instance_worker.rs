@@ -18,6 +18,7 @@ use super::guard::Guards;
 use super::host_ports::{self, HostPorts};
 use super::moves::Moves;
 use super::task::Message;
+use super::volume_guard::VolumeGuard;
 use crate::activation::Fact;
 use crate::daemon::clock::Clock;
 use crate::daemon::cluster::event_log::EventLog;
@@ -129,6 +130,7 @@ pub(crate) struct WorkerContext {
     pub(crate) host_ports: Arc<HostPorts>,
     pub(crate) blobs: Arc<ClusterBlobs>,
     pub(crate) moves: Arc<Moves>,
+    pub(crate) volume_guard: Arc<VolumeGuard>,
 }
 
 impl WorkerContext {
@@ -450,6 +452,7 @@ impl Work {
         // In its own task, so that the node task gets an answer even if the runtime panics.
         let (context, progress) = (Arc::clone(&self.worker_context), self.progress());
         let mut starting = telemetry::spawn("start", async move {
+            context.volume_guard.check(&spec.component).await?;
             context.fill_volumes(&spec.component, &progress).await?;
             context.runtime.start(&spec, progress).await
         });
@@ -500,6 +503,12 @@ impl Work {
             started.handle,
         ))
         .await;
+        // Before the instance becomes ready, so that the claim is durable before the first request.
+        let context = &self.worker_context;
+        let claim = context
+            .volume_guard
+            .claim(component.writable_volumes(), &context.registry_writer);
+        self.abandoned.run_until_cancelled(claim).await;
         self.watch(&component, started.address, component.start_timeout)
             .await;
     }

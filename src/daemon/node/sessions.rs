@@ -14,6 +14,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::task::Message;
+use super::volume_guard::VolumeGuard;
 use crate::activation::InstanceView;
 use crate::admission::{Admission, Admitted, Permit, PermitRequest};
 use crate::daemon::cluster::event_log::EventLog;
@@ -52,6 +53,7 @@ pub(crate) struct Sessions {
     admission: Arc<dyn Admission>,
     messages: mpsc::Sender<Message>,
     event_log: Arc<EventLog>,
+    volume_guard: Arc<VolumeGuard>,
     /// Cancelled when the daemon stops or gives way to a successor.
     closed: CancellationToken,
     tasks: TaskTracker,
@@ -72,6 +74,7 @@ impl Sessions {
         admission: &Arc<dyn Admission>,
         messages: &mpsc::Sender<Message>,
         event_log: &Arc<EventLog>,
+        volume_guard: &Arc<VolumeGuard>,
     ) -> Arc<Self> {
         Arc::new(Self {
             runtime: Arc::clone(runtime),
@@ -79,6 +82,7 @@ impl Sessions {
             admission: Arc::clone(admission),
             messages: messages.clone(),
             event_log: Arc::clone(event_log),
+            volume_guard: Arc::clone(volume_guard),
             closed: CancellationToken::new(),
             tasks: TaskTracker::new(),
         })
@@ -135,6 +139,8 @@ impl Sessions {
         let (spec, address, permit) = if let Some(id) = temporary {
             let spec = self.spec(id)?.into_temporary()?;
             self.check_volumes(&request.component)?;
+            let checked = self.volume_guard.check(&spec.component).await;
+            checked.map_err(|error| error.to_string())?;
             let started = self.runtime.start(&spec, Arc::new(|_| {})).await;
             let started = started.map_err(|error| explain(error, &request.component))?;
             // Again: a move that begins after this sees the container, and copies nothing.

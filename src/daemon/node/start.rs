@@ -24,6 +24,7 @@ use super::sessions::Sessions;
 use super::source_workers::{Leaving, SourceWorkers};
 use super::streams::{self, Streams};
 use super::task::{MESSAGES, Message, NodeContext, NodeTask, RegistryNews};
+use super::volume_guard::VolumeGuard;
 use super::{global_jobs, images, memory, orphans, volumes};
 use crate::admission::Admission;
 use crate::blobs::BlobStore;
@@ -80,6 +81,7 @@ pub(crate) struct Services {
     pub(crate) view: Arc<ClusterView>,
     pub(crate) homes: HomeFinder,
     pub(crate) moves: Arc<Moves>,
+    pub(crate) volume_guard: Arc<VolumeGuard>,
     pub(crate) blobs: Arc<ClusterBlobs>,
     pub(crate) admission: Arc<dyn Admission>,
     pub(crate) forwarder: Arc<Forwarder>,
@@ -132,10 +134,8 @@ pub(crate) fn start(
     );
     let earlier_volumes = runtime_events::earlier_volumes(&runtime.found);
     let shared_until = clock.mono().after(runtime.shared_for);
-    node.adopt(
-        runtime_events::adopted(runtime.found, shared_until),
-        clock.now(),
-    );
+    let adopted = runtime_events::adopted(runtime.found, shared_until);
+    node.adopt(adopted, clock.now());
 
     // The way of an event.
     let (me, view) = (joining.me, Arc::clone(node.view()));
@@ -171,8 +171,17 @@ pub(crate) fn start(
         SourceLogs::sink(&runtime.logs, &event_log, &config.name, clock),
         shutdown.jobs.clone(),
     );
+    let guard = VolumeGuard::new(me.node, config.name.as_str(), &runtime.runtime, catalog);
     let services = Services {
-        sessions: Sessions::new(&runtime.runtime, catalog, &admission, &messages, &event_log),
+        sessions: Sessions::new(
+            &runtime.runtime,
+            catalog,
+            &admission,
+            &messages,
+            &event_log,
+            &guard,
+        ),
+        volume_guard: guard,
         cron_store: Arc::new(CronStore {
             clock,
             catalog: Arc::clone(catalog),
@@ -208,10 +217,7 @@ pub(crate) fn start(
         jobs,
         event_sender,
     };
-    let (version, name) = (env!("CARGO_PKG_VERSION"), services.runtime.name());
-    let text = format!("maelstromd {version} started with runtime {name}");
-    let subject = Subject::Node(config.name.to_string());
-    services.event_log.note(EventKind::Up, subject, None, &text);
+    services.log_startup(config);
 
     let workers = services.worker_context(config, runtime.owner);
     let declare = runtime_events::declare_volumes(earlier_volumes, Arc::clone(&workers));
@@ -371,6 +377,13 @@ impl Services {
         SourceWorkers::new(catalog, self.registry_writer.clone(), event_log, workers)
     }
 
+    fn log_startup(&self, config: &Config) {
+        let (version, name) = (env!("CARGO_PKG_VERSION"), self.runtime.name());
+        let text = format!("maelstromd {version} started with runtime {name}");
+        let subject = Subject::Node(config.name.to_string());
+        self.event_log.note(EventKind::Up, subject, None, &text);
+    }
+
     fn worker_context(&self, config: &Config, owner: Owner) -> Arc<WorkerContext> {
         let guards = GuardConfig {
             data_dir: config.data_dir.clone(),
@@ -392,6 +405,7 @@ impl Services {
             host_ports: Arc::clone(&self.host_ports),
             blobs: Arc::clone(&self.blobs),
             moves: Arc::clone(&self.moves),
+            volume_guard: Arc::clone(&self.volume_guard),
         })
     }
 
@@ -418,7 +432,15 @@ impl Services {
         );
         let orphans = orphans::clear(runtime(), self.catalog.removed.subscribe(), stop());
         telemetry::spawn("orphans", orphans);
-        let volumes = volumes::watch(runtime(), catalog(), self.homes.clone(), messages(), stop());
+        let volumes = volumes::watch(
+            runtime(),
+            catalog(),
+            self.homes.clone(),
+            Arc::clone(&self.volume_guard),
+            self.registry_writer.clone(),
+            messages(),
+            stop(),
+        );
         telemetry::spawn("volumes", volumes);
         let rollouts = rollback::run(
             Arc::clone(&self.event_log),

@@ -11,8 +11,10 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 use super::task::{InfoChange, Message};
+use super::volume_guard::VolumeGuard;
 use crate::daemon::registry::catalog::Catalog;
 use crate::daemon::registry::rows::homes::HomeFinder;
+use crate::daemon::registry::writer::RegistryWriter;
 use crate::id::NodeId;
 use crate::node::home::formerly;
 use crate::runtime::Runtime;
@@ -32,6 +34,8 @@ pub(crate) async fn watch(
     runtime: Arc<dyn Runtime>,
     catalog: Arc<Catalog>,
     homes: HomeFinder,
+    guard: Arc<VolumeGuard>,
+    registry: RegistryWriter,
     messages: mpsc::Sender<Message>,
     leave: CancellationToken,
 ) {
@@ -51,6 +55,7 @@ pub(crate) async fn watch(
                     // The channel is only closed when the daemon stops.
                     let _ = messages.send(Message::UpdateInfo(change)).await;
                 }
+                guard.reconcile(&told.0, &registry).await;
             }
             tokio::time::sleep(PAUSE).await;
             tokio::select! {

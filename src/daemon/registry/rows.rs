@@ -37,6 +37,7 @@ pub(crate) mod sources;
 pub(crate) mod tls_keys;
 pub(crate) mod tokens;
 pub(crate) mod used_tickets;
+pub(crate) mod volume_claims;
 pub(crate) mod volume_moves;
 
 /// The format of the rows that this version writes.
@@ -45,7 +46,7 @@ const ROW_FORMAT: u16 = 1;
 /// One kind of row. The type that implements this is the view of all rows of the kind, and a field of
 /// [`Definitions`].
 pub(crate) trait Rows: Default {
-    /// Stored in each key, so it never changes. A new kind writes `Kind(N)` with an N from 26 on; two
+    /// Stored in each key, so it never changes. A new kind writes `Kind(N)` with an N from 27 on; two
     /// kinds with one number do not compile. Messages show it as `kind-N`, unless [`Kind`] has a name for it.
     const KIND: Kind;
 
@@ -158,6 +159,7 @@ kinds! {
     homes: HomeRows,
     orders: OrderRows,
     image_volumes: ImageVolumeRows,
+    volume_claims: ClaimRows,
     volume_moves: MoveRows,
     projects: ProjectRows,
     releases: ReleaseRows,

@@ -55,6 +55,12 @@ impl Component {
         volumes.filter(|volume| volume.kind == VolumeKind::Volume)
     }
 
+    /// The names of the volumes that it mounts read-write.
+    pub fn writable_volumes(&self) -> Vec<String> {
+        let writable = self.named_volumes().filter(|volume| !volume.read_only);
+        writable.map(|volume| volume.source.clone()).collect()
+    }
+
     /// The volumes of its image that belong to the component and outlive its instances. With several
     /// instances, each has volumes of its own, as in Docker: two databases must not share their files.
     pub fn kept_image_volumes(&self) -> impl Iterator<Item = &Volume> {

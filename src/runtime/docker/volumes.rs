@@ -11,10 +11,12 @@ use bollard::query_parameters::{
 };
 
 use super::client::{CallError, Client, SLOW};
-use super::create::{LABEL_VOLUMES, SUPERVISOR};
+use super::create::{LABEL_CLUSTER, LABEL_VOLUMES, SUPERVISOR};
+use super::events::instance_of;
 use crate::hash::hash64;
 use crate::id::{ClusterId, ComponentName};
 use crate::model::Component;
+use crate::runtime::VolumeWriter;
 
 /// The length of the name that Docker gives a volume without one: 64 hexadecimal digits.
 const ANONYMOUS: usize = 64;
@@ -53,6 +55,57 @@ pub(super) async fn uses(client: &Client) -> Result<BTreeMap<String, bool>, Call
     Ok(names
         .map(|name| (name.clone(), used.contains(&*name)))
         .collect())
+}
+
+pub(super) async fn exists(client: &Client, name: &str) -> Result<bool, CallError> {
+    let call = client.call("inspect volume", SLOW, async |docker| {
+        docker.inspect_volume(name).await
+    });
+    match call.await {
+        Ok(_) => Ok(true),
+        Err(error) if error.is_missing() => Ok(false),
+        Err(error) => Err(error),
+    }
+}
+
+/// The running and paused containers that mount one of these volumes read-write.
+pub(super) async fn writers(
+    client: &Client,
+    cluster: ClusterId,
+    names: &[String],
+) -> Result<Vec<VolumeWriter>, CallError> {
+    // An empty filter would list every container.
+    if names.is_empty() {
+        return Ok(Vec::new());
+    }
+    let filters = [("volume".to_owned(), names.to_vec())]
+        .into_iter()
+        .collect();
+    let options = ListContainersOptionsBuilder::new()
+        .filters(&filters)
+        .build();
+    let call = client.call("list", SLOW, async |docker| {
+        docker.list_containers(Some(options)).await
+    });
+    let cluster = cluster.to_string();
+    let mut writers = Vec::new();
+    for container in call.await? {
+        let label = |key: &str| container.labels.as_ref()?.get(key);
+        let is_foreign =
+            label(LABEL_CLUSTER) != Some(&cluster) || instance_of(&container).is_none();
+        for mount in container.mounts.iter().flatten() {
+            if let Some(volume) = &mount.name
+                && names.contains(volume)
+                && mount.rw != Some(false)
+            {
+                writers.push(VolumeWriter {
+                    volume: volume.clone(),
+                    is_foreign,
+                });
+            }
+        }
+    }
+    Ok(writers)
 }
 
 /// Removes a volume that no container has. A missing one is not an error.

@@ -122,6 +122,8 @@ impl Services {
         let numbers: Numbers = names.iter().filter_map(number).collect();
         copier.clear().await?;
         for name in &names {
+            let checked = self.volume_guard.check_not_missing(name).await;
+            checked.map_err(|error| error.to_string())?;
             // One that no instance has mounted yet is missing, and arrives empty.
             copier.has(name).await?;
         }

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::homes::{self, Group};
-use super::{Definitions, Rows, json_row, values};
+use super::{Definitions, Rows, json_row, values, volume_claims};
 use crate::crdt::{Kind, Register, Write};
 use crate::daemon::registry::catalog::Catalog;
 use crate::daemon::registry::edit::{Edit, EditError, Edited};
@@ -105,6 +105,10 @@ pub(crate) fn advance(numbers: Numbers, stage: Stage, target: String) -> Edit {
         for volume in numbers.keys() {
             let next = moves.get(volume).map(VolumeMove::advanced);
             writes.extend(next.map(|next| write(volume, &next)).transpose()?);
+            if stage == Stage::Copying {
+                writes.extend(definitions.volume_claims.without(last.from, volume)?);
+                writes.push(volume_claims::write(last.to, volume)?);
+            }
         }
         Ok(Edited::of(writes))
     })

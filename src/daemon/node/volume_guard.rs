@@ -1,0 +1,120 @@
+//! Checks that volumes are safe to mount, and records the claims on which the checks rely.
+//!
+//! Docker silently creates a volume that does not exist, so every mount has to be checked first.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use crate::daemon::registry::catalog::Catalog;
+use crate::daemon::registry::rows::volume_claims;
+use crate::daemon::registry::writer::RegistryWriter;
+use crate::failure::Phase;
+use crate::id::NodeId;
+use crate::model::Component;
+use crate::runtime::{Runtime, RuntimeError};
+
+/// Why a volume must not be mounted.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum MountError {
+    #[error(
+        "volume {volume} is missing on node {node}; restore it there, or accept the data loss with \
+         `maelctl volume rm {volume} --on {node}`"
+    )]
+    Missing { volume: String, node: String },
+    #[error(transparent)]
+    Runtime(#[from] RuntimeError),
+}
+
+impl From<MountError> for RuntimeError {
+    fn from(error: MountError) -> Self {
+        if let MountError::Runtime(error) = error {
+            return error;
+        }
+        Self::new(Phase::Start, error.to_string())
+    }
+}
+
+/// Guards the volumes of this node.
+#[derive(Debug)]
+pub(crate) struct VolumeGuard {
+    node: NodeId,
+    node_name: String,
+    runtime: Arc<dyn Runtime>,
+    catalog: Arc<Catalog>,
+}
+
+impl VolumeGuard {
+    pub(super) fn new(
+        node: NodeId,
+        node_name: &str,
+        runtime: &Arc<dyn Runtime>,
+        catalog: &Arc<Catalog>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            node,
+            node_name: node_name.to_owned(),
+            runtime: Arc::clone(runtime),
+            catalog: Arc::clone(catalog),
+        })
+    }
+
+    /// Checks the volumes of a component before an instance starts.
+    pub(super) async fn check(&self, component: &Component) -> Result<(), MountError> {
+        // Replicas without a home start with an empty volume on every new node anyway.
+        if component.home.is_some() || !component.kept_volumes().is_empty() {
+            for volume in component.named_volumes() {
+                self.check_not_missing(&volume.source).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Fails if a claimed volume no longer exists.
+    pub(super) async fn check_not_missing(&self, volume: &str) -> Result<(), MountError> {
+        if self.is_claimed(volume) && !self.runtime.has_volume(volume).await? {
+            return Err(MountError::Missing {
+                volume: volume.to_owned(),
+                node: self.node_name.clone(),
+            });
+        }
+        Ok(())
+    }
+
+    /// Claims volumes that an instance has mounted. [`Self::reconcile`] retries after a failure.
+    pub(super) async fn claim(&self, mut volumes: Vec<String>, registry: &RegistryWriter) {
+        volumes.retain(|volume| !self.is_claimed(volume));
+        if !volumes.is_empty()
+            && let Err(error) = registry
+                .edit(volume_claims::claim(self.node, volumes))
+                .await
+        {
+            tracing::warn!(%error, "cannot record volume claims yet");
+        }
+    }
+
+    /// Claims those of these volumes that running instances write to. An adopted instance may have
+    /// been started by a daemon that crashed before the claim, or by an older version.
+    pub(super) async fn reconcile(&self, volumes: &BTreeSet<String>, registry: &RegistryWriter) {
+        let unclaimed: Vec<String> = volumes
+            .iter()
+            .filter(|volume| !self.is_claimed(volume))
+            .filter(|volume| self.catalog.read().homes.has_users(volume))
+            .cloned()
+            .collect();
+        match self.runtime.volume_writers(&unclaimed).await {
+            Ok(writers) => {
+                let own = writers.into_iter().filter(|writer| !writer.is_foreign);
+                let mounted = own.map(|writer| writer.volume).collect();
+                self.claim(mounted, registry).await;
+            }
+            Err(error) => tracing::debug!(%error, "cannot list volume mounts"),
+        }
+    }
+
+    fn is_claimed(&self, volume: &str) -> bool {
+        self.catalog
+            .read()
+            .volume_claims
+            .contains(self.node, volume)
+    }
+}
