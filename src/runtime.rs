@@ -184,6 +184,10 @@ pub struct VolumeWriter {
     pub volume: String,
     /// Whether the container is not an instance of this cluster.
     pub is_foreign: bool,
+    /// The name of the container.
+    pub container: String,
+    /// Its service, if docker compose started it.
+    pub compose_service: Option<String>,
 }
 
 /// The exit code of what was killed.

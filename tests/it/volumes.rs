@@ -10,6 +10,7 @@ use crate::support::cluster::Cluster;
 use crate::support::daemon::Daemon;
 use crate::support::disk::SmallDisk;
 use crate::support::engine::IMAGE;
+use crate::support::laptop::{Laptop, assert_has};
 use crate::support::machines::Machines;
 use crate::support::maelctl::{self, code_and_text};
 
@@ -232,4 +233,65 @@ fn a_missing_volume_blocks_its_component_until_the_operator_accepts_the_loss() {
     check(node, &["start", "db"], 0, "");
     wait_for_event(node, &format!("volume data is missing on node n{other}"));
     assert!(!folder(&machines, other, "data").exists());
+}
+
+#[test]
+#[ignore = "requires root and dockerd"]
+fn a_foreign_writer_blocks_a_takeover_but_a_sidecar_does_not_block_a_restart() {
+    let machines = Machines::start("takeover", 2);
+    let engine = &machines.engines[1];
+    let run = |service: &str, mode: &str| {
+        let body = json!({
+            "Image": IMAGE, "Env": ["PORT=8080"],
+            "Labels": {"com.docker.compose.service": service},
+            "HostConfig": {"Binds": [format!("shop_data:/data:{mode}")]},
+        });
+        engine.call(
+            "POST",
+            &format!("/containers/create?name=shop-{service}-1"),
+            Some(&body),
+        );
+        engine.call("POST", &format!("/containers/shop-{service}-1/start"), None);
+    };
+    run("reader", "ro");
+    run("backup", "rw");
+    let cluster = machines.cluster();
+    let node = &cluster.nodes[0];
+
+    // `apply` refuses before it changes anything, whichever node has the container.
+    let laptop = Laptop::new();
+    let service = json!({"image": IMAGE, "pull_policy": "never", "volumes": ["data:/data"]});
+    let project = json!({"name": "shop", "services": {"db": service}, "volumes": {"data": {}}});
+    laptop.write("compose.yaml", &project.to_string());
+    node.until("the plan warns", || {
+        laptop.expect(3, node, "diff").contains("shop-backup-1")
+    });
+    assert_has(
+        &laptop.expect(6, node, "apply --yes"),
+        &["nothing was changed", "shop-backup-1", "shop_data"],
+    );
+
+    put(
+        node,
+        "db",
+        &json!({"volumes": ["shop_data:/data"], "constraints": ["node=n1"]}),
+    );
+    wait_for_event(node, "docker stop shop-backup-1");
+    assert_eq!(engine.containers().expect("a list").len(), 2);
+    engine.call("POST", "/containers/shop-backup-1/stop?t=0", None);
+    together(&cluster, 1);
+
+    let stop = || {
+        check(node, &["stop", "db"], 0, "");
+        together(&cluster, 0);
+    };
+    stop();
+    engine.call("POST", "/containers/shop-backup-1/start", None);
+    check(node, &["start", "db"], 0, "");
+    together(&cluster, 1);
+
+    stop();
+    run("db", "rw");
+    check(node, &["start", "db"], 0, "");
+    wait_for_event(node, "docker stop shop-db-1");
 }

@@ -29,7 +29,9 @@ Examples:
 
 const AFTER: &str = "\
     The cluster carries out the release, and it goes on if this command ends. If one service fails, all go back. \
-    `maelctl project undo NAME` takes back a release that has succeeded.";
+    `maelctl project undo NAME` takes back a release that has succeeded. \
+    If docker compose still runs the project on a node, stop it first: apply refuses to take over a \
+    volume that another container writes to.";
 
 /// Which project is meant.
 #[derive(Debug, clap::Args)]

@@ -29,7 +29,10 @@ const MOVE_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// How long another node may take to answer.
 fn time_limit(request: &PeerRequest) -> Duration {
-    if matches!(request, PeerRequest::Volumes | PeerRequest::History(_)) {
+    if matches!(
+        request,
+        PeerRequest::Volumes | PeerRequest::VolumeConflicts(..) | PeerRequest::History(_)
+    ) {
         LIST_TIMEOUT
     } else if matches!(request, PeerRequest::RemoveVolume(_)) {
         REMOVE_TIMEOUT
@@ -89,6 +92,9 @@ impl ApiContext {
             }
             PeerRequest::Deploy(call) => json(&self.answer_deploy(&call)),
             PeerRequest::Volumes => json(&self.own_volumes().await),
+            PeerRequest::VolumeConflicts(name, volumes) => {
+                json(&self.own_volume_conflicts(&name, &volumes).await)
+            }
             PeerRequest::RemoveVolume(name) => match self.runtime.remove_volume(&name).await {
                 Ok(()) => granted(true),
                 Err(error) => error.to_string().into(),

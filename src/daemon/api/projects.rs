@@ -262,8 +262,18 @@ impl ApiContext {
         if query.base.as_ref().is_some_and(|base| *base != plan.base) {
             return Err(change::refusal(EditError::Overtaken));
         }
+        let conflicts = self.plan_conflicts(&plan, &target).await;
         if query.dry_run || plan.changes.is_empty() {
+            // Only a warning, so that a migration can be previewed while docker compose still serves.
+            plan.warnings.extend(conflicts);
             return Ok(plan);
+        }
+        if let Some(conflict) = conflicts.first() {
+            return Err(
+                ApiError::new(Code::Conflict, format!("nothing was changed: {conflict}")).hint(
+                    "`docker compose down` stops a whole project and keeps its named volumes",
+                ),
+            );
         }
         let seeds = target.seeds.values().copied().map(Artifact::Archive);
         for artifact in BTreeSet::from_iter(target.artifacts().chain(seeds)) {

@@ -10,8 +10,10 @@ use super::{Answer, ApiContext, Context};
 use crate::admin::api::{ApiError, Code, List, VolumeQuery, VolumeView};
 use crate::admin::server::{Json, Name, Query};
 use crate::daemon::cluster::peer_request::{GRANTED, PeerRequest};
+use crate::daemon::node::volume_guard::MountError;
 use crate::daemon::registry::rows::{homes, image_volumes, volume_claims};
-use crate::id::NodeId;
+use crate::id::{ComponentName, NodeId};
+use crate::model::Component;
 use crate::model::component::VolumeKind;
 use crate::model::volume_move::Access;
 use crate::node::home::Apart;
@@ -108,6 +110,36 @@ impl ApiContext {
         ApiError::invalid(message).hint(
             "`maelctl volume ls` shows where each one is, and `maelctl volume move` moves one",
         )
+    }
+
+    /// Describes the foreign containers that would keep a component from starting. Nodes that do not
+    /// answer are skipped, because every start repeats the check.
+    pub(super) async fn volume_conflicts(&self, component: &Component) -> Vec<String> {
+        let volumes = component.writable_volumes();
+        if volumes.is_empty() {
+            return Vec::new();
+        }
+        let nodes: BTreeSet<NodeId> = match &component.home {
+            Some(home) => [home.node].into(),
+            None => self.view.status().nodes.keys().copied().collect(),
+        };
+        let request = PeerRequest::VolumeConflicts(component.name.clone(), volumes.clone());
+        let mut conflicts = self.ask_nodes(&nodes, &request).await;
+        if nodes.contains(&self.node) {
+            conflicts.extend(self.own_volume_conflicts(&component.name, &volumes).await);
+        }
+        conflicts
+    }
+
+    pub(super) async fn own_volume_conflicts(
+        &self,
+        component: &ComponentName,
+        volumes: &[String],
+    ) -> Vec<String> {
+        match self.volume_guard.check_writers(component, volumes).await {
+            Ok(()) | Err(MountError::Runtime(_)) => Vec::new(),
+            Err(conflict) => vec![conflict.to_string()],
+        }
     }
 
     async fn volumes(&self) -> Vec<VolumeView> {

@@ -111,6 +111,9 @@ pub(crate) enum PeerRequest {
     History(Range),
     /// Asks for the time on the clock of the node. The answer is a number of milliseconds as JSON.
     Time,
+    /// Asks whether foreign containers keep a component from writing to these volumes. The answer is a
+    /// list of messages as JSON.
+    VolumeConflicts(ComponentName, Vec<String>),
 }
 
 impl PeerRequest {

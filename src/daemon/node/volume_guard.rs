@@ -1,6 +1,7 @@
 //! Checks that volumes are safe to mount, and records the claims on which the checks rely.
 //!
-//! Docker silently creates a volume that does not exist, so every mount has to be checked first.
+//! Docker silently creates a volume that does not exist, and lets any number of containers write to
+//! one, so every mount has to be checked first.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -9,7 +10,7 @@ use crate::daemon::registry::catalog::Catalog;
 use crate::daemon::registry::rows::volume_claims;
 use crate::daemon::registry::writer::RegistryWriter;
 use crate::failure::Phase;
-use crate::id::NodeId;
+use crate::id::{ComponentName, NodeId};
 use crate::model::Component;
 use crate::runtime::{Runtime, RuntimeError};
 
@@ -21,6 +22,15 @@ pub(crate) enum MountError {
          `maelctl volume rm {volume} --on {node}`"
     )]
     Missing { volume: String, node: String },
+    #[error(
+        "container {container} on node {node} mounts volume {volume} read-write, and a second \
+         writer could corrupt it; run `docker stop {container}` there first"
+    )]
+    InUse {
+        volume: String,
+        node: String,
+        container: String,
+    },
     #[error(transparent)]
     Runtime(#[from] RuntimeError),
 }
@@ -64,6 +74,32 @@ impl VolumeGuard {
         if component.home.is_some() || !component.kept_volumes().is_empty() {
             for volume in component.named_volumes() {
                 self.check_not_missing(&volume.source).await?;
+            }
+        }
+        self.check_writers(&component.name, &component.writable_volumes())
+            .await
+    }
+
+    /// Fails if a foreign container writes to a volume that `component` would take over.
+    ///
+    /// Once a volume is claimed, other writers are assumed to be deliberate, such as backup
+    /// sidecars, and must not turn a restart into an outage. The exception is docker compose running
+    /// the same service.
+    pub(crate) async fn check_writers(
+        &self,
+        component: &ComponentName,
+        volumes: &[String],
+    ) -> Result<(), MountError> {
+        for writer in self.runtime.volume_writers(volumes).await? {
+            let is_duplicate = writer
+                .compose_service
+                .is_some_and(|service| is_same_service(component, &service));
+            if writer.is_foreign && (is_duplicate || !self.is_claimed(&writer.volume)) {
+                return Err(MountError::InUse {
+                    volume: writer.volume,
+                    node: self.node_name.clone(),
+                    container: writer.container,
+                });
             }
         }
         Ok(())
@@ -117,4 +153,14 @@ impl VolumeGuard {
             .volume_claims
             .contains(self.node, volume)
     }
+}
+
+/// Whether a component is named `SERVICE` or `PROJECT-SERVICE`. Any project matches, because the two
+/// tools can use the same volume under different project names.
+fn is_same_service(component: &ComponentName, service: &str) -> bool {
+    let service = service.to_ascii_lowercase().replace('.', "-");
+    component
+        .as_str()
+        .strip_suffix(&service)
+        .is_some_and(|prefix| prefix.is_empty() || prefix.ends_with('-'))
 }

@@ -93,6 +93,13 @@ pub(super) async fn writers(
         let label = |key: &str| container.labels.as_ref()?.get(key);
         let is_foreign =
             label(LABEL_CLUSTER) != Some(&cluster) || instance_of(&container).is_none();
+        // Legacy links add aliases of the form `/other/alias`.
+        let name = container
+            .names
+            .iter()
+            .flatten()
+            .map(|name| name.trim_start_matches('/'))
+            .find(|name| !name.contains('/'));
         for mount in container.mounts.iter().flatten() {
             if let Some(volume) = &mount.name
                 && names.contains(volume)
@@ -101,6 +108,8 @@ pub(super) async fn writers(
                 writers.push(VolumeWriter {
                     volume: volume.clone(),
                     is_foreign,
+                    container: name.unwrap_or_default().to_owned(),
+                    compose_service: label("com.docker.compose.service").cloned(),
                 });
             }
         }

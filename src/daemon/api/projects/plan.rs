@@ -129,6 +129,34 @@ impl ApiContext {
         Ok((plan, before))
     }
 
+    /// Describes the foreign containers that write to volumes of the components that a plan changes.
+    pub(super) async fn plan_conflicts(
+        &self,
+        plan: &ProjectPlan,
+        target: &Content,
+    ) -> BTreeSet<String> {
+        let mut changed = Vec::new();
+        for (name, wanted) in &target.components {
+            let is_changed = plan
+                .changes
+                .iter()
+                .any(|change| change.kind == "component" && change.name == name.as_str());
+            let component = self.catalog.read().wanted(name, wanted);
+            // `plan` has already reported these errors.
+            if is_changed
+                && let Ok(component) = component
+                && let Ok((bound, _)) = self.bind(component, &[])
+            {
+                changed.push(bound);
+            }
+        }
+        let checks = changed
+            .iter()
+            .map(|component| self.volume_conflicts(component));
+        let conflicts = futures_util::future::join_all(checks).await;
+        conflicts.into_iter().flatten().collect()
+    }
+
     fn check_nodes_for(&self, new: &Component, warnings: &mut Vec<String>) -> Result<(), ApiError> {
         let (bound, _) = self.bind(new.clone(), &[])?;
         let (placement, needs) = (self.view.placement(), needs(&bound));
