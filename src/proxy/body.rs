@@ -371,7 +371,7 @@ impl HttpBody for Payload {
             *left = rest;
         }
         if let Some(trailers) = frame.trailers_mut() {
-            headers::strip_request(trailers, false);
+            headers::strip_request(trailers, None);
         }
         if ended || frame.is_trailers() {
             this.mark(DONE);

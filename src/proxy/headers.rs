@@ -120,7 +120,7 @@ pub(crate) fn to_instance(parts: &mut request::Parts, info: &ForwardingInfo<'_>)
         .and_then(|authority| HeaderValue::from_str(authority.as_str()).ok());
     let host = authority.or_else(|| parts.headers.get(header::HOST).cloned());
     let host = host.or_else(|| info.origin.host().cloned());
-    strip_request(&mut parts.headers, info.origin.is_trusted());
+    strip_request(&mut parts.headers, Some(info.origin));
     if parts.version == Version::HTTP_2 {
         join_cookies(&mut parts.headers);
     }
@@ -255,11 +255,13 @@ pub(crate) fn to_client(parts: &mut response::Parts, request_id: HeaderValue, up
 }
 
 /// Removes hop-by-hop headers and those that only Maelstrom may set from a request or its trailers.
-/// Forwarding headers stay if the sender is a trusted proxy.
-pub(crate) fn strip_request(headers: &mut HeaderMap, is_trusted: bool) {
+/// Forwarding headers stay if the sender is a trusted proxy. Without an `origin` nothing is trusted.
+pub(crate) fn strip_request(headers: &mut HeaderMap, origin: Option<&Origin>) {
     let claims = |name: &str| match header_kind(name) {
         HeaderKind::Ordinary => false,
-        HeaderKind::Forwarding => !is_trusted,
+        HeaderKind::Forwarding => !origin.is_some_and(Origin::is_trusted),
+        // Also from a trusted proxy, because most proxies pass these on from their clients.
+        HeaderKind::Override => origin.is_none_or(Origin::is_external),
         HeaderKind::Lookalike => true,
     };
     strip(headers, |name| {

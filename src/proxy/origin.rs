@@ -275,6 +275,11 @@ impl Origin {
         }
     }
 
+    /// Whether the request came through a public listener, directly or from a proxy.
+    pub(super) fn is_external(&self) -> bool {
+        matches!(&self.0, Kind::Connection(_))
+    }
+
     /// Whether the request comes from a source of events, not from an HTTP client.
     pub(super) fn is_internal(&self) -> bool {
         matches!(&self.0, Kind::Internal(_))
@@ -403,6 +408,8 @@ pub(super) enum HeaderKind {
     Forwarding,
     /// Some servers read it as one of those headers. No legitimate request needs it.
     Lookalike,
+    /// Some servers let it replace the path or the client, which access rules have already checked.
+    Override,
 }
 
 /// Handlers behind CGI or WSGI cannot tell `X_Forwarded_For` and `X.Forwarded.For` from
@@ -412,15 +419,40 @@ pub(super) fn header_kind(name: &str) -> HeaderKind {
     if name == "proxy" {
         return HeaderKind::Lookalike;
     }
+    if is_override(name) {
+        return HeaderKind::Override;
+    }
     // Fast path: all these headers begin with one of these letters.
     if !matches!(name.as_bytes().first(), Some(b'c' | b'f' | b't' | b'x')) {
         return HeaderKind::Ordinary;
     }
-    match name.contains(['_', '.']) {
-        false if describes_origin(name) => HeaderKind::Forwarding,
-        true if describes_origin(&name.replace(['_', '.'], "-")) => HeaderKind::Lookalike,
-        _ => HeaderKind::Ordinary,
+    if name.contains(['_', '.']) {
+        let normalized = name.replace(['_', '.'], "-");
+        if describes_origin(&normalized) || is_override(&normalized) {
+            return HeaderKind::Lookalike;
+        }
+    } else if describes_origin(name) {
+        return HeaderKind::Forwarding;
     }
+    HeaderKind::Ordinary
+}
+
+/// CGI variables, which gunicorn takes from headers (benoitc/gunicorn#2650), and URL rewrite headers
+/// (CVE-2018-14773). Other names with `_`, such as `api_key`, pass as they do with Docker.
+fn is_override(name: &str) -> bool {
+    matches!(
+        name,
+        "script_name"
+            | "script_filename"
+            | "path_info"
+            | "request_uri"
+            | "remote_addr"
+            | "remote_user"
+            | "x-original-uri"
+            | "x-original-url"
+            | "x-rewrite-url"
+            | "x-script-name"
+    )
 }
 
 fn describes_origin(name: &str) -> bool {

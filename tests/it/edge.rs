@@ -255,3 +255,29 @@ fn an_instance_is_not_ready_while_a_stranger_has_its_port() {
         );
     });
 }
+
+#[test]
+fn headers_that_override_the_checked_path_do_not_reach_the_instance() {
+    for trusted_proxies in ["127.0.0.1/32", "192.0.2.1/32"] {
+        let dir = crate::support::cluster::dir("overrides");
+        let node = Daemon::start_in(dir, "process", &["--trusted-proxies", trusted_proxies]);
+        let component = json!({"command": [sample::testapp()]});
+        node.put("components", "app", &component.to_string());
+        maelctl(&node, "es put app -c app --http-host app.localhost");
+        for name in [
+            "SCRIPT_NAME",
+            "Path_Info",
+            "REMOTE_USER",
+            "X-Original-URL",
+            "X_Rewrite.URL",
+            "X-Script-Name",
+        ] {
+            let request = format!(
+                "GET / HTTP/1.1\r\nHost: app.localhost\r\n{name}: /forged\r\napi_key: kept\r\n\
+                 Connection: close\r\n\r\n"
+            );
+            let (_, seen) = exchange(TcpStream::connect(node.http).expect("it accepts"), &request);
+            assert!(seen.contains("kept") && !seen.contains("forged"), "{seen}");
+        }
+    }
+}
