@@ -326,7 +326,7 @@ services:
     entrypoint: []
     command: httpd -f -p 81
     working_dir: /site
-    cap_drop: [NET_RAW]
+    cap_drop: [MKNOD]
     extra_hosts: ['mail:192.0.2.25']
     devices: ['/dev/zero:/dev/other']
     shm_size: 3m
@@ -346,7 +346,7 @@ services:
         &[
             "192.0.2.25\tmail",
             "size=3072k",
-            "CapEff:\t00000000a80405fb",
+            "CapEff:\t00000000a00405fb",
         ],
     );
     laptop.expect(0, &cluster.nodes[0], "exec site-web -- ls /dev/other");

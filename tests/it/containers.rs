@@ -321,3 +321,35 @@ fn containers_have_a_bound_on_processes_and_share_the_memory_of_their_node() {
     assert_eq!(shown["HostConfig"]["PidsLimit"], 4096);
     assert_eq!(node.ask("bounded.localhost", "/alloc?mb=512").0, 502);
 }
+
+#[test]
+#[ignore = "requires Docker"]
+fn containers_have_ping_sockets_and_raw_sockets_only_on_request() {
+    const NET_RAW: u64 = 1 << 13;
+    let image = TestImage::get();
+    let node = Daemon::start("docker");
+    for (name, cap_add, expected) in [
+        ("raw-default", json!([]), 0),
+        ("raw-added", json!(["cap_net_raw"]), NET_RAW),
+    ] {
+        let document = json!({
+            "image": image.name, "pull": "never", "env": {"BIND": "0.0.0.0"}, "cap_add": cap_add,
+            "stop": {"grace": "1s"},
+        });
+        node.put("components", name, &document.to_string());
+        let source = json!({"component": name, "http": {"host": name}});
+        node.put("sources", name, &source.to_string());
+        let read = |path: &str| node.ask(name, &format!("/read?path={path}")).1;
+
+        let status = read("/proc/self/status");
+        let bounding = status
+            .lines()
+            .find_map(|line| line.strip_prefix("CapBnd:\t"));
+        let bounding = u64::from_str_radix(bounding.expect(&status), 16).expect("a mask");
+        assert_eq!(bounding & NET_RAW, expected, "{name}");
+        assert_eq!(
+            read("/proc/sys/net/ipv4/ping_group_range").trim(),
+            "0\t2147483647"
+        );
+    }
+}

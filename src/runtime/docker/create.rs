@@ -173,7 +173,8 @@ pub(super) fn body(
     })
 }
 
-/// What the definition passes on to Docker. What it does not set is not sent, except for the limit of processes.
+/// What the definition passes on to Docker. What it does not set is not sent, except for the limit of processes
+/// and the dropped capabilities.
 fn options(container: &Container) -> HostConfig {
     fn given<T>(items: impl IntoIterator<Item = T>) -> Option<Vec<T>> {
         Some(Vec::from_iter(items)).filter(|all| !all.is_empty())
@@ -198,7 +199,7 @@ fn options(container: &Container) -> HostConfig {
         readonly_rootfs: container.read_only.then_some(true),
         privileged: container.privileged.then_some(true),
         cap_add: given(container.cap_add.clone()),
-        cap_drop: given(container.cap_drop.clone()),
+        cap_drop: given(dropped_capabilities(container)),
         security_opt: given(container.security_opt.clone()),
         ulimits: given(ulimits),
         sysctls: given(container.sysctls.clone()).map(FromIterator::from_iter),
@@ -212,6 +213,19 @@ fn options(container: &Container) -> HostConfig {
         devices: given(devices),
         ..HostConfig::default()
     }
+}
+
+/// Drops `NET_RAW` unless the definition asks for it: raw sockets allow ARP spoofing on the shared
+/// bridge, which `enable_icc=false` does not filter. `ping` can use ICMP datagram sockets instead,
+/// which Docker enables since 20.10.
+fn dropped_capabilities(container: &Container) -> Vec<String> {
+    const NET_RAW: &str = "NET_RAW";
+    let mut dropped = container.cap_drop.clone();
+    let mut named = container.cap_add.iter().chain(&container.cap_drop);
+    if !container.privileged && !named.any(|name| name == NET_RAW || name == "ALL") {
+        dropped.push(NET_RAW.to_owned());
+    }
+    dropped
 }
 
 /// On a network that the user has made, containers find each other by the names of their components, as
