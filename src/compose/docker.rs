@@ -14,14 +14,49 @@ use serde::{Deserialize, Serialize};
 use super::Blob;
 use crate::model::blob::{Digest, MANIFEST_MAX, Manifest};
 
+/// The last words of the variables that a compose file may set for `docker`. An allowlist, because
+/// `docker` and its helpers run what many variables name: `PATH`, `LD_PRELOAD`, `DOCKER_CONFIG`, and
+/// some that look like secrets, such as `GIT_ASKPASS`.
+const CREDENTIAL_SUFFIXES: [&str; 13] = [
+    "_APIKEY",
+    "_AUTH",
+    "_DATABASE_URL",
+    "_DSN",
+    "_KEY",
+    "_KEY_BASE",
+    "_PASS",
+    "_PASSPHRASE",
+    "_PASSWORD",
+    "_PW",
+    "_SALT",
+    "_SECRET",
+    "_TOKEN",
+];
+
 /// How an image is built.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Build {
     /// The arguments of `docker build`, without the name of the image.
     pub(super) arguments: Vec<String>,
     /// The values of `--build-arg`, which other users must not see on a command line.
-    pub(super) variables: BTreeMap<String, String>,
+    variables: BTreeMap<String, String>,
     pub(super) platform: Option<String>,
+}
+
+impl Build {
+    /// Passes a build argument in the environment of `docker`, where other users cannot read it.
+    /// Returns false, and adds nothing, if the variable could change what `docker` runs.
+    pub(super) fn try_add_secret(&mut self, name: &str, value: &str) -> bool {
+        let words = format!("_{}", name.to_ascii_uppercase());
+        let is_credential = CREDENTIAL_SUFFIXES.iter().any(|end| words.ends_with(end));
+        let is_inherited = std::env::var_os(name).is_some_and(|own| own == value);
+        if !is_credential && !is_inherited {
+            return false;
+        }
+        self.arguments.push(format!("--build-arg={name}"));
+        self.variables.insert(name.to_owned(), value.to_owned());
+        true
+    }
 }
 
 /// An image on this machine.

@@ -447,10 +447,8 @@ impl Service<'_> {
         if image.is_none() {
             self.set("image", build, self.component.clone());
         }
-        let mut new = Build {
-            platform: node.get_text("platform").map(str::to_owned),
-            ..Build::default()
-        };
+        let mut new = Build::default();
+        new.platform = node.get_text("platform").map(str::to_owned);
         let named = build.get_text("dockerfile").map(|name| {
             if is_remote {
                 name.into()
@@ -468,14 +466,20 @@ impl Service<'_> {
         new.arguments
             .extend(flags.map(|key| format!("--{}", key.replace('_', "-"))));
         for (name, value) in build.get("args").map(Node::pairs).unwrap_or_default() {
-            match value.text().or_else(|| files.variables.get(&name)) {
-                Some(value) if is_secret(&name, value) => {
-                    new.arguments.push(format!("--build-arg={name}"));
-                    new.variables.insert(name, value.to_owned());
+            let Some(value) = value.text().or_else(|| files.variables.get(&name)) else {
+                continue;
+            };
+            if is_secret(&name, value) {
+                if new.try_add_secret(&name, value) {
+                    continue;
                 }
-                Some(value) => new.arguments.push(format!("--build-arg={name}={value}")),
-                None => {}
+                let text = format!(
+                    "build argument {name} is visible in the process list during the build; if it is a \
+                     secret, export it in your shell, or end its name with _SECRET"
+                );
+                self.notes.warn(build, text);
             }
+            new.arguments.push(format!("--build-arg={name}={value}"));
         }
         new.arguments.push(if is_remote {
             context.to_owned()

@@ -450,3 +450,19 @@ fn the_layers_of_a_saved_image_are_found_in_both_layouts_and_behind_links() {
         digest(&serde_json::to_vec(&expected).expect("JSON"))
     );
 }
+
+#[test]
+fn only_credentials_are_passed_in_the_environment_of_docker() {
+    for (name, expected) in [
+        ("NPM_TOKEN", "--build-arg=NPM_TOKEN"),
+        ("DATABASE_URL", "--build-arg=DATABASE_URL"),
+        ("LD_PRELOAD", "--build-arg=LD_PRELOAD=./pwd="),
+        ("DOCKER_CONFIG", "--build-arg=DOCKER_CONFIG=./pwd="),
+        ("GIT_ASKPASS", "--build-arg=GIT_ASKPASS=./pwd="),
+    ] {
+        let file = json!({"services": {"a": {"build": {"args": {name: "./pwd="}}}}});
+        let project = good(&[("compose.yaml", &file.to_string()), ("Dockerfile", "")]);
+        let (_, build) = project.builds.into_iter().next().expect("a build");
+        assert_eq!(build.arguments[0], expected);
+    }
+}

@@ -382,3 +382,37 @@ services:
         blobs(&cluster.nodes[0]) == blobs(&cluster.nodes[1])
     });
 }
+
+#[test]
+#[ignore = "requires Docker"]
+fn build_arguments_reach_the_build_and_run_nothing_on_the_host() {
+    use std::os::unix::fs::PermissionsExt as _;
+
+    use crate::support::image::{self, TestImage};
+
+    let base = TestImage::get();
+    let (laptop, node) = (Laptop::new(), Daemon::start("docker"));
+    laptop.write("tools/docker", "#!/bin/sh\n: >ran\n");
+    let executable = std::fs::Permissions::from_mode(0o755);
+    std::fs::set_permissions(laptop.path("tools/docker"), executable).expect("a file");
+    let steps = "ARG NPM_TOKEN\nARG GIT_ASKPASS\nLABEL seen=$NPM_TOKEN,$GIT_ASKPASS";
+    laptop.write("Dockerfile", &format!("FROM {}\n{steps}\n", base.name));
+    let built = TestImage {
+        name: format!("{}-args", base.name),
+    };
+    let args = serde_json::json!({"PATH": "./tools:pwd=", "GIT_ASKPASS": "tools/docker", "NPM_TOKEN": "hush"});
+    let web = serde_json::json!({"image": built.name, "build": {"args": args}});
+    laptop.write(
+        "compose.yaml",
+        &format!("name: args\nservices:\n  web: {web}\n"),
+    );
+
+    let (code, text) = laptop.run(&node, "diff");
+
+    assert!(!laptop.path("ran").exists(), "{text}");
+    assert_eq!(code, 3, "{text}");
+    assert_has(&text, &["build argument GIT_ASKPASS is visible"]);
+    assert!(!text.contains("NPM_TOKEN is visible"), "{text}");
+    let shown = image::json("GET", &format!("/images/{}/json", built.name), None);
+    assert_eq!(shown["Config"]["Labels"]["seen"], "hush,tools/docker");
+}
