@@ -168,7 +168,7 @@ impl Server {
         connections: Arc<Connections>,
         run: impl Future<Output = ()> + Send + 'static,
     ) -> Self {
-        let task = telemetry::spawn(connections.limits.name, run);
+        let task = telemetry::spawn_critical(connections.limits.name, run);
         Self { connections, task }
     }
 

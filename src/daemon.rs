@@ -115,6 +115,7 @@ impl Daemon {
             rng,
         );
         let services = Arc::clone(&node.services);
+        process::systemd::start_watchdog(services.messages.clone());
         let routers = api::start(
             &config,
             &services,

@@ -3,6 +3,8 @@
 //!
 //! Knows nothing of what is logged or what runs.
 
+mod supervision;
+
 use std::future::Future;
 use std::io::IsTerminal as _;
 
@@ -11,6 +13,10 @@ use tracing::{Instrument as _, Level};
 use tracing_subscriber::filter::{LevelFilter, Targets, filter_fn};
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
+
+pub(crate) use supervision::{
+    TaskFailure, TaskGuard, spawn_critical, spawn_supervised, task_exited, task_panicked,
+};
 
 /// The format of log lines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]

@@ -471,9 +471,9 @@ impl Transport {
         });
         for node in nodes {
             let inner = Arc::clone(&self.0);
-            watches
-                .entry(*node)
-                .or_insert_with(|| telemetry::spawn("peer line", watcher::keep(inner, *node)));
+            watches.entry(*node).or_insert_with(|| {
+                telemetry::spawn_supervised("peer line", watcher::keep(inner, *node))
+            });
         }
     }
 

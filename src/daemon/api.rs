@@ -148,23 +148,23 @@ pub(crate) fn start(
     });
     monitor::start(&context, minutes, &stop);
     let answer = peer_calls::answer_peers(Arc::clone(&context), calls);
-    telemetry::spawn("peer calls", answer);
+    telemetry::spawn_critical("peer calls", answer);
     let alerts = alerts::driver::run(Arc::clone(&context), stop.clone());
-    telemetry::spawn("alerts", alerts);
+    telemetry::spawn_critical("alerts", alerts);
     let follow = rotation::follow(Arc::clone(&context));
-    telemetry::spawn("rotation", stop.clone().run_until_cancelled_owned(follow));
+    telemetry::spawn_critical("rotation", stop.clone().run_until_cancelled_owned(follow));
     let admit = rotation::admit(Arc::clone(&context));
-    telemetry::spawn("joins", stop.clone().run_until_cancelled_owned(admit));
+    telemetry::spawn_critical("joins", stop.clone().run_until_cancelled_owned(admit));
     let labels = nodes::follow_labels(Arc::clone(&context));
-    telemetry::spawn("labels", stop.clone().run_until_cancelled_owned(labels));
+    telemetry::spawn_critical("labels", stop.clone().run_until_cancelled_owned(labels));
     if config.https.is_some() {
         let orderer = certificates::orderer::run(Arc::clone(&context), config.acme());
-        telemetry::spawn(
+        telemetry::spawn_critical(
             "certificates",
             stop.clone().run_until_cancelled_owned(orderer),
         );
     }
-    telemetry::spawn(
+    telemetry::spawn_critical(
         "releases",
         projects::driver::run(Arc::clone(&context), stop),
     );

@@ -4,3 +4,4 @@ pub(crate) mod check;
 pub(crate) mod serve;
 pub(crate) mod signals;
 pub(crate) mod successor;
+pub(crate) mod systemd;

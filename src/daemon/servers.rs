@@ -90,7 +90,7 @@ pub(crate) fn start(
     stop: &CancellationToken,
 ) -> (Servers, Calls) {
     let forwarder = || Arc::clone(&services.forwarder);
-    telemetry::spawn("pool", forwarder().maintain(stop.clone()));
+    telemetry::spawn_critical("pool", forwarder().maintain(stop.clone()));
     let options = Options {
         drain: config.drain_timeout,
         trusted_proxies: config.trusted_proxies.clone(),
@@ -123,7 +123,7 @@ pub(crate) fn start(
     let options = admin::Options::public("metrics", config.drain_timeout);
     let metrics = admin::serve(ports.metrics, None, metrics, options, stop.clone());
     let sources = tcp::serve(Arc::clone(services), ports.sources, stop.clone());
-    telemetry::spawn("tcp sources", sources);
+    telemetry::spawn_critical("tcp sources", sources);
     let calls = Calls::start(Arc::clone(services), invoke, config.drain_timeout);
     (Servers(vec![http.server, invoke_api, metrics]), calls)
 }

@@ -143,7 +143,7 @@ impl DockerRuntime {
             adopted: AtomicBool::new(false),
             closed: CancellationToken::new(),
         });
-        crate::telemetry::spawn("docker-events", events::run(Arc::clone(&shared)));
+        crate::telemetry::spawn_critical("docker-events", events::run(Arc::clone(&shared)));
         Ok(Self(shared))
     }
 

@@ -463,7 +463,7 @@ impl Inner {
             gone: CancellationToken::new(),
         });
         self.running().insert(id, Arc::clone(&running));
-        telemetry::spawn(
+        telemetry::spawn_supervised(
             "process",
             Arc::clone(self).follow(running, handle, capture, adopted.is_none()),
         );

@@ -268,7 +268,7 @@ impl Inner {
                 telemetry::spawn("peer spare", Arc::clone(self).retire(Arc::clone(spare)));
             }
         }
-        telemetry::spawn("peer", Arc::clone(self).serve(link));
+        telemetry::spawn_supervised("peer", Arc::clone(self).serve(link));
         Ok(())
     }
 
@@ -311,6 +311,7 @@ impl Inner {
 
     /// Accepts connections until the endpoint is closed.
     pub(super) async fn accept(self: Arc<Self>) {
+        let mut guard = telemetry::TaskGuard::critical("transport");
         let room = Arc::new(Semaphore::new(HANDSHAKES_MAX));
         while let Some(incoming) = self.endpoint.accept().await {
             // Clients with a forged source address must not take all places, so from here on the
@@ -347,6 +348,10 @@ impl Inner {
                     inner.log_failure(from, "refused a connection from", &error);
                 }
             });
+        }
+        // Otherwise quinn's driver has died, and no peer can reach this node.
+        if self.table().stopping {
+            guard.allow_exit();
         }
     }
 

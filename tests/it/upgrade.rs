@@ -200,3 +200,134 @@ fn a_port_opens_on_fewer_addresses_and_on_more_when_the_daemon_is_replaced() {
     daemon.until("the first successor has ended", || !first.lives());
     drop(Successor::of(&daemon));
 }
+
+/// Runs a daemon in this process, with one more listener that fails when standard input says how.
+fn serve_with_failing_listener(flags: &str) {
+    use std::time::Duration;
+
+    use clap::{Args as _, FromArgMatches as _};
+    use maelstrom::config::RawConfig;
+    use maelstrom::connections::{Connections, Limits, Server};
+
+    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+    let limits = Limits {
+        name: "doomed",
+        connections: 1,
+        linger: Duration::ZERO,
+        drain: Duration::ZERO,
+    };
+    let entered = runtime.enter();
+    let _server = Server::spawn(Connections::new(limits, Default::default()), async {
+        let how = std::io::read_to_string(std::io::stdin()).expect("a pipe");
+        assert_ne!(how, "panicked");
+    });
+    drop(entered);
+    let matches = RawConfig::augment_args(clap::Command::default()).get_matches_from(flags.lines());
+    let config = RawConfig::from_arg_matches(&matches).and_then(|raw| raw.resolve(None));
+    maelstrom::daemon::serve(config.expect("valid flags")).expect("it serves");
+}
+
+#[test]
+fn a_daemon_whose_listener_fails_exits_and_the_next_one_adopts_its_instances() {
+    use std::io::Write as _;
+
+    // No input is known to break a task, so this test runs itself as the daemon.
+    const FLAGS: &str = "FAILING_DAEMON_FLAGS";
+    if let Ok(flags) = std::env::var(FLAGS) {
+        return serve_with_failing_listener(&flags);
+    }
+    let mut daemon = Daemon::start("process");
+    put(&daemon);
+    assert_eq!(daemon.get("api.localhost"), 200);
+    let instance = daemon.instances()[0]["id"].clone();
+    for how in ["panicked", "exited"] {
+        let dir = daemon.kill_9();
+        let (input, mut trigger) = std::io::pipe().expect("a pipe");
+        let mut failing = Daemon::start_changed(dir.clone(), "process", |command| {
+            let flags = Vec::from_iter(command.get_args()).join(std::ffi::OsStr::new("\n"));
+            *command = std::process::Command::new(std::env::current_exe().expect("a path"));
+            command
+                .args(["--exact", "--include-ignored", "--nocapture"])
+                .arg(std::thread::current().name().expect("the name of the test"))
+                .env(FLAGS, flags)
+                .env("MAEL_RUN_AS", "root")
+                .stdin(input)
+                .stdout(std::process::Stdio::null())
+                .stderr(std::fs::File::create(dir.join("daemon.log")).expect("a log"));
+        });
+        assert_eq!(failing.get("api.localhost"), 200);
+
+        trigger.write_all(how.as_bytes()).expect("sent");
+        drop(trigger);
+
+        assert_eq!(failing.wait(), Some(1), "{}", failing.log());
+        assert!(failing.log().contains(&format!("task `doomed` {how}")));
+        daemon = Daemon::start_in(std::mem::take(&mut failing.dir), "process", &[]);
+        assert_eq!(daemon.get("api.localhost"), 200);
+        assert_eq!(daemon.instances()[0]["id"], instance);
+    }
+}
+
+#[test]
+fn the_watchdog_is_pinged_after_an_upgrade_and_during_a_drain() {
+    use std::io::Write as _;
+    use std::os::unix::net::UnixDatagram;
+    use std::process::Command;
+
+    use crate::support::daemon::{CLOUD, PATIENCE};
+
+    let sockets = tempfile::tempdir().expect("a directory");
+    let path = sockets.path().join("notify");
+    let systemd = UnixDatagram::bind(&path).expect("a socket");
+    let (sender, notifications) = std::sync::mpsc::sync_channel(10_000);
+    // The daemon blocks if nobody reads.
+    std::thread::spawn(move || {
+        let mut buffer = [0; 256];
+        while let Ok(length) = systemd.recv(&mut buffer) {
+            let _ = sender.send(buffer[..length].to_vec());
+        }
+    });
+    let wait_for = |text: &str| {
+        let mut all = std::iter::from_fn(|| notifications.recv_timeout(PATIENCE).ok());
+        assert!(all.any(|one| one.starts_with(text.as_bytes())), "no {text}");
+    };
+    let dir = crate::support::cluster::dir("watchdog");
+    let mut daemon = Daemon::start_changed(dir.clone(), "process", |command| {
+        let mut shell = Command::new("sh");
+        shell
+            .args(["-c", "export WATCHDOG_PID=$$; exec \"$@\"", "sh"])
+            .arg(command.get_program())
+            .args(command.get_args())
+            .envs(CLOUD)
+            .envs([("MAEL_RUN_AS", "root"), ("WATCHDOG_USEC", "400000")])
+            .env("NOTIFY_SOCKET", &path)
+            .stdin(std::process::Stdio::null())
+            .stderr(std::fs::File::create(dir.join("daemon.log")).expect("a log"));
+        *command = shell;
+    });
+    wait_for("WATCHDOG=1");
+    put(&daemon);
+    let (status, env) = daemon.ask("api.localhost", "/env");
+    assert_eq!(status, 200);
+    assert!(
+        !env.contains("WATCHDOG") && !env.contains("NOTIFY"),
+        "{env}"
+    );
+
+    daemon.signal("USR2");
+    let successor = Successor::of(&daemon);
+    assert_eq!(daemon.wait(), Some(0));
+
+    let mut request = TcpStream::connect(daemon.http).expect("it accepts");
+    let head = b"GET /sleep?ms=600000 HTTP/1.1\r\nHost: api.localhost\r\n\r\n";
+    request.write_all(head).expect("sent");
+    daemon.until("the request is in flight", || {
+        daemon.instances().iter().any(|one| one["in_flight"] == 1)
+    });
+    successor.signal("TERM");
+    wait_for("STOPPING=1");
+    (0..5).for_each(|_| wait_for("WATCHDOG=1"));
+    drop(request);
+    daemon.until("it has stopped", || !successor.lives());
+    assert!(!daemon.log().contains("task `"), "{}", daemon.log());
+}

@@ -103,13 +103,13 @@ pub(super) fn start(
     minutes: mpsc::Receiver<Block>,
     stop: &CancellationToken,
 ) {
-    telemetry::spawn("metrics on disk", store(Arc::clone(context), minutes));
-    telemetry::spawn(
+    telemetry::spawn_critical("metrics on disk", store(Arc::clone(context), minutes));
+    telemetry::spawn_critical(
         "clock check",
         local::check_clock(Arc::clone(context), stop.clone()),
     );
     let (context, stop) = (Arc::clone(context), stop.clone());
-    telemetry::spawn("metrics", async move {
+    telemetry::spawn_critical("metrics", async move {
         while stop
             .run_until_cancelled(tokio::time::sleep(SAMPLE_INTERVAL))
             .await

@@ -334,7 +334,7 @@ impl InstanceWorker {
             worker_context,
             abandoned: abandoned.clone(),
         };
-        let task = telemetry::spawn("instance worker", work.run(receiver));
+        let task = telemetry::spawn_supervised("instance worker", work.run(receiver));
         Self {
             commands,
             abandoned,

@@ -212,7 +212,7 @@ impl SourceWorkers {
         let work = telemetry::spawn("source", self.background.track_future(work));
         let (registry_writer, catalog) = (self.registry_writer.clone(), Arc::clone(&self.catalog));
         let (of, until) = (name.clone(), stop.clone());
-        telemetry::spawn("source worker", async move {
+        telemetry::spawn_supervised("source worker", async move {
             supervise(work, &of, partition, wanted_seen, until, &reports).await;
             if let Some(done) = finished.get() {
                 remove(&registry_writer, &catalog, done).await;

@@ -223,7 +223,7 @@ pub(crate) fn start(
     let declare = runtime_events::declare_volumes(earlier_volumes, Arc::clone(&workers));
     telemetry::spawn("earlier volumes", declare);
     let follow = runtime_events::follow_runtime(runtime.events, Arc::clone(&workers));
-    telemetry::spawn("runtime events", follow);
+    telemetry::spawn_critical("runtime events", follow);
     services.look_after_machine(config, shutdown);
     let inbox = Inbox {
         messages: inbox,
@@ -317,7 +317,7 @@ impl Services {
             fatal: joining.fatal,
             is_alone: config.alone,
         };
-        let task = telemetry::spawn("node", NodeTask::new(node, context, planned).run());
+        let task = telemetry::spawn_critical("node", NodeTask::new(node, context, planned).run());
         let peer_requests = self.cluster.transport.peer_streams();
         let server = Arc::new(streams::Server {
             blobs: Arc::clone(&self.blobs),
@@ -329,7 +329,7 @@ impl Services {
             sessions: Arc::clone(&self.sessions),
         });
         let serve = streams::serve(self.cluster.clone(), server, peer_requests.clone());
-        telemetry::spawn("peer requests", serve);
+        telemetry::spawn_critical("peer requests", serve);
         let running = Running {
             services: Arc::new(self),
             task,
@@ -339,12 +339,12 @@ impl Services {
             source_workers: leaving,
         };
         let look_after = moves::source::look_after(Arc::clone(&running.services));
-        telemetry::spawn("volume moves", look_after);
+        telemetry::spawn_critical("volume moves", look_after);
         let (services, file) = (
             Arc::clone(&running.services),
             config.data_dir.join("global-jobs"),
         );
-        telemetry::spawn(
+        telemetry::spawn_critical(
             "global jobs",
             global_jobs::run(services, file, shutdown.sources.clone()),
         );
@@ -421,17 +421,17 @@ impl Services {
             event_log: Arc::clone(&self.event_log),
             clock: self.clock,
         };
-        telemetry::spawn("log clean-up", sweeper.run(stop()));
+        telemetry::spawn_critical("log clean-up", sweeper.run(stop()));
         let images = images::watch(runtime(), catalog(), messages(), self.clock, stop());
-        telemetry::spawn("images", images);
+        telemetry::spawn_critical("images", images);
         self.runtime
             .set_blobs(Arc::<ClusterBlobs>::downgrade(&self.blobs));
-        telemetry::spawn(
+        telemetry::spawn_critical(
             "blobs",
             repair::run(Arc::clone(&self.blobs), self.clock, stop()),
         );
         let orphans = orphans::clear(runtime(), self.catalog.removed.subscribe(), stop());
-        telemetry::spawn("orphans", orphans);
+        telemetry::spawn_critical("orphans", orphans);
         let volumes = volumes::watch(
             runtime(),
             catalog(),
@@ -441,7 +441,7 @@ impl Services {
             messages(),
             stop(),
         );
-        telemetry::spawn("volumes", volumes);
+        telemetry::spawn_critical("volumes", volumes);
         let rollouts = rollback::run(
             Arc::clone(&self.event_log),
             catalog(),
@@ -450,6 +450,6 @@ impl Services {
             self.clock,
             shutdown.sources.clone(),
         );
-        telemetry::spawn("rollouts", rollouts);
+        telemetry::spawn_critical("rollouts", rollouts);
     }
 }

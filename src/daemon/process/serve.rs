@@ -11,10 +11,11 @@ use rustix::process::Signal;
 use sd_notify::NotifyState;
 
 use super::signals::SignalAction;
+use super::systemd::tell_systemd;
 use crate::config::Config;
 use crate::daemon::listeners::Sockets;
 use crate::daemon::{Daemon, DaemonError, Signals};
-use crate::telemetry::{self, TracingError};
+use crate::telemetry::{self, TaskFailure, TracingError};
 
 /// How long to wait for tasks that still run when the daemon has stopped. Nothing that matters is
 /// under way by then, and a blocked thread must not keep the process alive.
@@ -63,9 +64,25 @@ pub fn serve(config: Config) -> Result<(), ServeError> {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()?;
-    let result = runtime.block_on(run(config));
+    let result = runtime.block_on(async {
+        // Outside of `select!`, which would drop the daemon before the handler runs.
+        let mut running = Box::pin(run(config));
+        tokio::select! {
+            biased;
+            failure = telemetry::task_panicked() => crash(failure),
+            result = &mut running => result,
+        }
+    });
     runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
     result
+}
+
+/// Exits without a graceful shutdown, which would stop the instances and could wait forever for the
+/// failed task. The next start recovers as it does after SIGKILL.
+#[expect(clippy::disallowed_methods, reason = "clean-up must be skipped")]
+fn crash(failure: TaskFailure) -> ! {
+    tracing::error!("{failure}: exiting; instances keep running, and the next start adopts them");
+    std::process::exit(1)
 }
 
 /// Raises the soft limit of open files to the hard limit. Every connection needs a file, and 1,024,
@@ -100,6 +117,7 @@ async fn run(config: Config) -> Result<(), ServeError> {
     let reason = loop {
         tokio::select! {
             reason = daemon.failed() => break Some(reason),
+            failure = telemetry::task_exited() => crash(failure),
             action = signals.next() => match action {
                 SignalAction::End => break None,
                 SignalAction::Replace => {
@@ -171,6 +189,12 @@ async fn start_successor(input: OwnedFd) -> Result<u32, ServeError> {
         .arg(START_DETACHED)
         .arg(program())
         .args(std::env::args_os().skip(1));
+    if sd_notify::watchdog_enabled().is_some() {
+        // It names this process, so the successor would consider the watchdog disabled.
+        command.env_remove("WATCHDOG_PID");
+        // The successor gets a full timeout to start its node task.
+        tell_systemd(NotifyState::Watchdog);
+    }
     let child = command
         .stdin(input)
         .stdout(Stdio::piped())
@@ -253,12 +277,5 @@ async fn check_successor(sockets: &Sockets) -> Result<(), String> {
         Ok(())
     } else {
         Err("it is too old to take over the ports; stop the node and start it again".to_owned())
-    }
-}
-
-/// Does nothing if systemd did not start this process, or does not listen.
-fn tell_systemd(state: NotifyState<'_>) {
-    if let Err(error) = sd_notify::notify(&[state]) {
-        tracing::warn!(%error, "cannot report the state of this daemon to systemd");
     }
 }

@@ -93,7 +93,7 @@ impl RegistryWriter {
     ) -> (Self, tokio::task::JoinHandle<()>) {
         let (sender, requests) = mpsc::channel(REQUESTS);
         let handle = tokio::runtime::Handle::current();
-        let watch = telemetry::spawn("disk", watch_disk(store.steps(), disk.clone()));
+        let watch = telemetry::spawn_critical("disk", watch_disk(store.steps(), disk.clone()));
         let writer = Writer::new(replica, *disk.borrow(), clock.mono());
         let thread = Thread {
             writer,
@@ -108,6 +108,7 @@ impl RegistryWriter {
             routes: Routes::default(),
         };
         let run = move || {
+            let _guard = telemetry::TaskGuard::critical("registry writer");
             thread.run(requests, &handle);
             watch.abort();
         };

@@ -47,7 +47,10 @@ pub(super) async fn serve(services: Arc<Services>, ports: SourcePorts, stop: Can
                     let ends = stop.child_token();
                     serving.insert(port, (Arc::clone(&source), ends.clone().drop_guard()));
                     let listen = listen(Arc::clone(&services), socket, source);
-                    telemetry::spawn("tcp source", ends.run_until_cancelled_owned(listen));
+                    telemetry::spawn_supervised(
+                        "tcp source",
+                        ends.run_until_cancelled_owned(listen),
+                    );
                 }
                 Err(error) => {
                     let text = format!("this node cannot listen on port {port}: {error}");

@@ -28,7 +28,7 @@ pub(super) fn follow(tls: Arc<Tls>, catalog: Arc<Catalog>, stop: CancellationTok
             tls.set_keys(keys(&catalog, &mut parsed));
         }
     };
-    telemetry::spawn("tls keys", stop.run_until_cancelled_owned(follow));
+    telemetry::spawn_critical("tls keys", stop.run_until_cancelled_owned(follow));
 }
 
 fn keys(catalog: &Catalog, parsed: &mut Parsed) -> Keys {

@@ -114,7 +114,7 @@ async fn listen(shared: &Arc<Shared>, lost: &mut bool, retry: &mut Retry) -> Str
             },
             () = &mut reconciling => {
                 let (shared, done) = (Arc::clone(shared), done.clone());
-                crate::telemetry::spawn("docker-reconcile", async move {
+                crate::telemetry::spawn_supervised("docker-reconcile", async move {
                     let result = reconcile(&shared).await;
                     // Fails if the stream has ended in the meantime; then nobody needs the result.
                     drop(done.send(result).await);

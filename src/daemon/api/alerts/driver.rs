@@ -42,7 +42,7 @@ pub(in crate::daemon::api) async fn run(context: Arc<ApiContext>, stop: Cancella
         for (name, version) in wanted {
             tasks.entry(name.clone()).or_insert_with(|| {
                 let (end, work) = (stop.child_token(), notify(Arc::clone(&context), name));
-                telemetry::spawn("alert", end.clone().run_until_cancelled_owned(work));
+                telemetry::spawn_supervised("alert", end.clone().run_until_cancelled_owned(work));
                 (version, end.drop_guard())
             });
         }

@@ -33,7 +33,7 @@ impl Notes {
         data_dir: PathBuf,
     ) -> watch::Sender<Self> {
         let (sender, mut changes) = watch::channel(self);
-        telemetry::spawn("notes", async move {
+        telemetry::spawn_critical("notes", async move {
             let mut stored = Self::default();
             while changes.changed().await.is_ok() {
                 let notes = changes.borrow_and_update().clone();

@@ -276,7 +276,7 @@ impl Caller {
             let (shared, ends) = (Arc::clone(&self.shared), self.shared.stop.child_token());
             *task = Some(ends.clone().drop_guard());
             let serve = shared.listen(listener, self.id.clone(), target, self.is_redirected);
-            telemetry::spawn("calls", ends.run_until_cancelled_owned(serve));
+            telemetry::spawn_supervised("calls", ends.run_until_cancelled_owned(serve));
         }))
     }
 
