@@ -132,7 +132,12 @@ pub(super) async fn open_direct(
         dial_in_background(inner, &dials, node, kind, address);
         return Err(DialError::Backoff);
     }
-    let (connection, usage) = dial_unless_gone(inner, &dials, node, kind, address).await?;
+    let dialled = dial_unless_gone(inner, &dials, node, kind, address).await;
+    // The handshake has a timeout of its own, which may expire before the caller's deadline.
+    if matches!(dialled, Err(DialError::TimedOut)) {
+        dials.is_unreachable.store(true, Ordering::Relaxed);
+    }
+    let (connection, usage) = dialled?;
     let halves = connection.open_bi().await;
     let halves = halves.map_err(|error| DialError::of(&error))?;
     Ok(DataStream::new(halves, &usage))

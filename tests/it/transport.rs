@@ -826,7 +826,7 @@ async fn a_silent_node_gets_no_new_streams_until_it_responds_again() {
     let again = || one.transport.open_data(two.id, relay.address, SOON);
     let mut error = again().await.err();
     if error == Some(DialError::TimedOut) {
-        // On a busy machine the first pause is over by now, and this attempt began the next one.
+        // On a busy machine the connection may have ended before it counted as silent.
         error = again().await.err();
     }
     assert_eq!(error, Some(DialError::Backoff));
@@ -843,6 +843,17 @@ async fn a_silent_node_gets_no_new_streams_until_it_responds_again() {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     panic!("never reached again");
+}
+
+#[tokio::test]
+async fn streams_fail_fast_after_a_handshake_timeout() {
+    let one = node(1);
+    let black_hole = UdpSocket::bind("127.0.0.1:0").expect("loopback");
+    let address = black_hole.local_addr().expect("bound");
+    for expected in [DialError::TimedOut, DialError::Backoff] {
+        let opened = one.transport.open_data(NodeId(2), address, SOON).await;
+        assert_eq!(opened.err(), Some(expected));
+    }
 }
 
 #[tokio::test]
