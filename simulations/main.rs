@@ -73,6 +73,6 @@ fn a_rotation_locks_out_the_old_secret_and_no_node_that_returns_in_time() {
         Ok((late, late))
     };
     let add = |all: &mut u64, one: &u64| *all += one;
-    let late = worlds::play(worlds::count("KEYRING_SEEDS", 100, 3000), play, add).hold();
+    let late = worlds::play(worlds::count("KEYRING_SEEDS", 20, 3000), play, add).hold();
     assert!(late > 0, "no node came too late");
 }

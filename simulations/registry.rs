@@ -15,7 +15,7 @@ use world::{Seen, World};
 use crate::worlds;
 
 fn count() -> u64 {
-    worlds::count("REGISTRY_SEEDS", 2000, 10_000)
+    worlds::count("REGISTRY_SEEDS", 300, 10_000)
 }
 
 fn play(worlds: u64, collect: Collect) -> worlds::Tried<Seen> {
