@@ -426,8 +426,10 @@ pub(super) fn header_kind(name: &str) -> HeaderKind {
     if !matches!(name.as_bytes().first(), Some(b'c' | b'f' | b't' | b'x')) {
         return HeaderKind::Ordinary;
     }
-    if name.contains(['_', '.']) {
-        let normalized = name.replace(['_', '.'], "-");
+    // BusyBox and lighttpd map all punctuation to `_`.
+    let is_punctuation = |char: char| char != '-' && !char.is_ascii_alphanumeric();
+    if name.contains(is_punctuation) {
+        let normalized = name.replace(is_punctuation, "-");
         if describes_origin(&normalized) || is_override(&normalized) {
             return HeaderKind::Lookalike;
         }

@@ -271,6 +271,8 @@ fn headers_that_override_the_checked_path_do_not_reach_the_instance() {
             "X-Original-URL",
             "X_Rewrite.URL",
             "X-Script-Name",
+            "X~Original+URI",
+            "X!Real!IP",
         ] {
             let request = format!(
                 "GET / HTTP/1.1\r\nHost: app.localhost\r\n{name}: /forged\r\napi_key: kept\r\n\
