@@ -233,6 +233,10 @@ fn a_missing_volume_blocks_its_component_until_the_operator_accepts_the_loss() {
     check(node, &["start", "db"], 0, "");
     wait_for_event(node, &format!("volume data is missing on node n{other}"));
     assert!(!folder(&machines, other, "data").exists());
+
+    let remove_old_copy = ["volume", "rm", "data", "--on", &format!("n{home}")];
+    check(node, &remove_old_copy, 6, "the only one left");
+    assert!(folder(&machines, home, "data").exists());
 }
 
 #[test]

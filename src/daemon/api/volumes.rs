@@ -76,6 +76,18 @@ pub(super) async fn remove_volume(
     }
     let mut copies = others.iter().filter(|other| other.name == name);
     let is_last = !volume.stale && copies.clone().next().is_none();
+    if volume.stale
+        && let Some(missing) = copies.clone().find(|copy| copy.missing)
+    {
+        let node = &missing.node;
+        let message = format!(
+            "volume {name} is missing on node {node}, so this old copy may be the only one left"
+        );
+        let hint = format!(
+            "restore it on {node} from this copy, or accept the data loss with `maelctl volume rm {name} --on {node}`"
+        );
+        return Err(ApiError::new(Code::Conflict, message).hint(hint));
+    }
     if volume.missing {
         // The engine is left alone: the operator may have restored the volume in the meantime.
         context

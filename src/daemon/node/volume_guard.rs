@@ -18,8 +18,8 @@ use crate::runtime::{Runtime, RuntimeError};
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum MountError {
     #[error(
-        "volume {volume} is missing on node {node}; restore it there, or accept the data loss with \
-         `maelctl volume rm {volume} --on {node}`"
+        "volume {volume} is missing on node {node}; restore it there from a backup or an old copy \
+         (`maelctl volume ls`), or accept the data loss with `maelctl volume rm {volume} --on {node}`"
     )]
     Missing { volume: String, node: String },
     #[error(
