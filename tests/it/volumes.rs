@@ -298,4 +298,14 @@ fn a_foreign_writer_blocks_a_takeover_but_a_sidecar_does_not_block_a_restart() {
     run("db", "rw");
     check(node, &["start", "db"], 0, "");
     wait_for_event(node, "docker stop shop-db-1");
+
+    // Without its component, the volume may have gone back to another program.
+    check(node, &["comp", "rm", "db"], 0, "removed");
+    cluster.everywhere("/v1/components/db", 404);
+    for name in ["db", "backup"] {
+        engine.call("POST", &format!("/containers/shop-{name}-1/stop?t=0"), None);
+    }
+    run("postgres", "rw");
+    put(node, "db", &json!({"volumes": ["shop_data:/data"]}));
+    wait_for_event(node, "docker stop shop-postgres-1");
 }

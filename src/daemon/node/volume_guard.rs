@@ -82,7 +82,7 @@ impl VolumeGuard {
 
     /// Fails if a foreign container writes to a volume that `component` would take over.
     ///
-    /// Once a volume is claimed, other writers are assumed to be deliberate, such as backup
+    /// While its claim is bound, other writers are assumed to be deliberate, such as backup
     /// sidecars, and must not turn a restart into an outage. The exception is docker compose running
     /// the same service.
     pub(crate) async fn check_writers(
@@ -94,7 +94,7 @@ impl VolumeGuard {
             let is_duplicate = writer
                 .compose_service
                 .is_some_and(|service| is_same_service(component, &service));
-            if writer.is_foreign && (is_duplicate || !self.is_claimed(&writer.volume)) {
+            if writer.is_foreign && (is_duplicate || !self.is_bound(&writer.volume)) {
                 return Err(MountError::InUse {
                     volume: writer.volume,
                     node: self.node_name.clone(),
@@ -107,7 +107,12 @@ impl VolumeGuard {
 
     /// Fails if a claimed volume no longer exists.
     pub(super) async fn check_not_missing(&self, volume: &str) -> Result<(), MountError> {
-        if self.is_claimed(volume) && !self.runtime.has_volume(volume).await? {
+        let is_claimed = self
+            .catalog
+            .read()
+            .volume_claims
+            .contains(self.node, volume);
+        if is_claimed && !self.runtime.has_volume(volume).await? {
             return Err(MountError::Missing {
                 volume: volume.to_owned(),
                 node: self.node_name.clone(),
@@ -118,7 +123,7 @@ impl VolumeGuard {
 
     /// Claims volumes that an instance has mounted. [`Self::reconcile`] retries after a failure.
     pub(super) async fn claim(&self, mut volumes: Vec<String>, registry: &RegistryWriter) {
-        volumes.retain(|volume| !self.is_claimed(volume));
+        volumes.retain(|volume| !self.is_bound(volume));
         if !volumes.is_empty()
             && let Err(error) = registry
                 .edit(volume_claims::claim(self.node, volumes))
@@ -133,7 +138,7 @@ impl VolumeGuard {
     pub(super) async fn reconcile(&self, volumes: &BTreeSet<String>, registry: &RegistryWriter) {
         let unclaimed: Vec<String> = volumes
             .iter()
-            .filter(|volume| !self.is_claimed(volume))
+            .filter(|volume| !self.is_bound(volume))
             .filter(|volume| self.catalog.read().homes.has_users(volume))
             .cloned()
             .collect();
@@ -147,11 +152,11 @@ impl VolumeGuard {
         }
     }
 
-    fn is_claimed(&self, volume: &str) -> bool {
+    fn is_bound(&self, volume: &str) -> bool {
         self.catalog
             .read()
             .volume_claims
-            .contains(self.node, volume)
+            .is_bound(self.node, volume)
     }
 }
 

@@ -11,13 +11,15 @@ use super::{Definitions, Rows, json_row};
 use crate::crdt::{Kind, Register, Write};
 use crate::daemon::registry::edit::{Edit, EditError, Edited};
 use crate::hash::hash64;
-use crate::id::NodeId;
+use crate::id::{ComponentName, NodeId};
 use crate::model::volume_move::Access;
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Claim {
     node: NodeId,
     volume: String,
+    /// The last component that used the volume was removed, so another program may own it by now.
+    is_orphaned: bool,
 }
 
 /// One row per node and volume, so nodes with volumes of the same name never conflict.
@@ -41,6 +43,12 @@ impl Rows for ClaimRows {
 impl ClaimRows {
     pub(crate) fn contains(&self, node: NodeId, volume: &str) -> bool {
         self.0.contains_key(&row_name(node, volume))
+    }
+
+    /// Whether a claim exists and is not orphaned.
+    pub(crate) fn is_bound(&self, node: NodeId, volume: &str) -> bool {
+        let claim = self.0.get(&row_name(node, volume));
+        claim.is_some_and(|claim| !claim.is_orphaned)
     }
 
     /// The claimed volumes of a node.
@@ -82,10 +90,30 @@ pub(crate) fn release(node: NodeId, volume: String) -> Edit {
     })
 }
 
+/// The writes that orphan the claims whose only user is a component that is being removed.
+pub(super) fn orphan(
+    definitions: &Definitions,
+    removed: &ComponentName,
+) -> Result<Vec<Write>, EditError> {
+    let claims = definitions.volume_claims.0.iter();
+    claims
+        .filter(|(_, claim)| definitions.users(&claim.volume).iter().eq([removed]))
+        .map(|(name, claim)| {
+            let orphaned = Claim {
+                node: claim.node,
+                volume: claim.volume.clone(),
+                is_orphaned: true,
+            };
+            ClaimRows::write(name, Some(json_row(&orphaned)))
+        })
+        .collect()
+}
+
 pub(super) fn write(node: NodeId, volume: &str) -> Result<Write, EditError> {
     let claim = Claim {
         node,
         volume: volume.to_owned(),
+        is_orphaned: false,
     };
     ClaimRows::write(&row_name(node, volume), Some(json_row(&claim)))
 }

@@ -6,7 +6,7 @@ use crate::daemon::registry::audit::{AuditEntry, changed_fields, verb};
 use crate::daemon::registry::edit::{Edit, EditError, Edited};
 use crate::daemon::registry::rows::{
     Definitions, OrderRows, RevisionRows, Rows as _, SettingRows, homes, json_row, orders,
-    revisions, sources, volume_moves,
+    revisions, sources, volume_claims, volume_moves,
 };
 use crate::daemon::registry::workers;
 use crate::id::ComponentName;
@@ -163,6 +163,7 @@ pub(crate) fn remove(name: ComponentName, expect: Expect) -> Edit {
         if (definitions.homes.own(&name)).is_some_and(|home| home.volumes.is_empty()) {
             writes.push(homes::write(&name, None)?);
         }
+        writes.extend(volume_claims::orphan(definitions, &name)?);
         for setting in definitions.settings.own(&name) {
             let key = CfgKey {
                 component: Some(name.clone()),
