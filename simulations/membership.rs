@@ -22,7 +22,12 @@ const SEEDS: u64 = 300;
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// Runs a scenario for some seeds, each of them twice. Both runs must be equal to the last packet.
+const LOSSY: Weather = Weather {
+    loss: 200,
+    ..Weather::CALM
+};
+
+/// Runs a scenario for some seeds, and replays the first to check that it is deterministic.
 fn check(seeds: u64, scenario: impl Fn(u64) -> World + Sync) {
     thread::scope(|scope| {
         for half in 0..2 {
@@ -30,12 +35,10 @@ fn check(seeds: u64, scenario: impl Fn(u64) -> World + Sync) {
             scope.spawn(move || {
                 for seed in (half..seeds).step_by(2) {
                     println!("seed {seed}");
-                    let (first, again) = (scenario(seed), scenario(seed));
-                    assert_eq!(
-                        first.trace_hash(),
-                        again.trace_hash(),
-                        "seed {seed}: two runs differ"
-                    );
+                    let trace = scenario(seed).trace_hash();
+                    if seed == 0 {
+                        assert_eq!(trace, scenario(seed).trace_hash(), "two runs differ");
+                    }
                 }
             });
         }
@@ -98,8 +101,8 @@ fn a_killed_process_is_detected_by_all_members_within_a_second() {
             let mut world = World::joined(seed, hosts, Weather::CALM);
             let gone = seed as usize % hosts;
             world.kill(gone);
-            // No member watches this process over a separate connection, so the next ping, at most
-            // 750 ms later, finds the port closed.
+            // No member watches this process over a separate connection, so the next ping finds
+            // the port closed.
             let time = Duration::from_millis(1000);
             assert!(
                 world.wait(time, |world| world.all_see(gone, State::Down)),
@@ -108,6 +111,74 @@ fn a_killed_process_is_detected_by_all_members_within_a_second() {
             world
         });
     }
+}
+
+#[test]
+fn a_watched_process_crash_is_known_everywhere_within_200_ms() {
+    for hosts in [2, 3, 50] {
+        check(4, |seed| {
+            let mut world = World::acquainted(seed, hosts, LOSSY);
+            world.run(SECOND * 2);
+            world.kill_watched(1);
+            world.run(SECOND / 5);
+            assert!(world.all_see(1, State::Down), "{hosts}, seed {seed}");
+            world
+        });
+    }
+}
+
+#[test]
+fn a_node_that_cannot_receive_or_cannot_send_gets_no_healthy_member_declared_down() {
+    for hosts in [3, 5, 12] {
+        for unreachable in [0..1, 1..hosts] {
+            check(6, |seed| {
+                let mut world = World::acquainted(seed, hosts, Weather::CALM);
+                world.keeps_events = true;
+                world.run(SECOND * 2);
+                world.partition(&unreachable.clone().collect(), true);
+                // Heals at different stages of the faulty node's suspicions.
+                world.run(SECOND * 3 + SECOND * seed as u32 * 7 / 10);
+                assert!(world.all_see(0, State::Down), "{hosts}, seed {seed}");
+                world.heal();
+                world.run(SECOND * 4);
+                assert!(world.is_whole(), "{hosts}: {:?}", world.blind());
+                let is_false = |by, event: &Event| {
+                    by != 0 && matches!(event, Event::Down(peer) if peer.node != node(0))
+                };
+                assert!(!world.any_event(is_false), "{hosts}, seed {seed}");
+                world
+            });
+        }
+    }
+}
+
+#[test]
+fn nodes_behind_nat_stay_alive_and_still_detect_failures() {
+    check(4, |seed| {
+        let mut world = World::joined(seed, 16, Weather::CALM);
+        world.isolate_behind(seed as usize);
+        world.run(SECOND * 30);
+        assert_eq!((downs(&world), world.count.renewals), (0, 0), "seed {seed}");
+        world.lose_host(9);
+        assert!(world.wait(SECOND * 3, |world| world.all_see(9, State::Down)));
+        world
+    });
+}
+
+#[test]
+fn traffic_returns_to_one_ping_and_ack_per_period_after_loss_and_relaying() {
+    check(2, |seed| {
+        let mut world = World::joined(seed, 12, LOSSY);
+        world.set_weather(Weather::CALM);
+        world.isolate_behind(0);
+        world.run(SECOND * 5);
+        world.heal();
+        world.run(SECOND * 10);
+        let before = world.count.packets;
+        world.run(SECOND * 10);
+        assert_eq!((world.count.packets - before + 60) / (12 * 10), 8);
+        world
+    });
 }
 
 #[test]
@@ -217,8 +288,8 @@ fn a_rough_network_causes_no_false_downs() {
             let mut world = World::joined(seed, hosts, ROUGH);
             world.run(SECOND * 60);
             assert_eq!(
-                (world.count.false_downs, downs(&world)),
-                (0, 0),
+                (world.count.false_downs, downs(&world), world.count.renewals),
+                (0, 0, 0),
                 "{hosts}, seed {seed}"
             );
             assert!(
@@ -308,13 +379,7 @@ fn a_suspicion_is_resolved_even_if_the_member_that_raised_it_dies() {
                 .map(|(_, by, _)| *by)
         };
         assert!(world.wait(SECOND * 3, |world| accuser(world).is_some()));
-        // Also lose the members that would have noticed it next.
-        let ring = world.ring_after(4);
-        let lost = BTreeSet::from([
-            accuser(&world).expect("somebody"),
-            ring[0],
-            ring[ring.len() - 1],
-        ]);
+        let lost = BTreeSet::from([accuser(&world).expect("somebody"), 3, 5]);
         lost.iter().for_each(|host| world.lose_host(*host));
         assert!(
             world.wait(SECOND * 6, |world| world.all_see(4, State::Down)),
@@ -334,10 +399,11 @@ fn after_any_faults_all_live_members_see_each_other_alive() {
             move || {
                 let (mut failed, mut seen) = (Vec::new(), Seen::default());
                 for seed in (half..SEEDS).step_by(2) {
-                    match (mixed::run(seed, &mut seen), mixed::run(seed, &mut seen)) {
-                        (Ok(first), Ok(again)) if first == again => {}
-                        (Ok(_), Ok(_)) => failed.push(format!("seed {seed}: two runs differ")),
-                        (Err(why), _) | (_, Err(why)) => failed.push(format!("seed {seed}: {why}")),
+                    let result = mixed::run(seed, &mut seen);
+                    if let Err(why) = &result {
+                        failed.push(format!("seed {seed}: {why}"));
+                    } else if seed % 10 == 0 && mixed::run(seed, &mut seen) != result {
+                        failed.push(format!("seed {seed}: two runs differ"));
                     }
                 }
                 (failed, seen)

@@ -1,32 +1,24 @@
-//! Cluster membership: SWIM without IO. Packets, evidence from the transport and the time go in;
-//! packets and events come out.
+//! Cluster membership: a sans-IO driver for [foca], an implementation of SWIM (Das, Gupta and
+//! Motivala, DSN 2002).
 //!
-//! foca (`swim`) decides which of two statements about a member holds. Whether a member is dead is
-//! decided here (`probe`), because foca's own prober cannot meet our times: it pings at random, so
-//! in 1 of 100 cases all nodes miss a dead member for 4.6 periods; it never notices that it is the
-//! node itself that receives nothing (Lifeguard); and a suspicion is lost with the member that
-//! raised it.
+//! foca selects probe targets, pings directly and indirectly, and handles suspicion, refutation and
+//! dissemination. The driver adds what sub-second timeouts need to avoid false positives:
 //!
-//! Instead, the members form a ring in the order of their ids. Once a period each node sends its
-//! successor a heartbeat, which the transport acknowledges. So two nodes watch each member: its
-//! predecessor misses the acknowledgement, its successor the heartbeat. Updates are sent around the
-//! ring with one copy and one receipt for each member (`broadcast`), where foca's random copies
-//! tell most members several times. Views are compared by a digest in every heartbeat, and repaired
-//! (`sync`).
+//! - `detector`: retransmission, evidence from the transport, and the local health awareness and
+//!   buddy system of Lifeguard (Dadgar, Phillips and Currey, 2018).
+//! - `sync`: push-pull anti-entropy, because foca's `Feed` holds only one packet of members.
+//! - `relay`: delivery through a third member, for nodes behind NAT.
 //!
-//! Knows nothing of sockets, connections or the registry. Time and randomness are arguments, so
-//! that a seed reproduces a run.
+//! Time and randomness are arguments, so a seed reproduces a run.
 
-mod broadcast;
+mod detector;
 mod mass_failure;
 mod member_list;
 mod packet;
 mod peer;
-mod probe;
-mod settle;
+mod relay;
 mod swim;
 mod sync;
-mod times;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
@@ -38,29 +30,32 @@ use serde::{Deserialize, Serialize};
 
 pub use self::peer::{Peer, is_another};
 
-use self::broadcast::Broadcast;
+use self::detector::{Cause, Detector};
 use self::mass_failure::MassFailure;
 use self::member_list::MemberList;
-use self::packet::Packet;
-use self::probe::Detector;
-use self::swim::Swim;
-use self::sync::Sync;
-use self::times::{CONTACT_DOWN_EVERY, PACKET_MAX, PROBE_PERIOD};
+use self::packet::{PACKET_MAX, Packet};
+use self::relay::Routes;
+use self::swim::{Entry, Scope, Swim};
+use self::sync::AntiEntropy;
 use crate::id::NodeId;
 use crate::rng::Rng;
 use crate::time::Mono;
 use crate::wire::WireError;
 
-/// How many members a leaving node tells itself; the others learn it from them.
-const LEAVE_RECEIVERS: usize = 64;
+/// How often expired state is purged, rate limits are refilled and a down member is contacted.
+const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How often it tells them, and the pause in between. At 20 % loss 1 of 100 members misses all
-/// three, and learns it from others.
-const LEAVE_ROUNDS: u8 = 3;
-const LEAVE_INTERVAL: Duration = Duration::from_millis(10);
+/// Rate limit tokens per node and [`MAINTENANCE_INTERVAL`].
+const TOKENS_MAX: u32 = 64;
 
-/// How often expired members are removed from the list.
-const PURGE_EVERY: Duration = Duration::from_secs(60);
+/// A timer that fires this late means that this node stalled, so silence proves nothing.
+const STALL: Duration = Duration::from_millis(300);
+
+/// After a stall this long, buffered gossip may describe a partition that has since healed.
+const LONG_STALL: Duration = Duration::from_secs(1);
+
+/// How long gossip is discarded after a long stall, while the socket buffer drains.
+const DRAIN_TIME: Duration = Duration::from_millis(100);
 
 /// What this node believes of a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -142,19 +137,15 @@ pub enum Output {
     Event(Event),
 }
 
-/// What the transport observed of a node.
+/// How the connection to a node ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Evidence {
-    /// Nothing at all came back in time after a packet, not even an acknowledgement.
-    Silent,
-    /// A connection timed out, or was closed without a goodbye.
+    /// It timed out or was closed. Inconclusive, because the network may be at fault.
     Closed,
-    /// The port is unreachable, or a stateless reset arrived: the process is gone.
+    /// The port is unreachable, or a stateless reset arrived: the process is probably gone.
     Refused,
-    /// It said goodbye.
+    /// The node shut down gracefully.
     Leaving,
-    /// Something authentic was received.
-    Alive,
 }
 
 /// Why a packet was refused.
@@ -165,9 +156,10 @@ pub enum BadPacket {
     Malformed(#[from] WireError),
     #[error("the packet has {0} bytes; the limit is {PACKET_MAX}")]
     TooLong(usize),
-    /// A field has an invalid value.
-    #[error("the packet has no valid value for {0}")]
-    Value(&'static str),
+    #[error("invalid SWIM message: {0}")]
+    Swim(String),
+    #[error("a relayed packet cannot be relayed again")]
+    NestedRelay,
     /// The packet claims to come from another node.
     #[error("node {from} sent a packet that says it is from {claimed}")]
     Sender {
@@ -185,30 +177,35 @@ pub enum BadPacket {
 /// the time of [`Membership::poll_timeout`], and after each call take all outputs from
 /// [`Membership::poll_output`].
 pub struct Membership {
-    me: Peer,
-    rng: Rng,
-    members: MemberList,
     swim: Swim,
+    members: MemberList,
     detector: Detector,
-    broadcast: Broadcast,
-    sync: Sync,
+    sync: AntiEntropy,
+    routes: Routes,
     mass_failure: MassFailure,
-    rtt: BTreeMap<NodeId, Duration>,
     banned: BTreeSet<NodeId>,
+    tokens_spent: BTreeMap<NodeId, u32>,
     outputs: VecDeque<Output>,
-    purge_next: Mono,
-    /// Packets that are read before this time may have waited in the socket while this node was stalled.
-    backlog_until: Mono,
-    /// How many times the node still announces that it leaves, and when next.
-    leaving: Option<(u8, Mono)>,
-    usurper: Option<Peer>,
+    rng: Rng,
+    /// The time of the current or latest call.
+    now: Mono,
+    next_maintenance: Mono,
+    discard_gossip_until: Mono,
+    phase: Phase,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Phase {
+    Running,
+    Leaving { sent: u8, due: Mono },
+    Left,
 }
 
 impl fmt::Debug for Membership {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Membership")
-            .field("me", &self.me)
-            .field("alive", &self.members.alive())
+            .field("me", self.me())
+            .field("alive", &self.alive_count())
             .finish_non_exhaustive()
     }
 }
@@ -216,236 +213,126 @@ impl fmt::Debug for Membership {
 impl Membership {
     /// A node that knows no other member yet.
     pub fn new(me: Peer, mut rng: Rng, now: Mono) -> Self {
-        let me = me.plain();
-        let swim = Swim::new(me, rng.child("swim"));
-        // Neighbours that start together must not ping at the same time.
-        let phase = Duration::from_nanos(
-            rng.below(u64::try_from(PROBE_PERIOD.as_nanos()).unwrap_or(u64::MAX)),
-        );
-        let detector = Detector::new(now.after(phase));
         Self {
-            me,
-            rng,
+            swim: Swim::new(me.plain(), rng.child("swim")),
             members: MemberList::default(),
-            swim,
-            detector,
-            broadcast: Broadcast::default(),
-            sync: Sync::new(now.after(CONTACT_DOWN_EVERY)),
+            detector: Detector::default(),
+            sync: AntiEntropy::default(),
+            routes: Routes::default(),
             mass_failure: MassFailure::default(),
-            rtt: BTreeMap::new(),
             banned: BTreeSet::new(),
+            tokens_spent: BTreeMap::new(),
             outputs: VecDeque::new(),
-            purge_next: now.after(PURGE_EVERY),
-            backlog_until: Mono(0),
-            leaving: None,
-            usurper: None,
+            rng,
+            now,
+            next_maintenance: now.after(MAINTENANCE_INTERVAL),
+            discard_gossip_until: Mono(0),
+            phase: Phase::Running,
         }
     }
 
-    /// The identity of this node: the one given to `new`, in its latest incarnation.
+    /// The identity given to [`Self::new`], in its latest incarnation.
     pub fn me(&self) -> &Peer {
-        &self.me
+        self.swim.foca.identity()
     }
 
-    /// Handles a datagram from a node whose id the transport has proved. Accepts any bytes; never
-    /// panics.
+    /// Joins a peer that the transport has connected to, and fetches its member list. Retries for
+    /// about six seconds.
+    pub fn join(&mut self, peer: Peer, now: Mono) {
+        self.step(now, |this| this.start_join(peer.plain()));
+    }
+
+    /// Handles a datagram from an authenticated node. Never panics, whatever the bytes.
     ///
     /// # Errors
-    /// Says why the packet was refused. Worth a log line at most: the sender may run a later
-    /// release.
+    /// Why the packet was rejected. The membership remains usable.
     pub fn handle_datagram(
         &mut self,
         from: NodeId,
         bytes: &[u8],
         now: Mono,
     ) -> Result<(), BadPacket> {
-        self.check_own_delay(now);
-        if self.leaving.is_some() {
-            return Ok(());
-        }
-        if self.banned.contains(&from) {
-            return Err(BadPacket::Banned(from));
-        }
-        if bytes.len() > PACKET_MAX {
-            return Err(BadPacket::TooLong(bytes.len()));
-        }
-        self.handle_packet(from, Packet::decode(bytes)?, now)
+        self.step(now, |this| this.receive(from, bytes))
+            .unwrap_or(Ok(()))
     }
 
-    fn handle_packet(&mut self, from: NodeId, packet: Packet, now: Mono) -> Result<(), BadPacket> {
-        match packet {
-            Packet::Intro {
-                join,
-                me: sender,
-                you,
-            } => {
-                self.check_sender(from, &sender)?;
-                self.handle_intro(join, sender, you, now)?;
-            }
-            Packet::Leave(sender) => {
-                self.check_sender(from, &sender)?;
-                self.record_and_broadcast(sender, State::Left, now);
-            }
-            _ if from == self.me.node => {
-                return Err(BadPacket::Sender {
-                    claimed: self.me.node,
-                    from,
-                });
-            }
-            Packet::Ping(view) => self.handle_ping(from, view, now),
-            Packet::Ack(view) | Packet::Heartbeat(view) => self.handle_view(from, view, now),
-            Packet::PingRequest(target) => self.handle_ask(from, target, now),
-            Packet::Reached(target) => self.heard(target, now),
-            Packet::Silent(target) => self.accuse(from, target, now),
-            Packet::List(entries) => self.handle_list(from, entries, now),
-            Packet::Update { peer, state, .. } if self.is_stale(&peer, state, now) => {}
-            Packet::Update { peer, state, until } => {
-                self.handle_update(from, (peer, state), until, now)
-            }
-            Packet::UpdateAck(sign) => self.handle_update_ack(from, sign, now),
-            Packet::Sums { answer, sums } => self.handle_sums(from, answer, &sums, now),
-        }
-        Ok(())
-    }
-
-    /// A sender that is named in a packet must be the node that the transport authenticated, and
-    /// cannot be this node.
-    fn check_sender(&mut self, from: NodeId, sender: &Peer) -> Result<(), BadPacket> {
-        if sender.node != from {
-            return Err(BadPacket::Sender {
-                claimed: sender.node,
-                from,
-            });
-        }
-        if from == self.me.node {
-            self.is_usurped(sender, State::Alive);
-            return Err(BadPacket::Sender {
-                claimed: from,
-                from,
-            });
-        }
-        Ok(())
-    }
-
-    /// Handles an observation of the transport.
+    /// Handles the end of the connection to a node.
     pub fn handle_evidence(&mut self, node: NodeId, evidence: Evidence, now: Mono) {
-        self.check_own_delay(now);
-        if self.leaving.is_some() || self.banned.contains(&node) {
-            return;
-        }
-        let Some(member) = self.members.get(node).cloned() else {
+        let Some(peer) = self.members.live(node) else {
             return;
         };
-        match evidence {
-            Evidence::Silent => self.miss_beat(node, now),
-            Evidence::Closed => self.start_probe(node, probe::Cause::Routine, now),
-            Evidence::Refused => self.start_probe(node, probe::Cause::Refused, now),
-            Evidence::Leaving => self.record_and_broadcast(member.peer, State::Left, now),
-            Evidence::Alive => match member.state {
-                State::Alive | State::Suspect => self.heard(node, now),
-                State::Down => self.introduce(&member.peer, now),
-                State::Left => {}
-            },
-        }
+        self.step(now, |this| match evidence {
+            Evidence::Closed => {}
+            Evidence::Refused => this.suspect(node, Cause::PortClosed),
+            Evidence::Leaving => this.apply(swim::entry(peer, State::Left), Scope::Cluster),
+        });
     }
 
-    /// Sets the round-trip time to a node as the transport measured it. Timeouts adapt to it.
+    /// Sets the round-trip time to a node, as measured by the transport. Timeouts adapt to it.
     pub fn set_rtt(&mut self, node: NodeId, rtt: Duration) {
-        if self.members.get(node).is_some() {
-            self.rtt.insert(node, rtt);
-        }
+        self.detector.rtt.insert(node, rtt);
     }
 
-    /// Announces that this node leaves. Keep taking outputs and calling `handle_timeout` until
-    /// `poll_timeout` is `None`, some 20 ms; after that this membership does nothing more.
+    /// Leaves the cluster gracefully. Keep calling [`Self::handle_timeout`] and taking outputs until
+    /// [`Self::poll_timeout`] is `None`, about 20 ms later. All other input is ignored from now on.
     pub fn leave(&mut self, now: Mono) {
-        if self.leaving.is_none() {
-            self.leaving = Some((LEAVE_ROUNDS, now));
-            self.send_leave(now);
+        if self.phase == Phase::Running {
+            self.announce_leave(0, now);
         }
     }
 
-    fn send_leave(&mut self, now: Mono) {
-        let Some((remaining, at)) = self.leaving else {
-            return;
-        };
-        if remaining == 0 || at > now {
-            return;
-        }
-        self.leaving = Some((remaining - 1, now.after(LEAVE_INTERVAL)));
-        let packet = Packet::Leave(self.me).encode();
-        for member in self
-            .members
-            .pick(LEAVE_RECEIVERS, self.me.node, &mut self.rng)
-        {
-            self.outputs.push_back(Output::Send {
-                to: member.peer,
-                bytes: packet.clone(),
-            });
-        }
-    }
-
-    /// Removes a node and refuses it from now on. The other nodes learn that it is down, but each
-    /// must be told of the ban itself.
+    /// Removes a node permanently, whatever incarnation it returns in. Other members learn that it
+    /// is down, but each must be given the ban itself.
     pub fn ban(&mut self, node: NodeId, now: Mono) {
-        self.check_own_delay(now);
-        if node != self.me.node && !self.banned.contains(&node) {
-            if let Some(member) = self.members.live(node).cloned() {
-                self.record_and_broadcast(member.peer, State::Down, now);
+        if node == self.me().node {
+            return;
+        }
+        self.step(now, |this| {
+            if let Some(peer) = this.members.live(node) {
+                this.apply(Entry::down(peer), Scope::Cluster);
             }
-            self.banned.insert(node);
-            self.drop_member(node);
-        }
-    }
-
-    /// Lifts a ban, and drops the member from the list if it is down or left.
-    pub fn forget(&mut self, node: NodeId) {
-        self.banned.remove(&node);
-        if self.members.live(node).is_none() {
-            self.drop_member(node);
-        }
+            this.banned.insert(node);
+            this.members.remove(node);
+            this.apply(Entry::down(Peer::tombstone(node)), Scope::Local);
+        });
     }
 
     pub fn is_banned(&self, node: NodeId) -> bool {
         self.banned.contains(&node)
     }
 
-    pub fn banned(&self) -> impl Iterator<Item = NodeId> + '_ {
-        self.banned.iter().copied()
-    }
-
-    /// When to call [`Membership::handle_timeout`]; never again if `None`.
+    /// When to call [`Self::handle_timeout`]. `None` once this node has left.
     pub fn poll_timeout(&self) -> Option<Mono> {
-        if let Some((remaining, at)) = self.leaving {
-            return (remaining > 0).then_some(at);
+        match self.phase {
+            Phase::Running => {
+                let timers = [
+                    Some(self.next_maintenance),
+                    self.swim.next_gossip,
+                    self.detector.due(),
+                    self.sync.due(),
+                    self.mass_failure.due(),
+                ];
+                timers.into_iter().flatten().min()
+            }
+            Phase::Leaving { due, .. } => Some(due),
+            Phase::Left => None,
         }
-        let fixed = [
-            Some(self.purge_next),
-            self.broadcast.due(),
-            self.mass_failure.due(),
-            self.sync.due(),
-        ];
-        fixed.into_iter().flatten().chain(self.detector.due()).min()
     }
 
-    /// Runs everything that is due. Calls that come too early or too late do no harm; long delays
-    /// are noticed.
+    /// Fires the timers that are due. Early and late calls are harmless.
     pub fn handle_timeout(&mut self, now: Mono) {
-        if self.leaving.is_some() {
-            self.send_leave(now);
-            return;
+        if let Phase::Leaving { sent, due } = self.phase
+            && due <= now
+        {
+            self.announce_leave(sent, now);
         }
-        self.check_own_delay(now);
-        self.run_detector(now);
-        self.run_broadcast(now);
-        self.run_sync(now);
-        if self.purge_next <= now {
-            self.purge_next = now.after(PURGE_EVERY);
-            for node in self.members.expired(now) {
-                self.drop_member(node);
-            }
-        }
-        self.thaw(now);
+        self.step(now, |this| {
+            this.run_detector();
+            this.run_gossip();
+            this.run_joins();
+            this.run_maintenance();
+            this.thaw();
+        });
     }
 
     /// The next output; take them until `None`.
@@ -453,14 +340,13 @@ impl Membership {
         self.outputs.pop_front()
     }
 
-    /// All known members except this node, by node id. Includes those that are down or left, for 24
-    /// hours and at most 4,096 of them.
+    /// All other members, ordered by node ID. Those that are down or left are retained for 24 hours,
+    /// up to 4,096 of them.
     pub fn members(&self) -> impl Iterator<Item = &Member> {
-        self.members.iter().map(AsRef::as_ref)
+        self.members.iter()
     }
 
-    /// All members that are alive or suspect. A suspect is sent everything that the others are
-    /// sent.
+    /// The members that are alive or suspect.
     pub fn live_members(&self) -> impl Iterator<Item = &Member> {
         self.members().filter(|member| member.state.is_live())
     }
@@ -470,41 +356,138 @@ impl Membership {
         Some(self.members.get(node)?.state)
     }
 
-    /// The nearest live members on both sides of the ring, which this node is to watch closely. So
-    /// every member is watched by two.
+    /// The members whose processes the transport should watch: the next alive one by node ID in each
+    /// direction, so that every member has two watchers.
     pub fn neighbours(&self) -> BTreeSet<NodeId> {
-        let me = self.me.node;
-        [
-            self.members.successor(me, |_| false),
-            self.members.predecessor(me),
-        ]
-        .into_iter()
-        .flatten()
-        .collect()
+        self.members.neighbours(self.me().node)
     }
 
     /// How many other members are alive or suspect.
     pub fn alive_count(&self) -> usize {
-        self.members.alive()
+        self.members.live_count()
     }
 
-    /// Whether this node has the member list of another one. Until then there may be many members
-    /// that it does not know.
+    /// Whether this node has synchronized with another member. Until then its list may be partial.
     pub fn is_informed(&self) -> bool {
         self.sync.is_informed
     }
 
-    /// Whether more than a third of the members vanished at once, and nothing should be moved
-    /// because of it yet.
+    /// Whether more than a third of the members failed at once, so that placement should pause.
     pub fn is_frozen(&self) -> bool {
         self.mass_failure.is_frozen()
     }
 
-    /// Fills the member list without events or packets: a simulation of 10,000 nodes cannot afford
-    /// 10,000 joins with 10,000 members each. The simulated nodes share the members.
+    /// Adds members without events or packets, for simulations too large to join node by node.
     pub fn preload(&mut self, members: &[Arc<Member>], now: Mono) {
-        self.members.fill(members, self.me.node);
-        self.rewatch(now);
+        let me = self.me().node;
+        self.now = now;
+        for member in members.iter().filter(|member| member.peer.node != me) {
+            self.members.insert(**member);
+            self.apply(swim::entry(member.peer, member.state), Scope::Local);
+        }
+    }
+
+    /// Advances the clock and handles one input, unless this node is leaving.
+    fn step<T>(&mut self, now: Mono, input: impl FnOnce(&mut Self) -> T) -> Option<T> {
+        if self.phase != Phase::Running {
+            return None;
+        }
+        let delay = now.since(self.poll_timeout()?.max(self.now));
+        self.now = now;
+        if delay > STALL {
+            self.detector.restart();
+            self.swim.discard_updates();
+        }
+        if delay > LONG_STALL {
+            self.discard_gossip_until = now.after(DRAIN_TIME);
+        }
+        let digest = self.members.digest();
+        let result = input(self);
+        self.disseminate(self.members.digest() != digest);
+        Some(result)
+    }
+
+    fn handle_packet(&mut self, from: NodeId, packet: Packet) -> Result<(), BadPacket> {
+        match packet {
+            Packet::Swim { .. } if self.now < self.discard_gossip_until => Ok(()),
+            Packet::Swim { digest, message } => self.handle_swim(from, digest, &message),
+            Packet::Sync {
+                kind,
+                sender,
+                entries,
+            } => {
+                self.check_sender(from, sender.id())?;
+                self.handle_sync(kind, sender, entries);
+                Ok(())
+            }
+            Packet::Relayed { .. } => Err(BadPacket::NestedRelay),
+        }
+    }
+
+    /// The sender named in a packet must be the authenticated one, and cannot be this node.
+    fn check_sender(&mut self, from: NodeId, sender: &Peer) -> Result<(), BadPacket> {
+        let claimed = sender.node;
+        if claimed == from {
+            if from != self.me().node {
+                return Ok(());
+            }
+            self.detect_duplicate_id(sender);
+        }
+        Err(BadPacket::Sender { claimed, from })
+    }
+
+    fn run_maintenance(&mut self) {
+        if self.next_maintenance > self.now {
+            return;
+        }
+        self.next_maintenance = self.now.after(MAINTENANCE_INTERVAL);
+        self.tokens_spent.clear();
+        for peer in self.members.expired(self.now) {
+            self.members.remove(peer.node);
+            self.fire(foca::Timer::RemoveDown(peer));
+        }
+        let is_member = |node: &NodeId| self.members.get(*node).is_some();
+        self.detector.rtt.retain(|node, _| is_member(node));
+        self.routes.retain(is_member);
+        self.reconnect();
+    }
+
+    /// Charges the rate limit of a node. Returns false if it is exhausted.
+    fn take_tokens(&mut self, node: NodeId, cost: u32) -> bool {
+        let spent = self.tokens_spent.entry(node).or_default();
+        *spent = spent.saturating_add(cost);
+        *spent <= TOKENS_MAX
+    }
+
+    /// Records a member's state as foca has it, and emits the resulting events.
+    fn update_member(&mut self, peer: Peer, state: State) {
+        let was_live = self.members.live(peer.node).is_some();
+        let since = self.now;
+        self.members.insert(Member { peer, state, since });
+        match state {
+            State::Alive | State::Suspect => {
+                self.emit(Event::Up(peer));
+                self.thaw();
+            }
+            State::Down if was_live => {
+                self.emit(Event::Down(peer));
+                if self.mass_failure.lost(self.alive_count() + 1, self.now) {
+                    self.emit(Event::Frozen(true));
+                }
+            }
+            State::Left if was_live => self.emit(Event::Left(peer)),
+            State::Down | State::Left => {}
+        }
+    }
+
+    fn thaw(&mut self) {
+        if self.mass_failure.thaws(self.alive_count() + 1, self.now) {
+            self.emit(Event::Frozen(false));
+        }
+    }
+
+    fn emit(&mut self, event: Event) {
+        self.outputs.push_back(Output::Event(event));
     }
 }
 

@@ -311,12 +311,6 @@ impl Node {
         self.membership.handle_datagram(from, bytes, now.mono)
     }
 
-    /// A packet to this node was not acknowledged in time.
-    pub fn handle_silence(&mut self, node: NodeId, now: Now) {
-        self.membership
-            .handle_evidence(node, Evidence::Silent, now.mono);
-    }
-
     /// A connection to a node was made.
     pub fn handle_connected(&mut self, peer: Peer, now: Now) {
         let is_known = self.membership.members().any(|member| {
@@ -325,8 +319,6 @@ impl Node {
                 && member.peer.start >= peer.start
         });
         if is_known {
-            self.membership
-                .handle_evidence(peer.node, Evidence::Alive, now.mono);
             self.tell_registry(PeerChange::Connected(peer.node));
         } else {
             self.membership.join(peer, now.mono);

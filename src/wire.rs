@@ -6,6 +6,7 @@
 //! message, which is why rows travel as opaque bytes. Knows no message. Every message starts with a
 //! version byte, decoding is bounded, and trailing bytes are refused.
 
+use bytes::{Buf, BufMut};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -80,6 +81,28 @@ pub fn decode<T: DeserializeOwned, const LIMIT: usize>(bytes: &[u8]) -> Result<T
         0 => Ok(value),
         left => Err(WireError::Trailing(left)),
     }
+}
+
+/// Appends one field of a larger message, without a version byte.
+///
+/// # Errors
+/// [`WireError::Unencodable`], also if the buffer is full.
+pub fn put(value: &impl Serialize, buf: impl BufMut) -> Result<(), WireError> {
+    bincode::serde::encode_into_std_write(value, &mut buf.writer(), bincode::config::standard())
+        .map(drop)
+        .map_err(|error| WireError::Unencodable(error.to_string()))
+}
+
+/// Consumes one field of at most `LIMIT` bytes, written by [`put`], from a contiguous buffer.
+///
+/// # Errors
+/// [`WireError::Malformed`]. Never panics.
+pub fn take<T: DeserializeOwned, const LIMIT: usize>(mut buf: impl Buf) -> Result<T, WireError> {
+    let config = bincode::config::standard().with_limit::<LIMIT>();
+    let (value, used) = bincode::serde::decode_from_slice(buf.chunk(), config)
+        .map_err(|error| WireError::Malformed(error.to_string()))?;
+    buf.advance(used);
+    Ok(value)
 }
 
 #[cfg(test)]

@@ -1,13 +1,10 @@
-//! Measures membership in clusters of up to 10,000 nodes in virtual time: the daemon's membership
-//! core on networks that lose packets.
+//! Benchmarks failure detection: the daemon's membership core on lossy networks, in virtual time.
 //!
-//! Prints a table with one row for each packet loss and kind of trouble: how long until all nodes
-//! know of a host that went silent, healthy members that were declared down, copies of each update
-//! per node, and bytes per node and second when idle (datagram payload, without the 64 to 70 bytes
-//! of QUIC, UDP and IP headers). Two worlds run at a time, each on its own thread.
+//! Prints one row per network: the time until every node knows of a silent host and of a process
+//! crash, false positives, and steady-state traffic (payload, without about 60 bytes of QUIC, UDP and
+//! IP headers per datagram).
 
-use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 #[allow(dead_code, reason = "every simulation uses a part of it")]
 #[path = "../membership/world.rs"]
@@ -17,198 +14,87 @@ use maelstrom::gossip::State;
 use maelstrom::rng::Rng;
 use world::World;
 
-use crate::net::Weather;
+use crate::net::{Host, Weather};
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// What happens to healthy nodes while false alarms are counted.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Trouble {
-    None,
-    /// One node in fifty is paused for 0.2 to 3 s again and again, as on machines that swap.
-    Stalls,
-}
+/// The failures of each kind that are measured per row.
+const SAMPLES: usize = 300;
 
-#[derive(Debug, Default)]
-struct Row {
-    crashes: Vec<f64>,
-    missed: u64,
-    false_downs: u64,
-    news: f64,
-    changes: f64,
-    bytes: f64,
-    node_seconds: f64,
-}
+/// The steady-state time that is observed per row, summed over all nodes.
+const NODE_HOURS: u32 = 10;
 
-/// How much is measured. Small clusters get more worlds, because their results vary more.
-struct Effort {
-    worlds: u64,
-    crashes: usize,
-    watched: Duration,
-}
-
-fn effort(hosts: usize) -> Effort {
-    match hosts {
-        ..=100 => Effort {
-            worlds: 20,
-            crashes: 8,
-            watched: SECOND * 120,
-        },
-        101..=2000 => Effort {
-            worlds: 10,
-            crashes: 20,
-            watched: SECOND * 30,
-        },
-        _ => Effort {
-            worlds: 2,
-            crashes: 10,
-            watched: SECOND * 12,
-        },
-    }
-}
-
-/// Measures all worlds of one configuration, half of them on each of two threads.
-fn measure(hosts: usize, loss: u64, trouble: Trouble) -> Row {
-    let half = move |first| {
-        let mut row = Row::default();
-        for seed in (first..effort(hosts).worlds).step_by(2) {
-            run_world(seed, hosts, loss, trouble, &mut row);
-        }
-        row
-    };
-    let [mut row, other] = thread::scope(|scope| {
-        [0, 1]
-            .map(|first| scope.spawn(move || half(first)))
-            .map(|half| half.join().expect("a world does not panic"))
-    });
-    row.crashes.extend(other.crashes);
-    row.crashes.sort_by(f64::total_cmp);
-    row.missed += other.missed;
-    row.false_downs += other.false_downs;
-    row.news += other.news;
-    row.changes += other.changes;
-    row.bytes += other.bytes;
-    row.node_seconds += other.node_seconds;
-    row
-}
-
-fn run_world(seed: u64, hosts: usize, loss: u64, trouble: Trouble, row: &mut Row) {
-    let weather = Weather {
-        loss,
-        ..Weather::CALM
-    };
-    let effort = effort(hosts);
-    let mut chance = Rng::from_seed(seed ^ 0x0073_746f_726d);
-    let mut world = World::acquainted(seed, hosts, weather);
-    world.run(SECOND * 3);
-    let before = world.count;
-    let mut watched = Duration::ZERO;
-    while watched < effort.watched {
-        let step = Duration::from_millis(500);
-        if trouble == Trouble::Stalls {
-            for _ in 0..(hosts / 50).max(1) {
-                let host = chance.below(hosts as u64) as usize;
-                world.stall(host, Duration::from_millis(200 + chance.below(2800)));
+/// Measures clusters of this size and prints a Markdown table.
+pub fn run(hosts: usize) {
+    println!(
+        "| nodes | loss | silent host p50 / p99 ms | crash p50 / p99 ms | node-hours | false deaths \
+         | renewals | datagrams/node/s | B/node/s |\n|{}",
+        " ---: |".repeat(9)
+    );
+    for (loss, has_stalls) in [(0, false), (100, false), (200, false), (100, true)] {
+        let weather = Weather {
+            loss,
+            ..Weather::CALM
+        };
+        let count = steady_state(hosts, weather, has_stalls).count;
+        let mut false_downs = count.false_downs;
+        let [silent, crash] = [World::lose_host, World::kill_watched].map(|fail| {
+            if has_stalls {
+                return String::new();
             }
-            // A pause lasts less than two seconds on average, so about a fiftieth of the nodes is
-            // paused at any time.
-            world.run(step * 3);
-            watched += step * 3;
-        }
-        world.run(step);
-        watched += step;
+            let times = detection_times(hosts, weather, fail, &mut false_downs);
+            let percentile = |p: usize| times[(times.len() * p).div_ceil(100) - 1].as_millis();
+            format!("{} / {}", percentile(50), percentile(99))
+        });
+        let rate = |total: u64| total as f64 / f64::from(NODE_HOURS * 3600);
+        println!(
+            "| {hosts} | {} %{} | {silent} | {crash} | {NODE_HOURS} | {false_downs} | {} | {:.1} | {:.0} |",
+            loss / 10,
+            if has_stalls { ", stalls" } else { "" },
+            count.renewals,
+            rate(count.packets),
+            rate(count.bytes),
+        );
     }
-    row.bytes += (world.count.bytes - before.bytes) as f64;
-    row.node_seconds += watched.as_secs_f64() * hosts as f64;
-    for crash in 0..effort.crashes {
-        world.run(Duration::from_millis(3000 + chance.below(1000)));
-        // No node is paused any more. This measures how long a silent host goes unnoticed.
-        let gone = (chance.below(hosts as u64) as usize..hosts)
-            .chain(0..hosts)
-            .find(|host| world.is_running(*host));
-        let Some(gone) = gone else { break };
-        let (from, before) = (world.now(), world.count);
-        world.lose_host(gone);
-        if world.wait(SECOND * 20, |world| world.all_see(gone, State::Down)) {
-            row.crashes
-                .push(world.now().since(from).as_secs_f64() * 1e3);
-        } else {
-            row.missed += 1;
+}
+
+/// With `has_stalls`, about one node in fifty is paused at any time, for 0.2 to 3 s.
+fn steady_state(hosts: usize, weather: Weather, has_stalls: bool) -> World {
+    let mut rng = Rng::from_seed(weather.loss);
+    let mut world = World::acquainted(rng.next_u64(), hosts, weather);
+    for _ in 0..NODE_HOURS as usize * 3600 / hosts {
+        for host in 0..hosts {
+            if has_stalls && rng.below(80) == 0 {
+                world.stall(host, Duration::from_millis(200 + rng.below(2800)));
+            }
         }
         world.run(SECOND);
-        row.news += (world.count.news - before.news) as f64 / hosts as f64;
-        row.changes += 1.0;
-        // Stop early, so that the remaining nodes still form a cluster of about this size.
-        if crash * 5 > hosts {
-            break;
-        }
     }
-    row.false_downs += world.count.false_downs;
+    world
 }
 
-fn quantile(sorted: &[f64], q: f64) -> f64 {
-    let at = ((sorted.len() as f64 * q).ceil() as usize).clamp(1, sorted.len().max(1)) - 1;
-    sorted.get(at).copied().unwrap_or(f64::NAN)
-}
-
-/// Measures clusters of this size and prints the table.
-pub fn run(hosts: usize) {
-    let mut figures = Vec::new();
-    println!(
-        "{:>6} {:>5} {:>7} {:>8} {:>11} {:>11} {:>7} {:>12} {:>8} {:>9} {:>7}",
-        "N",
-        "loss%",
-        "trouble",
-        "crashes",
-        "known p50",
-        "known p99",
-        "missed",
-        "false downs",
-        "copies",
-        "B/node/s",
-        "took s"
-    );
-    for trouble in [Trouble::None, Trouble::Stalls] {
-        for loss in [0, 100, 200]
-            .into_iter()
-            .filter(|loss| *loss < 200 || trouble == Trouble::None)
-        {
-            #[allow(
-                clippy::disallowed_methods,
-                reason = "how long the simulation itself took"
-            )]
-            let begun = Instant::now();
-            let row = measure(hosts, loss, trouble);
-            let (copies, bytes) = (row.news / row.changes, row.bytes / row.node_seconds);
-            let (p50, p99) = (quantile(&row.crashes, 0.5), quantile(&row.crashes, 0.99));
-            let word = if trouble == Trouble::Stalls {
-                "stalls"
-            } else {
-                "-"
-            };
-            println!(
-                "{hosts:>6} {:>5} {word:>7} {:>8} {p50:>11.0} {p99:>11.0} {:>7} {:>12} {:>8.2} {:>9.1} {:>7.1}",
-                loss / 10,
-                row.crashes.len(),
-                row.missed,
-                row.false_downs,
-                copies,
-                bytes,
-                begun.elapsed().as_secs_f64()
-            );
-            let stalls = if trouble == Trouble::Stalls {
-                ".stalls"
-            } else {
-                ""
-            };
-            let name = format!("sim.n{hosts}.loss{}{stalls}", loss / 10);
-            figures.push((format!("{name}.crash_known_p99_ms"), p99));
-            figures.push((format!("{name}.false_downs"), row.false_downs as f64));
-            figures.push((format!("{name}.copies_per_node_and_change"), copies));
-            figures.push((format!("{name}.bytes_per_node_s"), bytes));
+/// The sorted times from a failure until all other members have the host as down.
+fn detection_times(
+    hosts: usize,
+    weather: Weather,
+    fail: fn(&mut World, Host),
+    false_downs: &mut u64,
+) -> Vec<Duration> {
+    let mut rng = Rng::from_seed(weather.loss);
+    let mut times = Vec::new();
+    while times.len() < SAMPLES {
+        let mut world = World::acquainted(rng.next_u64(), hosts, weather);
+        // Only a tenth fails, so that the cluster keeps roughly its size.
+        for host in 0..hosts.div_ceil(10) {
+            world.run(Duration::from_millis(2000 + rng.below(1000)));
+            let failed = world.now();
+            fail(&mut world, host);
+            let is_known = world.wait(SECOND * 30, |world| world.all_see(host, State::Down));
+            assert!(is_known, "a failure was not detected");
+            times.push(world.now().since(failed));
         }
+        *false_downs += world.count.false_downs;
     }
-    for (name, value) in figures {
-        println!("{name}={value:.2}");
-    }
+    times.sort();
+    times
 }

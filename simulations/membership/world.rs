@@ -20,25 +20,21 @@ use crate::net::{Host, Net, NetEvent, Weather};
 #[derive(Debug, Clone)]
 pub enum Message {
     Datagram(Bytes),
-    /// The host's system reports that nobody listens on the port.
-    Refused,
-    /// The other transport acknowledged the heartbeat.
-    Arrived,
+    /// The transport found the port of this host closed.
+    Refused(Host),
 }
 
 /// How many messages a socket buffer keeps for a paused process: 200 kB of small packets.
 const INBOX: usize = 1500;
 
-/// How a heartbeat begins, which the transport reports if it is not acknowledged.
-const HEARTBEAT: &[u8] = &[1, 0];
+/// How long the transport waits for an acknowledgement before it checks whether the port is closed.
+const PORT_CHECK: Duration = Duration::from_millis(51);
 
-/// The time after which it does. The real transport waits as long, but it also repeats lost
-/// packets, so it misses fewer.
-const SILENCE: Duration = Duration::from_millis(51);
+/// The same after a watch connection has ended.
+const WATCH_CHECK: Duration = Duration::from_millis(7);
 
-fn is_heartbeat(message: &Message) -> bool {
-    matches!(message, Message::Datagram(bytes) if bytes.starts_with(HEARTBEAT))
-}
+/// A start counter of realistic size, which matters for the size of packets.
+const EPOCH: u64 = 1_800_000_000_000;
 
 /// How long after a pause, a partition or a start a member counts as healthy again. Rejoining takes
 /// some time.
@@ -52,8 +48,6 @@ struct HostState {
     is_dark: bool,
     stalled: Option<Mono>,
     inbox: Vec<(Host, Message)>,
-    /// The host that was sent an unacknowledged heartbeat, and when the acknowledgement is due.
-    awaited_ack: Option<(Host, Mono)>,
     wake: Option<Mono>,
     /// Since when the host has been undisturbed. `None` while a fault affects it.
     well: Option<Mono>,
@@ -63,11 +57,10 @@ struct HostState {
 pub struct Count {
     pub packets: u64,
     pub bytes: u64,
-    /// Packets with membership updates: lists (type 7) and updates (type 10).
-    pub news: u64,
     /// Healthy members that were declared down.
     pub false_downs: u64,
     pub suspicions: u64,
+    pub renewals: u64,
 }
 
 pub struct World {
@@ -115,7 +108,6 @@ impl World {
             is_dark: false,
             stalled: None,
             inbox: Vec::new(),
-            awaited_ack: None,
             wake: None,
             well: None,
         };
@@ -136,7 +128,7 @@ impl World {
         for host in 0..hosts {
             world.start(host, Some(0));
         }
-        world.run(Duration::from_secs(15));
+        world.run(SETTLED);
         world
     }
 
@@ -149,12 +141,10 @@ impl World {
             .map(|host| Peer {
                 node: node(host),
                 address: address(host),
-                start: 1,
+                start: EPOCH,
                 incarnation: 0,
             })
             .collect();
-        // Share the members. Otherwise ten thousand copies of ten thousand members would not fit
-        // into memory.
         let mut members: Vec<Arc<Member>> = peers
             .iter()
             .map(|peer| {
@@ -174,7 +164,7 @@ impl World {
             let mut core = Membership::new(*me, rng, begun);
             core.preload(&members, begun);
             let host_state = &mut world.host_states[host];
-            (host_state.start, host_state.core, host_state.well) = (1, Some(core), Some(now));
+            (host_state.start, host_state.core, host_state.well) = (EPOCH, Some(core), Some(now));
             world.plan(host);
         }
         world
@@ -213,7 +203,6 @@ impl World {
         (host_state.is_dark, host_state.stalled, host_state.well) =
             (false, None, Some(self.net.now()));
         host_state.inbox.clear();
-        host_state.awaited_ack = None;
         let me = Peer {
             node: node(host),
             address: address(host),
@@ -280,6 +269,25 @@ impl World {
         self.host_states[host].is_dark = false;
     }
 
+    /// Like [`Self::kill`], and its neighbours notice through their watch connections.
+    pub fn kill_watched(&mut self, host: Host) {
+        self.kill(host);
+        for by in 0..self.hosts() {
+            let watched = self.member(by).map(Membership::neighbours);
+            if watched.is_some_and(|nodes| nodes.contains(&node(host))) {
+                self.report_closed_port(host, by, WATCH_CHECK);
+            }
+        }
+    }
+
+    /// Not subject to packet loss: the transport repeats the check every 10 ms.
+    fn report_closed_port(&mut self, of: Host, to: Host, delay: Duration) {
+        if !self.net.is_cut(of, to) {
+            self.net
+                .later(to, self.now().after(delay), Message::Refused(of));
+        }
+    }
+
     fn end(&mut self, host: Host) {
         let host_state = &mut self.host_states[host];
         (
@@ -326,6 +334,14 @@ impl World {
         self.host_states
             .iter_mut()
             .for_each(|host_state| host_state.well = None);
+    }
+
+    /// Puts all other hosts behind NAT, so that they reach only this one.
+    pub fn isolate_behind(&mut self, public: Host) {
+        let private = (0..self.hosts()).filter(|host| *host != public);
+        for from in private.clone() {
+            private.clone().for_each(|to| self.net.cut(from, to));
+        }
     }
 
     pub fn heal(&mut self) {
@@ -380,7 +396,7 @@ impl World {
                 && matches!(message, Message::Datagram(_))
                 && host_state.start > 0
             {
-                self.net.send(to, from, Message::Refused);
+                self.report_closed_port(to, from, PORT_CHECK);
             }
             return;
         }
@@ -389,9 +405,6 @@ impl World {
                 host_state.inbox.push((from, message));
             }
             return;
-        }
-        if is_heartbeat(&message) {
-            self.net.send(to, from, Message::Arrived);
         }
         self.hand(from, to, message);
         self.plan(to);
@@ -412,8 +425,7 @@ impl World {
                 // node.
                 let _ = core.handle_datagram(proven, &bytes, now);
             }
-            Message::Arrived => self.host_states[to].awaited_ack = None,
-            Message::Refused => core.handle_evidence(node(from), Evidence::Refused, now),
+            Message::Refused(host) => core.handle_evidence(node(host), Evidence::Refused, now),
         }
     }
 
@@ -436,18 +448,7 @@ impl World {
             self.timeout(host, now);
             self.host_states[host].wake = None;
             self.plan(host);
-        } else {
-            if let Some((to, _)) = self.host_states[host]
-                .awaited_ack
-                .take_if(|(_, until)| *until <= now)
-                && let Some(core) = &mut self.host_states[host].core
-            {
-                core.handle_evidence(node(to), Evidence::Silent, now);
-                self.plan(host);
-            }
-            if self.host_states[host].wake != Some(now) {
-                return;
-            }
+        } else if self.host_states[host].wake == Some(now) {
             self.host_states[host].wake = None;
             self.timeout(host, now);
             self.plan(host);
@@ -474,7 +475,6 @@ impl World {
                 Output::Send { to, bytes } => {
                     self.count.packets += 1;
                     self.count.bytes += bytes.len() as u64;
-                    self.count.news += u64::from(matches!(bytes.get(1), Some(7 | 8)));
                     assert!(bytes.len() <= 1162, "longer than a datagram");
                     let SocketAddr::V4(address) = to.address else {
                         panic!("no such address")
@@ -482,10 +482,6 @@ impl World {
                     let [_, high, middle, low] = address.ip().octets();
                     let to = usize::from(high) << 16 | usize::from(middle) << 8 | usize::from(low);
                     if to < self.host_states.len() {
-                        if bytes.starts_with(HEARTBEAT) {
-                            self.host_states[from].awaited_ack = Some((to, now.after(SILENCE)));
-                            self.net.wake(from, now.after(SILENCE));
-                        }
                         self.net.send(from, to, Message::Datagram(bytes));
                     }
                 }
@@ -508,6 +504,7 @@ impl World {
     fn note(&mut self, by: Host, event: Event, now: Mono) {
         match event {
             Event::Suspect(_) => self.count.suspicions += 1,
+            Event::Renewed(_) => self.count.renewals += 1,
             Event::Down(peer) => {
                 let about = &self.host_states[host(peer.node)];
                 let is_well = about.well.is_some_and(|since| now.since(since) > SETTLED);
@@ -518,7 +515,6 @@ impl World {
             Event::Up(_)
             | Event::Trusted(_)
             | Event::Left(_)
-            | Event::Renewed(_)
             | Event::Usurped { .. }
             | Event::Frozen(_) => {}
         }
@@ -532,13 +528,6 @@ impl World {
     /// The state of `of` as `by` sees it.
     pub fn seen(&self, by: Host, of: Host) -> Option<State> {
         self.member(by)?.state(node(of))
-    }
-
-    /// The running members in the order in which they watch each other, starting after `host`.
-    pub fn ring_after(&self, host: Host) -> Vec<Host> {
-        let mut ring: Vec<Host> = self.running().filter(|other| *other != host).collect();
-        ring.sort_by_key(|other| node(*other).0.wrapping_sub(node(host).0));
-        ring
     }
 
     pub fn running(&self) -> impl Iterator<Item = Host> + '_ {

@@ -4,9 +4,16 @@
 //! Knows only counts. While frozen, the caller pauses placement and continues to route.
 
 use std::collections::VecDeque;
+use std::time::Duration;
 
-use super::times::{FREEZE_MAX, FREEZE_WINDOW};
 use crate::time::Mono;
+
+/// Losing more than a third of the members within this time is a mass failure. Covers the longest
+/// suspicion.
+const FREEZE_WINDOW: Duration = Duration::from_secs(5);
+
+/// After this time a mass failure is accepted as real.
+const FREEZE_MAX: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Default)]
 pub(super) struct MassFailure {

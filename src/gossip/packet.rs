@@ -1,92 +1,90 @@
-//! The packets of membership: heartbeats, pings, requests to ping another node, introductions,
-//! updates, lists and farewells.
-//!
-//! Knows no member list. The transport agrees on a protocol version when it connects.
+//! The wire format of membership. The transport negotiates its version by ALPN.
 
-use bytes::Bytes;
+use bytes::{Buf, BufMut, Bytes};
+use foca::Header;
 use serde::{Deserialize, Serialize};
 
-use super::times::PACKET_MAX;
-use super::{BadPacket, Peer, State};
+use super::swim::Entry;
+use super::{BadPacket, Peer};
 use crate::id::NodeId;
-use crate::wire;
+use crate::wire::{self, WireError};
 
-/// The most groups into which members are summed up: one packet holds this many sums.
-pub(super) const GROUPS_MAX: usize = 256;
+/// The largest packet in bytes, which fits a QUIC datagram at the minimum MTU of 1,200.
+pub(super) const PACKET_MAX: usize = 1161;
 
-/// How many entries fit into a list: behind the 3 bytes before them, each takes up to 44, for an
-/// IPv6 peer with the largest numbers and its state.
-pub(super) const ENTRIES_MAX: usize = (PACKET_MAX - 3) / 44;
+/// The largest foca message that fits a relayed packet.
+pub(super) const MESSAGE_MAX: usize = 1128;
 
-/// The codec counts every number with its full size, of which the packet may have less.
+/// The number of worst-case entries that fit a relayed packet.
+pub(super) const ENTRIES_MAX: usize = 23;
+
+/// The decoder counts variable-length integers at their full size.
 const DECODED_MAX: usize = 4 * PACKET_MAX;
 
-/// The sender's view in eight bytes. Equal views have equal digests.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct View {
-    /// A hash of the incarnations that the sender knows of itself and of the receiver.
-    pub(super) pair: u32,
-    /// Covers all live members, including the sender.
-    pub(super) digest: u32,
-}
-
-/// The digest of a group of members, in bytes because numbers take one more on the wire.
-pub(super) type GroupDigest = [u8; 4];
-
-/// New kinds are only added at the end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Packet {
-    /// A heartbeat. The transport reports whether it arrived, so there is no answer.
-    Heartbeat(View),
-    Ping(View),
-    Ack(View),
-    /// Asks the receiver to ping this node.
-    PingRequest(#[serde(with = "node_id")] NodeId),
-    /// This node answered the sender's ping.
-    Reached(#[serde(with = "node_id")] NodeId),
-    /// This node did not answer the sender's ping.
-    Silent(#[serde(with = "node_id")] NodeId),
-    /// The sender's identity, and what it believes of the receiver. `join` asks for the member
-    /// list.
-    Intro {
-        join: bool,
-        me: Peer,
-        you: Option<(Peer, State)>,
+    /// A foca message, and the digest of the sender's live members.
+    Swim { digest: u32, message: Bytes },
+    /// Part of the sender's member list.
+    Sync {
+        kind: SyncKind,
+        sender: Entry,
+        entries: Vec<Entry>,
     },
-    /// What the sender believes of some or all members.
-    List(Vec<(Peer, State)>),
-    /// An update about a member, to be forwarded to all members between the receiver and `until`.
-    Update {
-        peer: Peer,
-        state: State,
+    /// Another packet, sent through a third member.
+    Relayed {
         #[serde(with = "node_id")]
-        until: NodeId,
+        origin: NodeId,
+        #[serde(with = "node_id")]
+        target: NodeId,
+        packet: Bytes,
     },
-    /// The receipt for a [`Packet::Update`].
-    UpdateAck(u32),
-    /// Digests of the sender's view by group; their number is a power of two. `answer` asks for
-    /// those of the receiver.
-    Sums {
-        answer: bool,
-        sums: Vec<GroupDigest>,
-    },
-    Leave(Peer),
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum SyncKind {
+    /// Answered only if it is wrong about the sender or the receiver.
+    Push,
+    /// Also requests the receiver's member list.
+    Pull,
+    /// One page of the answer to a pull.
+    Response,
 }
 
 impl Packet {
     pub(super) fn encode(&self) -> Bytes {
-        // Numbers and addresses can always be encoded.
-        wire::encode_sized(self, 64).unwrap_or_default().into()
+        // Integers, addresses and bytes always encode.
+        wire::encode_sized(self, 96).unwrap_or_default().into()
     }
 
     pub(super) fn decode(bytes: &[u8]) -> Result<Self, BadPacket> {
-        let packet = wire::decode::<_, DECODED_MAX>(bytes)?;
-        if let Self::Sums { sums, .. } = &packet
-            && (!sums.len().is_power_of_two() || sums.len() > GROUPS_MAX)
-        {
-            return Err(BadPacket::Value("a number of sums"));
+        if bytes.len() > PACKET_MAX {
+            return Err(BadPacket::TooLong(bytes.len()));
         }
-        Ok(packet)
+        Ok(wire::decode::<_, DECODED_MAX>(bytes)?)
+    }
+}
+
+/// Encodes the parts of a foca message.
+pub(super) struct Codec;
+
+impl foca::Codec<Peer> for Codec {
+    type Error = WireError;
+
+    fn encode_header(&mut self, header: &Header<Peer>, buf: impl BufMut) -> Result<(), WireError> {
+        wire::put(header, buf)
+    }
+
+    fn decode_header(&mut self, buf: impl Buf) -> Result<Header<Peer>, WireError> {
+        wire::take::<_, DECODED_MAX>(buf)
+    }
+
+    fn encode_member(&mut self, member: &Entry, buf: impl BufMut) -> Result<(), WireError> {
+        wire::put(member, buf)
+    }
+
+    fn decode_member(&mut self, buf: impl Buf) -> Result<Entry, WireError> {
+        wire::take::<_, DECODED_MAX>(buf)
     }
 }
 

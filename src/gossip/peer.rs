@@ -22,6 +22,7 @@ pub struct Peer {
     /// milliseconds since 1970.
     pub start: u64,
     /// Starts at 0 with the process, and grows each time the other nodes had declared it dead.
+    /// Distinct from the incarnation number inside foca, which refutes suspicions.
     pub incarnation: u32,
 }
 
@@ -34,10 +35,39 @@ impl Peer {
             > (other.start, other.incarnation, other.address)
     }
 
+    /// An identity that wins over every real one of this node.
+    pub(super) fn tombstone(node: NodeId) -> Self {
+        Self {
+            node,
+            address: ([u16::MAX; 8], u16::MAX).into(),
+            start: u64::MAX,
+            incarnation: u32::MAX,
+        }
+    }
+
     /// Without the parts of the address that are not sent.
     pub(super) fn plain(mut self) -> Self {
         self.address = SocketAddr::new(self.address.ip(), self.address.port());
         self
+    }
+}
+
+impl foca::Identity for Peer {
+    type Addr = NodeId;
+
+    fn renew(&self) -> Option<Self> {
+        Some(Self {
+            incarnation: self.incarnation.checked_add(1)?,
+            ..*self
+        })
+    }
+
+    fn addr(&self) -> NodeId {
+        self.node
+    }
+
+    fn win_addr_conflict(&self, other: &Self) -> bool {
+        self.wins_over(other)
     }
 }
 
@@ -52,7 +82,7 @@ impl fmt::Display for Peer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "{} at {} (start {}, life {})",
+            "{} at {} (start {}, incarnation {})",
             self.node, self.address, self.start, self.incarnation
         )
     }

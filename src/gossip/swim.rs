@@ -1,141 +1,251 @@
-//! The part of foca that we use: it decides which of two statements about a member holds, and
-//! remembers the deaths of members that this node never saw alive.
-//!
-//! Its prober and its broadcasts are off (see `gossip`), so no packet of foca is ever sent. It
-//! searches its list from the front, and is therefore only told of a member when there is something
-//! to decide.
+//! The foca instance: its configuration and inputs, and the handling of its packets, timers and
+//! notifications.
 
-use std::fmt;
-use std::num::NonZeroU8;
+use std::num::{NonZeroU8, NonZeroUsize};
 use std::time::Duration;
 
-use bytes::{Buf, BufMut};
-use foca::{Foca, Header, NoCustomBroadcast, Notification, Runtime, Timer};
+use bytes::Bytes;
+use foca::{
+    AccumulatingRuntime, Codec as _, Incarnation, Message, NoCustomBroadcast, OwnedNotification,
+    Timer,
+};
 
-use super::{Member, Peer, State};
+use super::detector::PROBE_INTERVAL;
+use super::packet::{Codec, MESSAGE_MAX, Packet};
+use super::{BadPacket, Event, Member, Membership, Peer, State, TOKENS_MAX};
 use crate::id::NodeId;
 use crate::rng::Rng;
+use crate::time::Mono;
 
-impl foca::Identity for Peer {
-    type Addr = NodeId;
+/// How often pending updates are gossiped, each time to three members.
+const GOSSIP_INTERVAL: Duration = Duration::from_millis(50);
 
-    fn renew(&self) -> Option<Self> {
-        Some(Self {
-            incarnation: self.incarnation.checked_add(1)?,
-            ..*self
-        })
-    }
+/// The rounds of gossip that are sent immediately when a member comes or goes, so that the change
+/// spreads at network latency.
+const BURST_ROUNDS: usize = 3;
 
-    fn addr(&self) -> NodeId {
-        self.node
-    }
+/// Eight bursts per second, so that mass churn does not overload the nodes further.
+const BURST_COST: u32 = TOKENS_MAX / 8;
 
-    fn win_addr_conflict(&self, other: &Self) -> bool {
-        self.wins_over(other)
+/// foca has no state for a graceful leave, so it is `Down` with this incarnation number.
+pub(super) const LEFT: Incarnation = Incarnation::MAX;
+
+type Foca = foca::Foca<Peer, Codec, Rng, NoCustomBroadcast>;
+type Runtime = AccumulatingRuntime<Peer>;
+
+/// A member and its state, as foca stores and gossips it.
+pub(super) type Entry = foca::Member<Peer>;
+
+pub(super) fn entry(peer: Peer, state: State) -> Entry {
+    match state {
+        State::Alive | State::Suspect => Entry::alive(peer),
+        State::Down => Entry::down(peer),
+        State::Left => Entry::new(peer, LEFT, foca::State::Down),
     }
 }
 
+/// Never `Suspect`: only the node whose own probe failed reports that state.
+pub(super) fn state_of(entry: &Entry) -> State {
+    match entry.state() {
+        foca::State::Alive | foca::State::Suspect => State::Alive,
+        foca::State::Down if entry.incarnation() == LEFT => State::Left,
+        foca::State::Down => State::Down,
+    }
+}
+
+/// Whether an update is gossiped.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Scope {
+    Local,
+    Cluster,
+}
+
 pub(super) struct Swim {
-    foca: Foca<Peer, UnusedCodec, Rng, NoCustomBroadcast>,
+    pub(super) foca: Foca,
+    /// foca's own incarnation number, which it exposes only in message headers.
+    pub(super) incarnation: Incarnation,
+    pub(super) next_gossip: Option<Mono>,
 }
 
 impl Swim {
     pub(super) fn new(me: Peer, rng: Rng) -> Self {
-        let config = foca::Config {
-            max_transmissions: NonZeroU8::MIN,
-            remove_down_after: None,
-            notify_down_members: false,
-            periodic_announce: None,
-            periodic_announce_to_down_members: None,
-            periodic_gossip: None,
-            ..foca::Config::simple()
-        };
         Self {
-            foca: Foca::new(me, config, rng, UnusedCodec),
+            foca: Foca::new(me, config(0), rng, Codec),
+            incarnation: 0,
+            next_gossip: None,
         }
     }
 
-    /// Whether a statement about another member changes what is known of it; the statement then
-    /// holds. The death of an unknown member changes nothing, but is remembered: that incarnation
-    /// is not accepted any more.
-    pub(super) fn is_new(&mut self, ours: Option<&Member>, peer: Peer, state: State) -> bool {
-        if let Some(ours) = ours {
-            self.apply(ours.peer, ours.state);
-        }
-        self.apply(peer, state)
+    pub(super) fn get(&self, node: NodeId) -> Option<Entry> {
+        let mut entries = self.foca.iter_membership_state();
+        entries.find(|entry| entry.id().node == node).cloned()
     }
 
-    fn apply(&mut self, peer: Peer, state: State) -> bool {
-        let member = match state {
-            State::Alive | State::Suspect => foca::Member::alive(peer),
-            State::Down | State::Left => foca::Member::down(peer),
-        };
-        let mut changed = Changed(false);
-        // This only fails when something must be encoded, and nothing is.
-        self.foca
-            .apply_many(std::iter::once(member), false, &mut changed)
-            .is_ok()
-            && changed.0
+    fn has_updates(&self) -> bool {
+        self.foca.updates_backlog() > 0 && self.foca.num_members() > 0
     }
 
-    /// Forgets a node that is down, so that even the same incarnation may come back.
-    pub(super) fn forget(&mut self, node: NodeId) {
-        let known = self
-            .foca
-            .iter_membership_state()
-            .find(|member| member.id().node == node);
-        if let Some(peer) = known.map(|member| *member.id()) {
-            // Only drops the entry, if it is down.
-            let _ = self
-                .foca
-                .handle_timer(Timer::RemoveDown(peer), &mut Changed(false));
-        }
+    /// foca cannot clear its queue, so this uses up the transmissions without sending them.
+    pub(super) fn discard_updates(&mut self) {
+        while self.has_updates() && self.foca.gossip(Runtime::new()).is_ok() {}
     }
 }
 
-/// Whether foca reported that a member changed.
-struct Changed(bool);
+/// The ack and suspicion timeouts are not set here, because the detector times them per member.
+fn config(members: usize) -> foca::Config {
+    foca::Config {
+        probe_period: PROBE_INTERVAL,
+        max_transmissions: NonZeroU8::MIN.saturating_add(8 + (members + 1).ilog2() as u8),
+        max_packet_size: NonZeroUsize::MIN.saturating_add(MESSAGE_MAX - 1),
+        // Only enables the timer: the member list decides when an entry expires.
+        remove_down_after: Some(Duration::MAX),
+        notify_down_members: true,
+        ..foca::Config::simple()
+    }
+}
 
-impl Runtime<Peer> for Changed {
-    fn notify(&mut self, notification: Notification<'_, Peer>) {
-        self.0 |= match notification {
-            Notification::MemberUp(_) | Notification::MemberDown(_) | Notification::Rename(..) => {
-                true
+impl Membership {
+    pub(super) fn handle_swim(
+        &mut self,
+        from: NodeId,
+        digest: u32,
+        message: &[u8],
+    ) -> Result<(), BadPacket> {
+        let header = Codec.decode_header(message)?;
+        self.check_sender(from, &header.src)?;
+        // foca does not correct a sender that uses an outdated identity for itself or for us.
+        let is_superseded = |known: &Member| known.peer.wins_over(&header.src);
+        if header.dst != *self.me() || self.members.get(from).is_some_and(is_superseded) {
+            self.send_correction(header.src);
+            return Ok(());
+        }
+        self.try_drive(|foca, runtime| foca.handle_data(message, runtime))
+            .map_err(|error| BadPacket::Swim(error.to_string()))?;
+        if let Message::Ack(probe_number) | Message::ForwardedAck { probe_number, .. } =
+            header.message
+            && self.members.live(from).is_some()
+        {
+            self.handle_ack(probe_number);
+            self.compare_digest(header.src, digest);
+        }
+        Ok(())
+    }
+
+    pub(super) fn apply(&mut self, entry: Entry, scope: Scope) {
+        let broadcast = scope == Scope::Cluster;
+        self.drive(|foca, runtime| foca.apply_many([entry].into_iter(), broadcast, runtime));
+    }
+
+    pub(super) fn fire(&mut self, timer: Timer<Peer>) {
+        self.drive(|foca, runtime| foca.handle_timer(timer, runtime));
+    }
+
+    /// Schedules gossip for pending updates. `has_changed`: the set of live members just changed.
+    pub(super) fn disseminate(&mut self, has_changed: bool) {
+        if has_changed {
+            self.sync.last_change = self.now;
+            if self.swim.has_updates() && self.take_tokens(self.me().node, BURST_COST) {
+                (0..BURST_ROUNDS).for_each(|_| self.gossip());
             }
-            Notification::Rejoin(_)
-            | Notification::Active
-            | Notification::Idle
-            | Notification::Defunct
-            | Notification::DataReceived(_)
-            | Notification::DataSent(_)
-            | Notification::ProbeFailed(..) => false,
+        }
+        // Unlike foca's periodic gossip, this does not wake an idle node.
+        if self.swim.has_updates() {
+            let due = self.now.after(GOSSIP_INTERVAL);
+            self.swim.next_gossip.get_or_insert(due);
+        }
+    }
+
+    pub(super) fn run_gossip(&mut self) {
+        let now = self.now;
+        if self.swim.next_gossip.take_if(|due| *due <= now).is_some() {
+            self.gossip();
+        }
+    }
+
+    fn gossip(&mut self) {
+        if self.swim.has_updates() {
+            self.drive(|foca, runtime| foca.gossip(runtime));
+        }
+    }
+
+    /// For local input, which fails only if it is redundant, such as an outdated timer.
+    pub(super) fn drive(
+        &mut self,
+        call: impl FnOnce(&mut Foca, &mut Runtime) -> Result<(), foca::Error>,
+    ) {
+        let _ = self.try_drive(call);
+    }
+
+    /// Calls foca and handles all of its output.
+    fn try_drive(
+        &mut self,
+        call: impl FnOnce(&mut Foca, &mut Runtime) -> Result<(), foca::Error>,
+    ) -> Result<(), foca::Error> {
+        let (me, size) = (*self.me(), self.swim.foca.num_members());
+        let mut runtime = Runtime::new();
+        let result = call(&mut self.swim.foca, &mut runtime);
+        if *self.me() != me {
+            // After a change of identity, foca resumes probing only on the next update.
+            let foca = &mut self.swim.foca;
+            foca.apply_many(std::iter::empty(), false, &mut runtime)?;
+            self.swim.incarnation = 0;
+            self.detector.handle_renewal();
+            self.emit(Event::Renewed(*self.me()));
+        }
+        while let Some(notification) = runtime.to_notify() {
+            if let OwnedNotification::MemberUp(peer)
+            | OwnedNotification::MemberDown(peer)
+            | OwnedNotification::Rename(_, peer) = notification
+            {
+                self.reindex(peer);
+            }
+        }
+        while let Some((to, message)) = runtime.to_send() {
+            self.transmit(to, message);
+        }
+        while let Some((delay, timer)) = runtime.to_schedule() {
+            if let Timer::RemoveDown(peer) = timer {
+                // The only sign that foca recorded the death of a member it never saw alive.
+                self.reindex(peer);
+            } else {
+                self.schedule(timer, delay);
+            }
+        }
+        let foca = &mut self.swim.foca;
+        if foca.num_members() != size {
+            foca.set_config(config(foca.num_members()))?;
+        }
+        result
+    }
+
+    /// Copies foca's entry for a node into the member list.
+    fn reindex(&mut self, Peer { node, .. }: Peer) {
+        if node == self.me().node || self.is_banned(node) {
+            return;
+        }
+        let Some(entry) = self.swim.get(node) else {
+            return;
         };
+        let (peer, state) = (*entry.id(), state_of(&entry));
+        let is_current = |old: &Member| old.peer == peer && old.state.is_live() == state.is_live();
+        if !self.members.get(node).is_some_and(is_current) {
+            self.update_member(peer, state);
+        }
     }
 
-    fn send_to(&mut self, _: Peer, _: &[u8]) {}
-
-    fn submit_after(&mut self, _: Timer<Peer>, _: Duration) {}
-}
-
-/// The codec that foca requires; it is never used.
-struct UnusedCodec;
-
-impl foca::Codec<Peer> for UnusedCodec {
-    type Error = fmt::Error;
-
-    fn encode_header(&mut self, _: &Header<Peer>, _: impl BufMut) -> Result<(), fmt::Error> {
-        Err(fmt::Error)
-    }
-
-    fn decode_header(&mut self, _: impl Buf) -> Result<Header<Peer>, fmt::Error> {
-        Err(fmt::Error)
-    }
-
-    fn encode_member(&mut self, _: &foca::Member<Peer>, _: impl BufMut) -> Result<(), fmt::Error> {
-        Err(fmt::Error)
-    }
-
-    fn decode_member(&mut self, _: impl Buf) -> Result<foca::Member<Peer>, fmt::Error> {
-        Err(fmt::Error)
+    fn transmit(&mut self, to: Peer, message: Bytes) {
+        let mut updates = &message[..];
+        if let Ok(header) = Codec.decode_header(&mut updates)
+            && header.src == *self.me()
+        {
+            self.swim.incarnation = header.src_incarnation;
+            if let Message::Ping(number) = header.message {
+                // Piggybacked updates could be outdated by the time of a retransmission.
+                let ping = message.slice(..message.len() - updates.len());
+                self.start_probe(to, number, ping);
+            }
+        }
+        let digest = self.digest();
+        self.send(to, &Packet::Swim { digest, message });
     }
 }

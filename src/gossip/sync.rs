@@ -1,456 +1,266 @@
-//! Joining, introductions, the comparison and repair of views, and new incarnations of this node.
+//! Joining, leaving and anti-entropy: members exchange their full lists when they join, and when the
+//! digests in their acks show that gossip has missed an update.
 //!
-//! Decides nothing about who is dead. An introduction says who the sender is and what it believes
-//! of the receiver. It is answered only if the two disagree, and each answer brings them closer, so
-//! that it ends. A joining node gets a list of all known members. Views that stay different are
-//! repaired by their difference: members are summed up in groups, the sums compared, and only the
-//! groups that differ are listed.
-//!
-//! A list is never accepted as proof of a death: after a network partition each side believes the
-//! other one dead, and to accept that would kill live members. Instead, members that are believed
-//! dead are told so, if need be by a third node, and return in a new incarnation.
+//! A list never proves a death, because after a partition each side lists the other as down. The
+//! member is told instead, so that it rejoins in a new incarnation.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::member_list::group;
-use super::packet::{ENTRIES_MAX, GROUPS_MAX, GroupDigest, Packet};
-use super::probe::Cause;
-use super::times::CONTACT_DOWN_EVERY;
-use super::{BadPacket, Event, Member, Membership, Peer, State};
+use foca::Identity as _;
+
+use super::detector::Cause;
+use super::member_list::fingerprint;
+use super::packet::{ENTRIES_MAX, Packet, SyncKind};
+use super::swim::{self, Entry, Scope};
+use super::{Event, Member, Membership, Peer, Phase, State, TOKENS_MAX};
 use crate::id::NodeId;
 use crate::time::Mono;
 
-/// A join is repeated after 200 ms, and after twice as long each time, up to this many tries; then
-/// the caller must ask again.
-const JOIN_EVERY: Duration = Duration::from_millis(200);
-const JOIN_TRIES: u32 = 6;
+/// The delay before a join is retried, which doubles on each attempt.
+const JOIN_RETRY: Duration = Duration::from_millis(200);
+const JOIN_ATTEMPTS: u32 = 6;
 
-/// The shortest time between two packets of sums, or two lists, to one node. Less than
-/// `JOIN_EVERY`, or a repeated join is not answered.
-const LIST_EVERY: Duration = Duration::from_millis(150);
+/// How many members a leaving node tells directly, how often, and at what interval.
+const LEAVE_FANOUT: usize = 64;
+const LEAVE_ROUNDS: u8 = 3;
+const LEAVE_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Views that differ without a change for this long are compared by groups. Updates have reached
-/// all nodes by then (0.35 s, simulated for 10,000 nodes at 20 % loss).
-const REPAIR_AFTER: Duration = Duration::from_millis(500);
+/// Digests are expected to differ for this long after a change, while gossip converges.
+const CONVERGENCE_TIME: Duration = Duration::from_millis(300);
 
-/// The same for views that differ and keep changing. During many changes two nodes hardly ever have
-/// equal views, and to compare them each time would cost more than the changes themselves.
-const REPAIR_AFTER_IN_CHURN: Duration = Duration::from_secs(3);
+/// The minimum interval between full syncs. It grows with the list, to bound their bandwidth.
+const SYNC_INTERVAL_MIN: Duration = Duration::from_millis(500);
+const SYNC_INTERVAL_PER_MEMBER: Duration = Duration::from_millis(10);
 
-/// How many members are summed up together: 64 bytes of sums and 432 bytes of list for each
-/// difference at 256 members.
-const GROUP_SIZE: usize = 16;
+/// Under constant churn a sync is postponed for at most this many intervals.
+const CHURN_INTERVALS: u32 = 6;
 
-/// The most introductions to one node in a second, in case two nodes never agree.
-const INTRODUCTIONS_MAX: u8 = 8;
+/// Four member lists per second and peer.
+const LIST_COST: u32 = TOKENS_MAX / 4;
 
-/// The most members in a list that are down or left, latest first.
-const GONE_IN_LIST: usize = 256;
+/// How many of the most recently departed members a list includes.
+const LISTED_DEPARTED_MAX: usize = 256;
 
-/// After one received list, the most members that are told that this node believes them dead.
-const NOTIFIED_MAX: usize = 64;
+/// Attempts per second of the whole cluster to reach one down member.
+const RECONNECT_RATE: u64 = 10;
 
 #[derive(Debug)]
 struct Join {
     peer: Peer,
-    next: Mono,
-    tries: u32,
+    attempts: u32,
+    due: Mono,
 }
 
-/// Recent exchanges with one other node.
 #[derive(Debug, Default)]
-struct Contact {
-    introduced: Option<(Mono, u8)>,
-    listed: Option<Mono>,
-    summed: Option<Mono>,
-    divergence: Option<Divergence>,
-}
-
-/// A lasting difference between the view of another node and ours.
-#[derive(Debug, Clone, Copy)]
-struct Divergence {
-    /// The other node's digest and ours, and since when both have been the same.
-    digests: (u32, u32),
-    since: Mono,
-    /// Since when every comparison has found a difference.
-    first: Mono,
-}
-
-#[derive(Debug)]
-pub(super) struct Sync {
-    joins: BTreeMap<NodeId, Join>,
-    contacts: BTreeMap<NodeId, Contact>,
-    contact_down_at: Mono,
-    /// Whether a member has sent us its list, or has the same view.
+pub(super) struct AntiEntropy {
     pub(super) is_informed: bool,
+    pub(super) last_change: Mono,
+    /// When this node last started a sync or saw a matching digest.
+    last_sync: Mono,
+    joins: BTreeMap<NodeId, Join>,
+    /// The duplicate of this node that was last reported.
+    duplicate: Option<Peer>,
 }
 
-impl Sync {
-    pub(super) fn new(contact_down_at: Mono) -> Self {
-        Self {
-            joins: BTreeMap::new(),
-            contacts: BTreeMap::new(),
-            contact_down_at,
-            is_informed: false,
-        }
-    }
-
+impl AntiEntropy {
     pub(super) fn due(&self) -> Option<Mono> {
-        self.joins
-            .values()
-            .map(|join| join.next)
-            .chain(Some(self.contact_down_at))
-            .min()
+        self.joins.values().map(|join| join.due).min()
     }
 }
 
 impl Membership {
-    /// Introduces this node to a peer whose identity the transport learned when it connected. The
-    /// peer answers with its list.
-    pub fn join(&mut self, peer: Peer, now: Mono) {
-        self.check_own_delay(now);
-        let peer = peer.plain();
-        if peer.node == self.me.node {
-            self.is_usurped(&peer, State::Alive);
-        } else if self.leaving.is_none() && !self.banned.contains(&peer.node) {
-            let node = peer.node;
-            self.sync.joins.insert(
-                node,
-                Join {
-                    peer,
-                    next: now,
-                    tries: 0,
-                },
-            );
-            self.run_joins(now);
+    pub(super) fn start_join(&mut self, peer: Peer) {
+        if peer.node == self.me().node {
+            self.detect_duplicate_id(&peer);
+        } else {
+            self.send_join(peer, 0);
         }
     }
 
-    fn run_joins(&mut self, now: Mono) {
-        let due: Vec<NodeId> = self
-            .sync
-            .joins
-            .iter()
-            .filter(|(_, join)| join.next <= now)
-            .map(|(node, _)| *node)
-            .collect();
-        for node in due {
-            let Some(join) = self.sync.joins.get_mut(&node) else {
-                continue;
-            };
-            let peer = join.peer;
-            join.next = now.after(JOIN_EVERY * 2_u32.pow(join.tries));
-            join.tries += 1;
-            if join.tries >= JOIN_TRIES {
-                self.sync.joins.remove(&node);
-            }
-            // It has accepted us, but a page of its list may be lost.
-            if let Some(member) = self.members.live(node).cloned() {
-                self.introduce(&member.peer, now);
-                self.send_sums(&member.peer, now);
-            } else {
-                self.send_intro(&peer, true, Some((peer, State::Alive)));
-            }
+    pub(super) fn run_joins(&mut self) {
+        let now = self.now;
+        let due = self.sync.joins.extract_if(.., |_, join| join.due <= now);
+        for (_, join) in due.collect::<Vec<_>>() {
+            self.send_join(join.peer, join.attempts);
         }
     }
 
-    pub(super) fn run_sync(&mut self, now: Mono) {
-        self.run_joins(now);
-        if self.sync.contact_down_at <= now {
-            self.sync.contact_down_at = now.after(self.contact_down_every());
-            self.sync
-                .contacts
-                .retain(|_, contact| contact.is_of_use(now));
-            if let Some(member) = self.members.pick_down(&mut self.rng).cloned() {
-                self.introduce(&member.peer, now);
-            }
-        }
-    }
-
-    /// How often to contact a member that is down: ten times a second by the whole cluster, but at
-    /// most once a second by each node. Fast if half of the cluster is missing, cheap if one
-    /// machine is gone for good.
-    fn contact_down_every(&self) -> Duration {
-        let target = self.members.alive() / (10 * self.members.gone().max(1));
-        CONTACT_DOWN_EVERY * u32::try_from(target.clamp(1, 60)).unwrap_or(60)
-    }
-
-    /// Introduces this node, a few times a second at most.
-    pub(super) fn introduce(&mut self, to: &Peer, now: Mono) {
-        let contact = self.sync.contacts.entry(to.node).or_default();
-        let (since, count) = contact
-            .introduced
-            .filter(|(since, _)| now.since(*since).as_secs() < 1)
-            .unwrap_or((now, 0));
-        if count >= INTRODUCTIONS_MAX {
+    fn send_join(&mut self, peer: Peer, attempts: u32) {
+        if attempts == JOIN_ATTEMPTS || self.is_banned(peer.node) {
             return;
         }
-        contact.introduced = Some((since, count + 1));
-        let (to, you) = match self.members.get(to.node) {
-            // Two processes share one node id: the one that is not known here has to learn of the
-            // other, at its own address.
-            Some(member) if !to.wins_over(&member.peer) && to.address != member.peer.address => {
-                (*to, Some((member.peer, member.state)))
-            }
-            Some(member) if !to.wins_over(&member.peer) => {
-                (member.peer, Some((member.peer, member.state)))
-            }
-            Some(_) | None => (*to, None),
+        self.send_sync(peer, SyncKind::Pull, self.swim.get(peer.node));
+        let join = Join {
+            peer,
+            attempts: attempts + 1,
+            due: self.now.after(JOIN_RETRY * (1 << attempts)),
         };
-        self.send_intro(&to, false, you);
+        self.sync.joins.insert(peer.node, join);
     }
 
-    pub(super) fn handle_intro(
-        &mut self,
-        join: bool,
-        sender: Peer,
-        you: Option<(Peer, State)>,
-        now: Mono,
-    ) -> Result<(), BadPacket> {
-        self.record_and_broadcast(sender, State::Alive, now);
-        self.heard_incarnation(&sender, now);
-        let accepted = self
-            .members
-            .live(sender.node)
-            .is_some_and(|member| member.peer == sender);
-        let agreed = match you {
-            Some((peer, state)) if peer.node == self.me.node => self.about_us(&peer, state, now),
-            Some(_) => return Err(BadPacket::Value("whom it believes us to be")),
-            None => false,
+    pub(super) fn announce_leave(&mut self, sent: u8, now: Mono) {
+        let packet = Packet::Sync {
+            kind: SyncKind::Push,
+            sender: swim::entry(*self.me(), State::Left),
+            entries: Vec::new(),
         };
-        if !accepted || !agreed {
-            self.introduce(&sender, now);
+        // foca's list is shuffled.
+        let members = self.swim.foca.iter_members().take(LEAVE_FANOUT);
+        for peer in members.map(|entry| *entry.id()).collect::<Vec<_>>() {
+            self.send(peer, &packet);
         }
-        if join {
-            self.send_list(&sender, |_| true, now);
-        }
-        Ok(())
-    }
-
-    /// Handles what another node believes of this one. Returns whether it is true.
-    pub(super) fn about_us(&mut self, peer: &Peer, state: State, now: Mono) -> bool {
-        if self.is_usurped(peer, state) {
-            return true;
-        }
-        if self.me.wins_over(peer) {
-            return false;
-        }
-        if *peer == self.me && state.is_live() {
-            return true;
-        }
-        // This node was declared dead, or is known in a later start because its counter was reset.
-        // Either way, only a later incarnation is accepted.
-        let incarnation = peer.incarnation.saturating_add(1);
-        let me = Peer {
-            start: peer.start,
-            incarnation,
-            ..self.me
+        let (sent, due) = (sent + 1, now.after(LEAVE_INTERVAL));
+        self.phase = if sent < LEAVE_ROUNDS {
+            Phase::Leaving { sent, due }
+        } else {
+            Phase::Left
         };
-        if self.leaving.is_none() && me.wins_over(&self.me) {
-            self.me = me;
-            self.event(Event::Renewed(me));
-            self.broadcast((me, State::Alive), now);
-        }
-        false
     }
 
-    /// Whether our node id is alive at another address and started no earlier than this node.
-    /// Reported once.
-    pub(super) fn is_usurped(&mut self, peer: &Peer, state: State) -> bool {
-        let ours = &self.me;
-        let usurped = peer.node == ours.node
-            && peer.address != ours.address
-            && peer.start >= ours.start
-            && state.is_live();
-        if usurped && self.usurper.as_ref() != Some(peer) {
-            self.usurper = Some(*peer);
-            self.event(Event::Usurped { by: *peer });
+    /// Announces this node to a down member, so that partitions heal. foca's timer for this stops
+    /// when no member is left.
+    pub(super) fn reconnect(&mut self) {
+        let departed = self.members.departed();
+        let down = departed.filter(|member| member.state == State::Down);
+        let down: Vec<Peer> = down.map(|member| member.peer).collect();
+        let slots = (down.len() as u64).max(self.alive_count() as u64 / RECONNECT_RATE);
+        if let Some(peer) = down.get(self.rng.below(slots) as usize) {
+            self.drive(|foca, runtime| foca.announce(*peer, runtime));
         }
-        usurped
     }
 
-    // ---- views ----
+    /// Covers all live members including this node, so it is equal on nodes that agree.
+    pub(super) fn digest(&self) -> u32 {
+        self.members.digest() ^ fingerprint(self.me())
+    }
 
-    /// Compares a neighbour's view with ours. Updates may be on their way, so only a lasting
-    /// difference is repaired.
-    pub(super) fn compare(&mut self, member: &Member, theirs: u32, now: Mono) {
-        let digests = (theirs, self.members.digest(&self.me));
-        let node = member.peer.node;
-        if digests.0 == digests.1 {
-            self.sync.joins.remove(&node);
+    pub(super) fn compare_digest(&mut self, peer: Peer, digest: u32) {
+        if digest == self.digest() {
             self.sync.is_informed = true;
-            if let Some(contact) = self.sync.contacts.get_mut(&node) {
-                contact.divergence = None;
+            self.sync.last_sync = self.now;
+            return;
+        }
+        let mut interval =
+            SYNC_INTERVAL_MIN.max(SYNC_INTERVAL_PER_MEMBER * self.alive_count() as u32);
+        if self.now.since(self.sync.last_change) < CONVERGENCE_TIME {
+            interval *= CHURN_INTERVALS;
+        }
+        if self.now.since(self.sync.last_sync) >= interval {
+            self.sync.last_sync = self.now;
+            self.send_list(peer, SyncKind::Pull);
+        }
+    }
+
+    pub(super) fn handle_sync(&mut self, kind: SyncKind, sender: Entry, entries: Vec<Entry>) {
+        let (peer, is_leaving) = (*sender.id(), !swim::state_of(&sender).is_live());
+        self.apply(sender, Scope::Cluster);
+        if is_leaving {
+            return;
+        }
+        let is_member = self.members.live(peer.node) == Some(peer);
+        let mut needs_correction = !is_member;
+        for entry in entries {
+            if entry.id().node == self.me().node {
+                needs_correction |= self.refute(entry);
+            } else if is_member {
+                self.merge(entry);
             }
-            return;
         }
-        let contact = self.sync.contacts.entry(node).or_default();
-        let divergence = contact.divergence.get_or_insert(Divergence {
-            digests,
-            since: now,
-            first: now,
-        });
-        if divergence.digests != digests {
-            (divergence.digests, divergence.since) = (digests, now);
+        if needs_correction {
+            self.send_correction(peer);
         }
-        if now.since(divergence.since) >= REPAIR_AFTER
-            || now.since(divergence.first) >= REPAIR_AFTER_IN_CHURN
-        {
-            contact.divergence = None;
-            self.send_sums(&member.peer, now);
-        }
-    }
-
-    fn send_sums(&mut self, to: &Peer, now: Mono) {
-        let contact = self.sync.contacts.entry(to.node).or_default();
-        if contact.summed.is_none_or(|at| now.since(at) >= LIST_EVERY) {
-            contact.summed = Some(now);
-            let groups = (self.members.alive() / GROUP_SIZE)
-                .next_power_of_two()
-                .min(GROUPS_MAX);
-            let sums = self.members.sums(&self.me, groups);
-            self.send(to, &Packet::Sums { answer: true, sums });
-        }
-    }
-
-    /// Lists the members in groups whose sums differ, and sends our sums so that the other node can
-    /// do the same.
-    pub(super) fn handle_sums(
-        &mut self,
-        from: NodeId,
-        answer: bool,
-        theirs: &[GroupDigest],
-        now: Mono,
-    ) {
-        let Some(sender) = self.members.live(from).map(|member| member.peer) else {
-            return;
-        };
-        self.heard(from, now);
-        let sums = self.members.sums(&self.me, theirs.len());
-        if sums == theirs {
-            if answer {
-                let packet = Packet::Ack(self.view(&sender));
-                self.send(&sender, &packet);
+        match kind {
+            SyncKind::Pull => self.send_list(peer, SyncKind::Response),
+            SyncKind::Response if is_member => {
+                self.sync.is_informed = true;
+                self.sync.joins.remove(&peer.node);
             }
-            return;
-        }
-        let differs = |node| sums[group(node, sums.len())] != theirs[group(node, sums.len())];
-        self.send_list(&sender, differs, now);
-        if answer {
-            self.send(
-                &sender,
-                &Packet::Sums {
-                    answer: false,
-                    sums,
-                },
-            );
+            SyncKind::Push | SyncKind::Response => {}
         }
     }
 
-    fn send_list(&mut self, to: &Peer, is_wanted: impl Fn(NodeId) -> bool, now: Mono) {
-        let contact = self.sync.contacts.entry(to.node).or_default();
-        if contact.listed.is_some_and(|at| now.since(at) < LIST_EVERY) {
-            return;
-        }
-        contact.listed = Some(now);
-        // This node is always the first entry: a joining node learns from it who accepted the join.
-        let mut entries = vec![(self.me, State::Alive)];
-        let live = self
-            .members
-            .iter()
-            .filter(|member| member.state.is_live() && is_wanted(member.peer.node));
-        entries.extend(live.map(|member| (member.peer, member.state)));
-        let gone = self.members.gone_latest_first();
-        let gone = gone
-            .iter()
-            .filter(|member| is_wanted(member.peer.node))
-            .take(GONE_IN_LIST);
-        entries.extend(gone.map(|member| (member.peer, member.state)));
-        for part in entries.chunks(ENTRIES_MAX) {
-            self.send(to, &Packet::List(part.to_vec()));
-        }
-    }
-
-    pub(super) fn handle_list(&mut self, from: NodeId, entries: Vec<(Peer, State)>, now: Mono) {
-        // Only members are trusted. The node that we join becomes one by its own entry, the first
-        // of its list.
-        let joined = self.sync.joins.contains_key(&from);
-        if let Some((first, _)) = entries
-            .first()
-            .filter(|(first, _)| joined && first.node == from)
-        {
-            self.record_state(*first, State::Alive, now);
-        }
-        let Some(sender) = self.members.live(from).cloned() else {
-            return;
-        };
-        self.heard(from, now);
-        self.sync.is_informed = true;
-        let (mut notified, mut is_new) = (0, false);
-        for (peer, state) in entries {
-            if peer.node == self.me.node {
-                if !self.about_us(&peer, state, now) {
-                    self.introduce(&sender.peer, now);
+    fn merge(&mut self, entry: Entry) {
+        let (peer, theirs) = (*entry.id(), swim::state_of(&entry));
+        let known = self.members.get(peer.node);
+        match known.filter(|member| member.peer == peer) {
+            Some(ours) if ours.state.is_live() == theirs.is_live() => {}
+            Some(_) if theirs != State::Left => {
+                // Both sides tell it, because only one of them may be able to reach it.
+                if self.take_tokens(peer.node, 1) {
+                    self.send_sync(peer, SyncKind::Push, [Entry::down(peer)]);
                 }
-            } else if !self.banned.contains(&peer.node) {
-                is_new |= self.sync_entry(peer, state, &mut notified, now);
+                self.suspect(peer.node, Cause::Reported);
             }
-        }
-        if is_new && !joined {
-            // Our neighbours may have missed the same updates.
-            let beside = self.neighbours().into_iter().filter(|node| *node != from);
-            for peer in beside
-                .filter_map(|node| Some(self.members.live(node)?.peer))
-                .collect::<Vec<_>>()
-            {
-                self.send_sums(&peer, now);
-            }
+            Some(_) | None => self.apply(entry, Scope::Local),
         }
     }
 
-    /// Returns whether the entry was new.
-    fn sync_entry(&mut self, peer: Peer, state: State, notified: &mut usize, now: Mono) -> bool {
-        let ours = self
-            .members
-            .get(peer.node)
-            .filter(|member| !peer.wins_over(&member.peer))
-            .cloned();
-        let Some(ours) = ours else {
-            return self.record_state(peer, state, now);
-        };
-        if ours.peer != peer {
+    /// Handles a peer's entry for this node. Returns whether the peer must be corrected.
+    fn refute(&mut self, entry: Entry) -> bool {
+        let (me, claimed, state) = (*self.me(), *entry.id(), entry.state());
+        if state != foca::State::Down && self.detect_duplicate_id(&claimed) {
             return false;
         }
-        match (state, ours.state.is_live()) {
-            (State::Alive | State::Suspect, false)
-                if ours.state == State::Down && *notified < NOTIFIED_MAX =>
-            {
-                *notified += 1;
-                self.introduce(&ours.peer, now);
+        if claimed.wins_over(&me) {
+            // Our start counter went backwards, for example with a restored data directory.
+            let address = me.address;
+            if let Some(renewed) = (Peer { address, ..claimed }).renew() {
+                self.drive(|foca, runtime| foca.change_identity(renewed, runtime));
             }
-            (State::Left, true) => return self.record_state(peer, state, now),
-            (State::Down, true) => {
-                // The sender may have no way to tell it, for example because both are behind
-                // routers.
-                if *notified < NOTIFIED_MAX {
-                    *notified += 1;
-                    self.send_intro(&peer, false, Some((peer, State::Down)));
-                }
-                self.start_probe(peer.node, Cause::Routine, now);
+        } else if claimed == me {
+            match state {
+                foca::State::Alive => return false,
+                // Already refuted, and foca would gossip again for each retransmission.
+                foca::State::Suspect if entry.incarnation() < self.swim.incarnation => {}
+                foca::State::Suspect | foca::State::Down => self.apply(entry, Scope::Cluster),
             }
-            (State::Alive | State::Suspect | State::Down | State::Left, _) => {}
         }
-        false
+        true
     }
-}
 
-impl Contact {
-    fn is_of_use(&self, now: Mono) -> bool {
-        let recent = |at: Option<Mono>| at.is_some_and(|at| now.since(at) < Duration::from_secs(5));
-        recent(self.introduced.map(|(at, _)| at))
-            || recent(self.listed)
-            || recent(self.summed)
-            || recent(self.divergence.map(|divergence| divergence.first))
+    /// Whether a live peer with our node ID is a process that supersedes this one. Reports it once.
+    pub(super) fn detect_duplicate_id(&mut self, peer: &Peer) -> bool {
+        let is_duplicate = peer.address != self.me().address && peer.start >= self.me().start;
+        if is_duplicate && self.sync.duplicate.replace(*peer) != Some(*peer) {
+            self.emit(Event::Usurped { by: *peer });
+        }
+        is_duplicate
+    }
+
+    /// Tells a peer our current identity and our entry for it.
+    pub(super) fn send_correction(&mut self, to: Peer) {
+        if self.take_tokens(to.node, 1) {
+            self.send_sync(to, SyncKind::Push, self.swim.get(to.node));
+        }
+    }
+
+    fn send_list(&mut self, to: Peer, mut kind: SyncKind) {
+        if !self.take_tokens(to.node, LIST_COST) {
+            return;
+        }
+        let entries: Vec<Entry> = self
+            .live_members()
+            .chain(self.members.departed().take(LISTED_DEPARTED_MAX))
+            .map(|Member { peer, state, .. }| swim::entry(*peer, *state))
+            .collect();
+        for page in entries.chunks(ENTRIES_MAX) {
+            self.send_sync(to, kind, page.iter().cloned());
+            if kind == SyncKind::Pull {
+                kind = SyncKind::Push;
+            }
+        }
+    }
+
+    fn send_sync(&mut self, to: Peer, kind: SyncKind, entries: impl IntoIterator<Item = Entry>) {
+        self.send(to, &self.sync_packet(kind, entries.into_iter().collect()));
+    }
+
+    pub(super) fn sync_packet(&self, kind: SyncKind, entries: Vec<Entry>) -> Packet {
+        Packet::Sync {
+            kind,
+            sender: Entry::new(*self.me(), self.swim.incarnation, foca::State::Alive),
+            entries,
+        }
     }
 }

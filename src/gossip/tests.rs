@@ -1,621 +1,448 @@
-//! Tests of small clusters that are driven by hand, and of the packet format.
+//! Directed tests of small clusters and of the wire format. Randomized ones are in
+//! `simulations/membership.rs`.
 
+use foca::{Codec as _, Header, Message};
 use proptest::prelude::*;
 
-use super::packet::View;
+use super::packet::{Codec, ENTRIES_MAX, MESSAGE_MAX, SyncKind};
 use super::*;
 use crate::rng::Rng;
 
 fn peer(node: u64) -> Peer {
-    let address = format!("10.0.0.{}:8374", node % 250 + 1)
-        .parse()
-        .expect("an address");
     Peer {
         node: NodeId(node),
-        address,
+        address: ([10, 0, 0, node as u8], 8374).into(),
         start: 1_700_000_000_000,
         incarnation: 0,
     }
-}
-
-fn alone(node: u64) -> Membership {
-    Membership::new(peer(node), Rng::from_seed(node), Mono(0))
-}
-
-fn outputs(node: &mut Membership) -> Vec<Output> {
-    std::iter::from_fn(|| node.poll_output()).collect()
-}
-
-fn events(node: &mut Membership) -> Vec<Event> {
-    let event = |output| match output {
-        Output::Event(event) => Some(event),
-        Output::Send { .. } => None,
-    };
-    outputs(node).into_iter().filter_map(event).collect()
 }
 
 fn ms(ms: u64) -> Mono {
     Mono(ms * 1_000_000)
 }
 
-/// Delivers packets between the nodes at once until none are left; packets to other nodes are lost.
-fn carry(nodes: &mut [&mut Membership], now: Mono) -> Vec<(NodeId, Event)> {
-    carry_if(|_, _| true, nodes, now)
+fn sync(kind: SyncKind, sender: Peer, entries: impl IntoIterator<Item = Entry>) -> Packet {
+    Packet::Sync {
+        kind,
+        sender: Entry::alive(sender),
+        entries: entries.into_iter().collect(),
+    }
 }
 
-/// The same where not all links work.
-fn carry_if(
-    passes: fn(u64, u64) -> bool,
-    nodes: &mut [&mut Membership],
-    now: Mono,
-) -> Vec<(NodeId, Event)> {
-    let mut events = Vec::new();
-    loop {
-        let mut packets = Vec::new();
-        for node in nodes.iter_mut() {
-            let from = node.me().node;
-            while let Some(output) = node.poll_output() {
+fn swim(src: Peer, dst: Peer, message: Message<Peer>, updates: &[Entry]) -> Packet {
+    let header = Header {
+        src,
+        src_incarnation: 0,
+        dst,
+        message,
+    };
+    let mut bytes = Vec::new();
+    Codec.encode_header(&header, &mut bytes).expect("a header");
+    bytes.extend((updates.len() as u16).to_be_bytes());
+    for update in updates {
+        Codec.encode_member(update, &mut bytes).expect("an update");
+    }
+    let message = bytes.into();
+    Packet::Swim { digest: 0, message }
+}
+
+fn relayed(origin: u64, target: u64, packet: &Packet) -> Packet {
+    Packet::Relayed {
+        origin: NodeId(origin),
+        target: NodeId(target),
+        packet: packet.encode(),
+    }
+}
+
+/// Nodes 0 to n - 1 on a network without latency.
+struct Cluster {
+    nodes: Vec<Membership>,
+    now: u64,
+}
+
+impl Cluster {
+    fn new(size: u64) -> Self {
+        let mut cluster = Self {
+            nodes: Vec::new(),
+            now: 0,
+        };
+        (0..size).for_each(|_| cluster.add());
+        cluster.run(2000, |_, _| true);
+        cluster
+    }
+
+    fn add(&mut self) {
+        let id = self.nodes.len() as u64;
+        let mut node = Membership::new(peer(id), Rng::from_seed(id), ms(self.now));
+        node.join(peer(0), ms(self.now));
+        self.nodes.push(node);
+    }
+
+    /// Runs for some milliseconds, delivering packets over the links that are up. Returns all events.
+    fn run(&mut self, time: u64, is_up: fn(u64, u64) -> bool) -> Vec<(u64, Event)> {
+        let mut events = Vec::new();
+        for _ in 0..time / 5 {
+            self.now += 5;
+            let (now, nodes) = (ms(self.now), &mut self.nodes);
+            nodes.iter_mut().for_each(|node| node.handle_timeout(now));
+            let next = |node: &mut Membership| Some((node.me().node, node.poll_output()?));
+            while let Some((from, output)) = nodes.iter_mut().find_map(next) {
                 match output {
-                    Output::Send { to, bytes } => packets.push((from, to.node, bytes)),
-                    Output::Event(event) => events.push((from, event)),
+                    Output::Event(event) => events.push((from.0, event)),
+                    Output::Send { to, bytes } if is_up(from.0, to.node.0) => {
+                        let result = nodes[to.node.0 as usize].handle_datagram(from, &bytes, now);
+                        assert!(matches!(result, Ok(()) | Err(BadPacket::Banned(_))));
+                    }
+                    Output::Send { .. } => {}
                 }
             }
         }
-        if packets.is_empty() {
-            return events;
-        }
-        for (from, to, bytes) in packets {
-            let to = nodes.iter_mut().find(|node| node.me().node == to);
-            if let Some(node) = to.filter(|node| passes(from.0, node.me().node.0)) {
-                node.handle_datagram(from, &bytes, now)
-                    .expect("a packet of ours");
-            }
-        }
+        events
+    }
+
+    /// Delivers a packet to node 0.
+    fn inject(&mut self, from: u64, packet: &Packet) -> Result<(), BadPacket> {
+        self.nodes[0].handle_datagram(NodeId(from), &packet.encode(), ms(self.now))
+    }
+
+    /// Has node 1 gossip updates to node 0.
+    fn gossip(&mut self, updates: &[Entry]) {
+        let packet = swim(peer(1), peer(0), Message::Gossip, updates);
+        self.inject(1, &packet).expect("a valid packet");
+    }
+
+    fn report_closed_port(&mut self, by: usize, of: u64) {
+        self.nodes[by].handle_evidence(NodeId(of), Evidence::Refused, ms(self.now));
+    }
+
+    fn state(&self, by: usize, of: u64) -> Option<State> {
+        self.nodes[by].state(NodeId(of))
     }
 }
 
-fn trio() -> [Membership; 3] {
-    let (mut a, mut b, mut c) = (alone(1), alone(2), alone(3));
-    b.join(peer(1), ms(1));
-    c.join(peer(1), ms(1));
-    // Long enough for all rounds of updates; no ping is due that could fail.
-    for at in 1..200 {
-        [&mut a, &mut b, &mut c]
-            .into_iter()
-            .for_each(|node| node.handle_timeout(ms(at)));
-        carry(&mut [&mut a, &mut b, &mut c], ms(at));
-    }
-    [a, b, c]
+fn without_2(from: u64, to: u64) -> bool {
+    from != 2 && to != 2
 }
 
 #[test]
-fn two_that_join_one_know_each_other() {
-    let [a, b, c] = trio();
-    assert_eq!(
-        [a.alive_count(), b.alive_count(), c.alive_count()],
-        [2, 2, 2]
-    );
-    assert_eq!(
-        b.members()
-            .map(|member| member.peer.node.0)
-            .collect::<Vec<_>>(),
-        [1, 3]
-    );
+fn a_joining_node_gets_a_list_of_several_pages_at_once() {
+    let mut cluster = Cluster::new(30);
+    cluster.add();
+    cluster.run(5, |from, to| from + to == 30 && from * to == 0);
+    assert_eq!(cluster.nodes[30].alive_count(), 30);
+    assert!(cluster.nodes[30].is_informed());
 }
 
 #[test]
-fn a_death_that_is_read_right_after_a_long_stall_counts_only_when_it_is_repeated() {
-    let [mut a, ..] = trio();
-    let report = Packet::Update {
-        peer: peer(3),
-        state: State::Down,
-        until: NodeId(3),
+fn a_refuted_suspicion_does_not_make_the_member_change_its_identity() {
+    let mut cluster = Cluster::new(3);
+    let is_suspected = |events: Vec<_>| events.contains(&(0, Event::Suspect(peer(2))));
+    assert!((0..300).any(|_| is_suspected(cluster.run(5, without_2))));
+    let events = cluster.run(10_000, |_, _| true);
+    assert!(events.contains(&(0, Event::Trusted(peer(2)))));
+    assert_eq!(*cluster.nodes[2].me(), peer(2));
+}
+
+/// If this fails, foca was fixed and the workaround in `run_suspicion` is no longer essential.
+#[test]
+fn foca_evicts_a_member_on_a_stale_suspicion_timer() {
+    let mut cluster = Cluster::new(3);
+    cluster.report_closed_port(0, 2);
+    assert_eq!(cluster.run(1000, |_, _| true), []);
+    cluster.nodes[0].fire(foca::Timer::ChangeSuspectToDown {
+        member_id: peer(2),
+        incarnation: 0,
+        token: 0,
+    });
+    cluster.run(5, |_, _| true);
+    assert_eq!(cluster.nodes[2].me().incarnation, 1);
+}
+
+#[test]
+fn a_closed_port_is_a_crash_unless_it_is_refuted() {
+    let mut cluster = Cluster::new(3);
+    cluster.report_closed_port(0, 2);
+    // Only through node 1.
+    assert_eq!(cluster.run(5000, |from, to| from + to != 2), []);
+    cluster.report_closed_port(0, 2);
+    let down = [0, 1].map(|by| (by, Event::Down(peer(2))));
+    assert_eq!(cluster.run(100, without_2), down);
+}
+
+#[test]
+fn a_crash_at_the_highest_incarnation_number_is_not_a_leave() {
+    let mut cluster = Cluster::new(3);
+    cluster.gossip(&[Entry::new(peer(2), swim::LEFT, foca::State::Alive)]);
+    cluster.report_closed_port(0, 2);
+    cluster.run(100, without_2);
+    assert_eq!(cluster.state(1, 2), Some(State::Down));
+}
+
+#[test]
+fn the_last_other_member_is_declared_down_without_delay() {
+    let mut cluster = Cluster::new(2);
+    cluster.run(1250, |_, _| false);
+    assert_eq!(cluster.state(0, 1), Some(State::Down));
+    assert!(!cluster.nodes[0].is_frozen());
+}
+
+#[test]
+fn a_leave_reaches_members_that_missed_it_and_the_node_falls_silent() {
+    let mut cluster = Cluster::new(3);
+    cluster.nodes[2].leave(ms(cluster.now));
+    let left = [0, 1].map(|by| (by, Event::Left(peer(2))));
+    assert_eq!(cluster.run(3000, |from, to| (from, to) != (2, 1)), left);
+    assert_eq!(cluster.nodes[2].poll_timeout(), None);
+}
+
+#[test]
+fn a_ban_outlasts_restarts_gossip_relays_and_retention() {
+    let mut cluster = Cluster::new(3);
+    cluster.nodes[0].ban(NodeId(2), ms(cluster.now));
+    cluster.run(100, without_2);
+    assert_eq!(cluster.state(1, 2), Some(State::Down));
+    cluster.now += 25 * 3_600_000;
+    cluster.run(1000, without_2);
+    let restarted = Peer {
+        start: peer(2).start + 1,
+        ..peer(2)
     };
-    let mut read_at = |at| {
-        a.handle_timeout(ms(at));
-        a.handle_datagram(NodeId(2), &report.encode(), ms(at))
-            .expect("a packet of ours");
-        events(&mut a).contains(&Event::Down(peer(3)))
-    };
-    assert!(!read_at(14_000), "it may be 14 s old");
-    assert!(read_at(14_120));
+    let join = sync(SyncKind::Pull, restarted, []);
+    let banned = Err(BadPacket::Banned(NodeId(2)));
+    assert_eq!(cluster.inject(2, &join), banned);
+    assert_eq!(cluster.inject(1, &relayed(2, 0, &join)), banned);
+    cluster.gossip(&[Entry::alive(restarted)]);
+    assert_eq!(cluster.state(0, 2), None);
+    assert_eq!(cluster.nodes[0].swim.foca.num_members(), 1);
 }
 
 #[test]
-fn a_refused_port_is_a_crash_after_one_ping() {
-    let [mut a, mut b, _] = trio();
-    let mut down = Vec::new();
-    a.handle_evidence(NodeId(3), Evidence::Refused, ms(202));
-    for at in 202..340 {
-        a.handle_timeout(ms(at));
-        b.handle_timeout(ms(at));
-        down.extend(carry(&mut [&mut a, &mut b], ms(at)));
+fn a_spoofed_sender_is_rejected() {
+    let mut cluster = Cluster::new(1);
+    let join = sync(SyncKind::Pull, peer(2), []);
+    let ping = swim(peer(2), peer(0), Message::Ping(0), &[]);
+    let (claimed, from) = (NodeId(2), NodeId(3));
+    for packet in [relayed(2, 1, &ping), relayed(3, 0, &ping), join, ping] {
+        let result = cluster.inject(3, &packet);
+        assert_eq!(result, Err(BadPacket::Sender { claimed, from }));
     }
-    assert_eq!(
-        down,
-        [
-            (NodeId(1), Event::Down(peer(3))),
-            (NodeId(2), Event::Down(peer(3)))
-        ]
-    );
+    assert_eq!(cluster.nodes[0].alive_count(), 0);
 }
 
 #[test]
-fn a_heartbeat_without_acknowledgement_counts_as_an_unanswered_round() {
-    let [mut a, mut b, _] = trio();
-    a.handle_evidence(NodeId(3), Evidence::Silent, ms(202));
-    let asked = outputs(&mut a)
-        .into_iter()
-        .filter_map(|output| match output {
-            Output::Send { to, bytes } => Some((to.node.0, bytes[1])),
-            Output::Event(_) => None,
-        });
-    // A ping of our own, and a request to the other member to try.
-    assert_eq!(asked.collect::<Vec<_>>(), [(3, 1), (2, 3)]);
-    let mut down = Vec::new();
-    for at in 203..1500 {
-        a.handle_timeout(ms(at));
-        b.handle_timeout(ms(at));
-        down.extend(carry(&mut [&mut a, &mut b], ms(at)));
-    }
-    assert!(
-        down.contains(&(NodeId(2), Event::Down(peer(3)))),
-        "{down:?}"
-    );
-}
-
-#[test]
-fn evidence_against_a_living_node_does_no_harm() {
-    let [mut a, mut b, mut c] = trio();
-    a.handle_evidence(NodeId(3), Evidence::Refused, ms(202));
-    a.handle_evidence(NodeId(2), Evidence::Closed, ms(202));
-    b.handle_evidence(NodeId(3), Evidence::Silent, ms(202));
-    for at in 202..600 {
-        [&mut a, &mut b, &mut c]
-            .into_iter()
-            .for_each(|node| node.handle_timeout(ms(at)));
-        assert_eq!(carry(&mut [&mut a, &mut b, &mut c], ms(at)), []);
-    }
-}
-
-#[test]
-fn a_lost_connection_is_no_verdict_if_one_more_member_cannot_reach_the_node() {
-    let [mut a, mut b, mut c] = trio();
-    a.handle_evidence(NodeId(3), Evidence::Closed, ms(202));
-    for at in 202..2000 {
-        // Node 3 is out of reach for two rounds of pings, and then only for node 1.
-        let passes: fn(u64, u64) -> bool = match at < 600 {
-            true => |from, to| from != 3 && to != 3,
-            false => |from, to| from == 2 || to == 2,
-        };
-        let mut nodes = [&mut a, &mut b, &mut c];
-        nodes.iter_mut().for_each(|one| one.handle_timeout(ms(at)));
-        let events = carry_if(passes, &mut nodes, ms(at));
-        let is_down = |(_, event): &(NodeId, Event)| matches!(event, Event::Down(_));
-        assert!(!events.iter().any(is_down), "at {at} ms: {events:?}");
-    }
-}
-
-#[test]
-fn a_goodbye_is_heard_as_leaving_and_the_leaver_falls_silent() {
-    let [mut a, mut b, mut c] = trio();
-    c.leave(ms(205));
-    let heard = carry(&mut [&mut a, &mut b, &mut c], ms(205));
-    assert_eq!(
-        heard,
-        [
-            (NodeId(1), Event::Left(peer(3))),
-            (NodeId(2), Event::Left(peer(3)))
-        ]
-    );
-    while let Some(at) = c.poll_timeout() {
-        c.handle_timeout(at);
-    }
-    outputs(&mut c);
-    c.handle_timeout(ms(10_000));
-    assert_eq!(outputs(&mut c), []);
-}
-
-#[test]
-fn a_member_that_missed_a_goodbye_hears_of_it_when_it_asks_for_a_ping() {
-    let [mut a, mut b, mut c] = trio();
-    c.leave(ms(205));
-    carry_if(|_, to| to != 2, &mut [&mut a, &mut b, &mut c], ms(205));
-    let ask = Packet::PingRequest(NodeId(3)).encode();
-    a.handle_datagram(NodeId(2), &ask, ms(206))
-        .expect("a packet");
-    let heard = carry(&mut [&mut a, &mut b], ms(206));
-    assert_eq!(heard, [(NodeId(2), Event::Left(peer(3)))]);
-}
-
-#[test]
-fn a_banned_node_is_refused_and_gone_from_the_list() {
-    let [mut a, mut b, mut c] = trio();
-    a.ban(NodeId(3), ms(205));
-    assert!(a.is_banned(NodeId(3)) && a.members().all(|member| member.peer.node != NodeId(3)));
-    carry(&mut [&mut a, &mut b], ms(205));
-    assert_eq!(
-        b.members()
-            .find(|member| member.peer.node == NodeId(3))
-            .map(|member| member.state),
-        Some(State::Down)
-    );
-    c.join(peer(1), ms(206));
-    let Some(Output::Send { bytes, .. }) = c.poll_output() else {
-        panic!("no packet")
-    };
-    assert_eq!(
-        a.handle_datagram(NodeId(3), &bytes, ms(206)),
-        Err(BadPacket::Banned(NodeId(3)))
-    );
-    a.forget(NodeId(3));
-    assert_eq!(a.handle_datagram(NodeId(3), &bytes, ms(207)), Ok(()));
-    assert_eq!(a.alive_count(), 2);
-}
-
-#[test]
-fn a_packet_in_the_name_of_another_is_refused() {
-    let mut a = alone(1);
-    let bytes = Packet::Intro {
-        join: true,
-        me: peer(2),
-        you: None,
-    }
-    .encode();
-    let refused = BadPacket::Sender {
-        claimed: NodeId(2),
-        from: NodeId(3),
-    };
-    assert_eq!(a.handle_datagram(NodeId(3), &bytes, ms(1)), Err(refused));
-    assert_eq!(a.alive_count(), 0);
-}
-
-#[test]
-fn our_own_id_from_another_address_is_a_copied_data_directory() {
-    let mut a = alone(1);
+fn our_id_at_another_address_is_reported_once_unless_it_is_an_earlier_start() {
     let copy = Peer {
-        address: "10.9.9.9:1".parse().expect("an address"),
-        ..peer(1)
+        address: peer(9).address,
+        ..peer(0)
     };
-    let bytes = Packet::Intro {
-        join: true,
-        me: copy,
-        you: None,
+    let earlier = Peer { start: 1, ..copy };
+    let report = |about| sync(SyncKind::Push, peer(1), [Entry::alive(about)]);
+    for (from, packet, count) in [
+        (0, sync(SyncKind::Pull, copy, []), 1),
+        (1, report(copy), 1),
+        (1, report(earlier), 0),
+    ] {
+        let mut cluster = Cluster::new(2);
+        for _ in 0..2 {
+            assert_eq!(cluster.inject(from, &packet).is_ok(), from == 1);
+        }
+        let expected = vec![(0, Event::Usurped { by: copy }); count];
+        assert_eq!(cluster.run(5, |_, _| true), expected);
     }
-    .encode();
-    assert!(a.handle_datagram(NodeId(1), &bytes, ms(1)).is_err());
-    assert!(a.handle_datagram(NodeId(1), &bytes, ms(2)).is_err());
-    assert_eq!(events(&mut a), [Event::Usurped { by: copy }]);
-    // The same, reported by a third node.
-    let mut b = alone(1);
-    let told = Packet::Intro {
-        join: false,
-        me: peer(2),
-        you: Some((copy, State::Alive)),
-    }
-    .encode();
-    b.handle_datagram(NodeId(2), &told, ms(1))
-        .expect("a packet");
-    assert!(events(&mut b).contains(&Event::Usurped { by: copy }));
-    // This node moved and restarted later: its old address is not a copy.
-    let mut c = Membership::new(
-        Peer {
-            start: peer(1).start + 1,
-            ..peer(1)
-        },
-        Rng::from_seed(1),
-        ms(0),
-    );
-    c.handle_datagram(NodeId(2), &told, ms(1))
-        .expect("a packet");
-    assert!(!events(&mut c).contains(&Event::Usurped { by: copy }));
 }
 
 #[test]
-fn a_node_whose_counter_was_reset_takes_an_incarnation_after_the_known_one() {
-    let mut a = alone(1);
-    let known = Peer {
-        start: peer(1).start + 10,
-        incarnation: 3,
-        ..peer(1)
+fn a_node_whose_start_counter_was_reset_supersedes_its_known_identity() {
+    for state in [State::Alive, State::Down, State::Left] {
+        let mut cluster = Cluster::new(2);
+        let mut known = Peer {
+            start: peer(2).start + 10,
+            incarnation: 3,
+            ..peer(2)
+        };
+        cluster.gossip(&[swim::entry(known, state)]);
+        cluster.add();
+        let events = cluster.run(100, |_, _| true);
+        known.incarnation += 1;
+        assert!(events.contains(&(2, Event::Renewed(known))), "{state}");
+        assert!(events.contains(&(1, Event::Up(known))), "{state}");
+    }
+}
+
+#[test]
+fn a_member_that_is_only_known_as_down_is_contacted_and_rejoins() {
+    let mut cluster = Cluster::new(2);
+    cluster.gossip(&[Entry::down(peer(2))]);
+    let lone = Membership::new(peer(2), Rng::from_seed(2), ms(cluster.now));
+    cluster.nodes.push(lone);
+    cluster.run(3000, |_, _| true);
+    assert!(cluster.nodes.iter().all(|node| node.alive_count() == 2));
+}
+
+#[test]
+fn a_list_does_not_prove_a_death_and_the_member_is_told_by_a_third_one() {
+    let mut cluster = Cluster::new(3);
+    cluster.nodes[1].apply(Entry::down(peer(2)), Scope::Local);
+    let events = cluster.run(5000, |from, to| from == 0 || to == 0);
+    assert!(!events.contains(&(0, Event::Down(peer(2)))));
+    assert_eq!(cluster.state(1, 2), Some(State::Alive));
+}
+
+#[test]
+fn gossip_that_was_buffered_during_a_long_stall_is_discarded() {
+    let mut cluster = Cluster::new(3);
+    cluster.now += 14_000;
+    cluster.gossip(&[Entry::down(peer(2))]);
+    assert_eq!(cluster.run(2000, |_, _| true), []);
+    cluster.gossip(&[Entry::down(peer(2))]);
+    assert_eq!(cluster.state(0, 2), Some(State::Down));
+}
+
+#[test]
+fn a_stall_restarts_suspicions() {
+    let mut cluster = Cluster::new(3);
+    cluster.report_closed_port(0, 2);
+    cluster.run(95, without_2);
+    cluster.now += 500;
+    assert_eq!(cluster.run(2000, |_, _| true), []);
+}
+
+#[test]
+fn deaths_that_were_queued_before_a_stall_are_not_gossiped() {
+    let mut cluster = Cluster::new(3);
+    cluster.report_closed_port(0, 2);
+    cluster.run(100, |_, _| false);
+    assert_eq!(cluster.state(0, 2), Some(State::Down));
+    cluster.now += 10_000;
+    let events = cluster.run(2000, |_, _| true);
+    assert!(!events.contains(&(1, Event::Down(peer(2)))));
+}
+
+#[test]
+fn departed_members_are_bounded_and_expire_in_foca_too() {
+    let mut cluster = Cluster::new(2);
+    let node = &mut cluster.nodes[0];
+    for id in 0..member_list::DEPARTED_MAX as u64 + 50 {
+        node.apply(swim::entry(peer(id + 10), State::Left), Scope::Local);
+        node.set_rtt(NodeId(id + 10), Duration::ZERO);
+    }
+    for (at, expected) in [(4000, member_list::DEPARTED_MAX), (25 * 3_600_000, 0)] {
+        node.handle_timeout(ms(at));
+        assert_eq!(node.members().count(), expected + 1);
+        assert_eq!(node.swim.foca.iter_membership_state().len(), expected + 1);
+        assert_eq!(node.detector.rtt.len(), expected);
+    }
+}
+
+#[test]
+fn lists_and_corrections_are_rate_limited() {
+    let outdated = Peer {
+        start: 1,
+        ..peer(0)
     };
-    let told = Packet::Intro {
-        join: false,
-        me: peer(2),
-        you: Some((known, State::Down)),
-    }
-    .encode();
-    a.handle_datagram(NodeId(2), &told, ms(1))
-        .expect("a packet");
-    assert_eq!(
-        *a.me(),
-        Peer {
-            incarnation: 4,
-            ..known
-        }
-    );
-    assert!(events(&mut a).contains(&Event::Renewed(*a.me())));
-}
-
-#[test]
-fn a_member_that_was_never_met_and_is_reported_dead_is_contacted_and_comes_back() {
-    let [_, mut b, mut c] = trio();
-    let mut now = 202;
-    b.handle_evidence(NodeId(3), Evidence::Refused, ms(now));
-    while b.state(NodeId(3)) != Some(State::Down) {
-        now += 1;
-        assert!(now < 5_000, "it is given up");
-        b.handle_timeout(ms(now));
-        carry(&mut [&mut b], ms(now));
-    }
-    let mut d = Membership::new(peer(4), Rng::from_seed(4), ms(now));
-    d.join(peer(2), ms(now));
-    carry(&mut [&mut b, &mut d], ms(now));
-    // From now on only the two that never met can reach each other.
-    for at in now..now + 10_000 {
-        d.handle_timeout(ms(at));
-        c.handle_timeout(ms(at));
-        carry(&mut [&mut c, &mut d], ms(at));
-    }
-    assert_eq!(
-        (d.state(NodeId(3)), c.state(NodeId(4))),
-        (Some(State::Alive), Some(State::Alive))
-    );
-}
-
-#[test]
-fn a_member_that_cannot_be_told_that_it_is_taken_for_dead_hears_it_from_a_third_one() {
-    let [mut a, mut b, mut c] = trio();
-    let mut now = 202;
-    b.handle_evidence(NodeId(3), Evidence::Refused, ms(now));
-    while b.state(NodeId(3)) != Some(State::Down) {
-        now += 1;
-        assert!(now < 5_000, "it is given up");
-        b.handle_timeout(ms(now));
-        carry(&mut [&mut b], ms(now));
-    }
-    // Both are behind routers: only the first node reaches them.
-    let passes = |from, to| from == 1 || to == 1;
-    for at in now..now + 10_000 {
-        let mut nodes = [&mut a, &mut b, &mut c];
-        nodes
-            .iter_mut()
-            .for_each(|node| node.handle_timeout(ms(at)));
-        carry_if(passes, &mut nodes, ms(at));
-    }
-    assert_eq!(b.state(NodeId(3)), Some(State::Alive));
-}
-
-#[test]
-fn an_event_loop_that_was_stalled_blames_nobody() {
-    let [mut a, ..] = trio();
-    outputs(&mut a);
-    let at = a.poll_timeout().expect("a ping is due");
-    a.handle_timeout(at);
-    // The process was stopped for ten seconds: what became due meanwhile is not held against the
-    // others.
-    a.handle_timeout(at.after(Duration::from_secs(10)));
-    assert_eq!(events(&mut a), []);
-    assert_eq!(a.alive_count(), 2);
-}
-
-#[test]
-fn a_node_that_was_stalled_does_not_repeat_reports_of_deaths() {
-    let [mut a, mut b, mut c] = trio();
-    // Long enough that no member is a newcomer, which does not forward updates.
-    for at in 200..2_000 {
-        [&mut a, &mut b, &mut c]
-            .into_iter()
-            .for_each(|node| node.handle_timeout(ms(at)));
-        carry(&mut [&mut a, &mut b, &mut c], ms(at));
-    }
-    a.handle_evidence(b.me().node, Evidence::Refused, ms(2_000));
-    while a.state(b.me().node) != Some(State::Down) {
-        let at = a.poll_timeout().expect("it is looked into");
-        a.handle_timeout(at);
-    }
-    // None of this arrived. Ten seconds later the member has long been back.
-    outputs(&mut a);
-    a.handle_timeout(ms(12_500));
-    for output in outputs(&mut a) {
-        if let Output::Send { to, bytes } = output
-            && to.node == c.me().node
-        {
-            c.handle_datagram(a.me().node, &bytes, ms(12_500))
-                .expect("a packet of ours");
+    for (packet, limit) in [
+        (sync(SyncKind::Pull, peer(1), []), 4),
+        (swim(peer(1), outdated, Message::Ping(0), &[]), 64),
+    ] {
+        let mut cluster = Cluster::new(2);
+        for _ in 0..2 {
+            (0..1000).for_each(|_| cluster.inject(1, &packet).expect("a valid packet"));
+            assert_eq!(cluster.nodes[0].outputs.len(), limit);
+            cluster.run(1000, |_, _| true);
         }
     }
-    assert_eq!(c.state(b.me().node), Some(State::Alive));
 }
 
 #[test]
-fn a_newcomer_next_to_a_member_that_dies_is_told_like_all_others() {
-    let (mut old, mut new) = ([alone(1), alone(3), alone(4)], alone(2));
-    let run = |nodes: &mut [&mut Membership], from: u64, to: u64| {
-        for at in from..to {
-            nodes
-                .iter_mut()
-                .for_each(|node| node.handle_timeout(ms(at)));
-            carry(nodes, ms(at));
-        }
+fn the_wire_format_is_stable() {
+    let start = [253, 0, 0x68, 0xe5, 0xcf, 0x8b, 1, 0, 0];
+    let id = |node| {
+        [
+            &[node, 0, 10, 0, 0, node, 251, 0xb6, 0x20][..],
+            &start,
+            &[0],
+        ]
+        .concat()
     };
-    let [dies, root, sees] = &mut old;
-    root.join(peer(1), ms(1));
-    sees.join(peer(1), ms(1));
-    run(&mut [dies, root, sees], 1, 2_000);
-    new.join(peer(3), ms(2_000));
-    run(&mut [dies, root, sees, &mut new], 2_000, 2_200);
-    assert_eq!(new.state(NodeId(1)), Some(State::Alive));
-    sees.handle_evidence(NodeId(1), Evidence::Refused, ms(2_200));
-    let mut at = 2_200;
-    while sees.state(NodeId(1)) != Some(State::Down) {
-        at += 1;
-        run(&mut [root, sees, &mut new], at, at + 1);
-    }
-    // Sooner than it could find out by itself.
-    run(&mut [root, sees, &mut new], at + 1, at + 3);
-    assert_eq!(new.state(NodeId(1)), Some(State::Down));
+    let ping = swim(peer(1), peer(2), Message::Ping(7), &[]);
+    let expected = [&[1, 0, 0, 43][..], &id(1), &[0], &id(2), &[0, 7, 0, 0]].concat();
+    assert_eq!(ping.encode(), expected);
+    let pull = sync(SyncKind::Pull, peer(1), [Entry::down(peer(2))]);
+    let expected = [&[1, 1, 1][..], &id(1), &[0, 0, 1], &id(2), &[0, 2]].concat();
+    assert_eq!(pull.encode(), expected);
 }
 
 #[test]
-fn the_last_other_node_is_declared_dead_in_time() {
-    let (mut a, mut b) = (alone(1), alone(2));
-    b.join(peer(1), ms(1));
-    carry(&mut [&mut a, &mut b], ms(1));
-    let mut at = ms(1);
-    while a.alive_count() == 1 {
-        at = a.poll_timeout().expect("something is due");
-        a.handle_timeout(at);
-        // The transport reports that nothing came back for a heartbeat.
-        let is_beat =
-            |output: &Output| matches!(output, Output::Send { bytes, .. } if bytes[1] == 0);
-        if outputs(&mut a).iter().any(is_beat) {
-            a.handle_evidence(
-                NodeId(2),
-                Evidence::Silent,
-                at.after(Duration::from_millis(51)),
-            );
-            outputs(&mut a);
-        }
-    }
-    assert!(at < ms(1_600), "{at:?}");
-    assert!(!a.is_frozen());
-}
-
-#[test]
-fn gone_members_are_dropped_after_a_day() {
-    let [mut a, _, mut c] = trio();
-    c.leave(ms(205));
-    carry(&mut [&mut a, &mut c], ms(205));
-    assert!(a.members().any(|member| member.state == State::Left));
-    a.handle_timeout(ms(25 * 3600 * 1000));
-    assert!(a.members().all(|member| member.state != State::Left));
-}
-
-#[test]
-fn the_bytes_of_a_packet_are_those_of_earlier_releases() {
-    let view = View {
-        pair: 1,
-        digest: 0x0203_0405,
+fn the_largest_packets_fit_a_datagram_when_relayed() {
+    let longest = swim::entry(Peer::tombstone(NodeId(u64::MAX)), State::Left);
+    let list = Packet::Sync {
+        kind: SyncKind::Response,
+        sender: longest.clone(),
+        entries: vec![longest; ENTRIES_MAX],
     };
-    assert_eq!(
-        Packet::Heartbeat(view).encode()[..],
-        [1, 0, 1, 252, 5, 4, 3, 2]
-    );
-    let tell = Packet::Update {
-        peer: peer(9),
-        state: State::Down,
-        until: NodeId(7),
-    }
-    .encode();
-    let mut expected = vec![1, 8, 9, 0, 10, 0, 0, 10, 251, 0xb6, 0x20];
-    expected.extend([253, 0, 0x68, 0xe5, 0xcf, 0x8b, 1, 0, 0, 0, 2, 7]);
-    assert_eq!(tell[..], expected);
-    let sums = vec![[1, 2, 3, 4]];
-    let sums = Packet::Sums { answer: true, sums }.encode();
-    assert_eq!(sums[..], [1, 10, 1, 1, 1, 2, 3, 4]);
-    for bytes in [&[1, 99][..], &[1, 0, 1], &[1, 9, 7, 0], &[]] {
-        let refused = Packet::decode(bytes);
-        assert!(matches!(refused, Err(BadPacket::Malformed(_))), "{bytes:?}");
-    }
-    // No sums at all: their number must be a power of two.
-    let refused = Packet::decode(&[1, 10, 1, 0]);
-    assert!(matches!(refused, Err(BadPacket::Value(_))));
-}
-
-#[test]
-fn a_full_list_of_the_longest_entries_fits_into_a_packet() {
-    let address = "[ffff:ffff:ffff:ffff:ffff:ffff:ffff:ffff]:65535"
-        .parse()
-        .expect("an address");
-    let longest = Peer {
-        node: NodeId(u64::MAX),
-        address,
-        start: u64::MAX,
-        incarnation: u32::MAX,
+    let gossip = Packet::Swim {
+        digest: u32::MAX,
+        message: vec![0; MESSAGE_MAX].into(),
     };
-    let list = Packet::List(vec![(longest, State::Down); packet::ENTRIES_MAX]);
-    assert!(list.encode().len() <= PACKET_MAX);
-    assert_eq!(Packet::decode(&list.encode()), Ok(list));
-}
-
-fn any_peer() -> impl Strategy<Value = Peer> + Clone {
-    (0..6_u64, any::<[u8; 4]>(), any::<u16>(), 0..4_u64, 0..3_u32).prop_map(
-        |(node, ip, port, start, incarnation)| Peer {
-            node: NodeId(node),
-            address: (ip, port).into(),
-            start: peer(1).start - 2 + start,
-            incarnation,
-        },
-    )
-}
-
-fn any_state() -> impl Strategy<Value = State> + Clone {
-    prop_oneof![Just(State::Alive), Just(State::Down), Just(State::Left)]
-}
-
-fn any_packet() -> impl Strategy<Value = Bytes> {
-    let entry = (any_peer(), any_state());
-    prop_oneof![
-        (any::<u32>(), any::<u32>())
-            .prop_map(|(pair, digest)| Packet::Ping(View { pair, digest }).encode()),
-        (any::<u32>(), any::<u32>()).prop_map(|(pair, digest)| Packet::Heartbeat(View {
-            pair,
-            digest
-        })
-        .encode()),
-        (0..6_u64).prop_map(|node| Packet::PingRequest(NodeId(node)).encode()),
-        (0..6_u64).prop_map(|node| Packet::Silent(NodeId(node)).encode()),
-        any_peer().prop_map(|peer| Packet::Leave(peer).encode()),
-        (
-            any::<bool>(),
-            any_peer(),
-            proptest::option::of(entry.clone())
-        )
-            .prop_map(|(join, me, you)| Packet::Intro { join, me, you }.encode()),
-        proptest::collection::vec(entry.clone(), 0..8)
-            .prop_map(|entries| Packet::List(entries).encode()),
-        (entry, 0..6_u64).prop_map(|((peer, state), until)| Packet::Update {
-            peer,
-            state,
-            until: NodeId(until)
+    for packet in [list, gossip] {
+        for packet in [relayed(u64::MAX, u64::MAX, &packet), packet] {
+            assert_eq!(Packet::decode(&packet.encode()), Ok(packet));
         }
-        .encode()),
-        any::<u32>().prop_map(|sign| Packet::UpdateAck(sign).encode()),
-        (any::<bool>(), 0..4_u32, any::<u32>()).prop_map(|(answer, log, sum)| Packet::Sums {
-            answer,
-            sums: vec![sum.to_be_bytes(); 1 << log]
-        }
-        .encode()),
-        proptest::collection::vec(any::<u8>(), 0..80).prop_map(Bytes::from),
-    ]
+    }
+}
+
+fn any_peer() -> impl Strategy<Value = Peer> {
+    let incarnation = prop::sample::select(&[0, 0, 0, 1, 2, u32::MAX][..]);
+    (0..5_u64, 0..6_u64, incarnation).prop_map(|(node, variant, incarnation)| Peer {
+        node: NodeId(node),
+        address: peer(node + variant / 5).address,
+        start: peer(0).start + variant / 4,
+        incarnation,
+    })
+}
+
+fn any_entry() -> impl Strategy<Value = Entry> {
+    let states = &[foca::State::Alive, foca::State::Suspect, foca::State::Down][..];
+    let incarnation = prop::sample::select(&[0, 1, u16::MAX][..]);
+    (any_peer(), incarnation, prop::sample::select(states))
+        .prop_map(|(peer, incarnation, state)| Entry::new(peer, incarnation, state))
 }
 
 proptest! {
     #[test]
-    fn no_packets_in_any_order_make_a_node_panic_or_miscount(
-        packets in proptest::collection::vec((0..6_u64, any_packet(), 0..700_u64), 0..40),
+    fn no_sequence_of_packets_panics_or_separates_the_member_list_from_foca(
+        inputs in prop::collection::vec(
+            (any_peer(), 0..8_u8, prop::collection::vec(any_entry(), 0..4), any::<(u8, u8)>(), 0..400_u64),
+            0..40,
+        ),
     ) {
-        let mut node = alone(1);
-        let mut at = 0;
-        for (from, bytes, later) in packets {
-            at += later;
-            let _ = node.handle_datagram(NodeId(from), &bytes, ms(at));
-            node.handle_timeout(ms(at));
-            outputs(&mut node);
-            let live = node.members().filter(|member| matches!(member.state, State::Alive | State::Suspect));
-            prop_assert_eq!(live.count(), node.alive_count());
-            prop_assert!(node.members().all(|member| member.peer.node != NodeId(1)));
-        }
-    }
-
-    #[test]
-    fn every_cut_of_a_packet_is_refused_or_another_packet_and_every_packet_reads_back(bytes in any_packet()) {
-        if let Ok(packet) = Packet::decode(&bytes) {
-            prop_assert_eq!(Packet::decode(&packet.encode()), Ok(packet));
-        }
-        for cut in 0..bytes.len() {
-            let _ = Packet::decode(&bytes[..cut]);
+        let mut node = Membership::new(peer(0), Rng::from_seed(0), ms(0));
+        let mut now = 0;
+        for (from, kind, entries, (position, noise), delay) in inputs {
+            let me = *node.me();
+            let packet = match kind {
+                0 => sync(SyncKind::Pull, from, entries),
+                1 => sync(SyncKind::Response, from, entries),
+                2 => relayed(from.node.0, 0, &sync(SyncKind::Push, from, entries)),
+                3 => swim(from, me, Message::TurnUndead, &entries),
+                4 => swim(from, me, Message::Ack(noise % 4), &entries),
+                _ => swim(from, me, Message::Ping(0), &entries),
+            };
+            let mut bytes = packet.encode().to_vec();
+            if noise < 32 {
+                bytes.truncate(position.into());
+            } else if let Some(byte) = bytes.get_mut(usize::from(position)) {
+                *byte ^= noise;
+            }
+            now += delay;
+            let _ = node.handle_datagram(from.node, &bytes, ms(now));
+            node.handle_timeout(ms(now));
+            let mut expected: Vec<Peer> = node.swim.foca.iter_members().map(|entry| *entry.id()).collect();
+            expected.sort_by_key(|peer| peer.node);
+            prop_assert_eq!(node.alive_count(), expected.len());
+            prop_assert_eq!(Vec::from_iter(node.live_members().map(|member| member.peer)), expected);
+            prop_assert_eq!(node.state(NodeId(0)), None);
+            prop_assert!(node.poll_timeout() > Some(ms(now)));
         }
     }
 }

@@ -119,10 +119,6 @@ impl Inner {
         let pause = self
             .table()
             .dialled(node, result.as_ref().err(), self.random());
-        if result.is_err() {
-            // If the queue is full, the daemon has more urgent news than this.
-            let _ = self.events.try_send(Incoming::Silent { node });
-        }
         let _ = outcome.send(Some(result));
         if let Some(pause) = pause {
             tokio::time::sleep(pause).await;

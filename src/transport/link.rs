@@ -180,10 +180,9 @@ impl Link {
         self.connection.stats().udp_rx.datagrams
     }
 
-    /// Reports silence whenever something was sent and nothing came back, and asks the host whether
-    /// the port is closed. So the next packet to a dead process reveals its end, and an idle
-    /// connection costs nothing.
-    async fn watch(&self, events: &Sender<Incoming>, rejecting: &Rejecting) {
+    /// Checks whether the peer's port is closed whenever a packet goes unacknowledged. So the next
+    /// packet to a dead process reveals the crash, and an idle connection costs nothing.
+    async fn watch(&self, rejecting: &Rejecting) {
         loop {
             self.wake.notified().await;
             tokio::time::sleep(
@@ -192,14 +191,7 @@ impl Link {
             .await;
             let silent = self.packets() == self.received.load(Ordering::Acquire);
             self.awaits_answer.store(false, Ordering::Release);
-            if !silent {
-                continue;
-            }
-            // If the queue is full, the daemon has more urgent news than this.
-            let _ = events.try_send(Incoming::Silent {
-                node: self.peer.node,
-            });
-            if rejecting.is_closed(self.peer.seen).await {
+            if silent && rejecting.is_closed(self.peer.seen).await {
                 self.end(Code::Unused, Ending::Reset);
                 return;
             }
@@ -214,7 +206,7 @@ pub(super) async fn serve(link: &Arc<Link>, events: &Sender<Incoming>, rejecting
             datagrams(link, events),
             pushes(link, events),
             calls(link, events),
-            link.watch(events, rejecting)
+            link.watch(rejecting)
         );
     };
     tokio::select! {

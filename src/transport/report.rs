@@ -31,10 +31,6 @@ pub enum Incoming {
         address: SocketAddr,
         how: Ending,
     },
-    /// Something was sent to a peer, and nothing came back in time, not even an acknowledgement.
-    Silent {
-        node: NodeId,
-    },
     Datagram {
         from: NodeId,
         bytes: Bytes,

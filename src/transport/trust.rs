@@ -47,13 +47,13 @@ const VALID_BEFORE: Duration = Duration::from_hours(2 * 24);
 const VALID_AFTER: Duration = Duration::from_hours(30 * 24);
 
 /// The ALPN protocol name of control connections.
-pub(super) const CONTROL: &[u8] = b"maelstrom-control/2";
+pub(super) const CONTROL: &[u8] = b"maelstrom-control/3";
 
 /// The ALPN protocol name of data connections.
-pub(super) const DATA: &[u8] = b"maelstrom-data/2";
+pub(super) const DATA: &[u8] = b"maelstrom-data/3";
 
 /// The ALPN protocol name of connections whose streams are relayed to a third node.
-pub(super) const RELAY: &[u8] = b"maelstrom-relay/2";
+pub(super) const RELAY: &[u8] = b"maelstrom-relay/3";
 
 /// The ALPN protocol name of a machine that has only a join token.
 pub(super) const JOIN: &[u8] = b"maelstrom-join/1";

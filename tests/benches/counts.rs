@@ -3,7 +3,7 @@
 //!
 //! The counts do not depend on the load of the machine:
 //! - The daemon runs in callgrind, on one worker thread.
-//! - Its clock runs 50 times slower (libfaketime), so heartbeats and timers hardly ever run.
+//! - Its clock runs 50 times slower (libfaketime), so probes and timers hardly ever run.
 //! - Client and instance take turns, also within a body, so each read finds the same bytes.
 //! - A count is the difference between a long and a short series, each the least of several.
 //!

@@ -94,7 +94,7 @@ fn five_thousand_connections_wake_a_callee_on_another_node_and_stay_half_open() 
     let [db] = caller(node, ["db"], json!({"constraints": ["node=n0"]}));
     assert_eq!(node.instances().len(), 1, "the callee sleeps");
 
-    // In bursts. With all at once, a debug build on a busy machine sends no heartbeat for seconds.
+    // In bursts. With all at once, a debug build on a busy machine answers no probe for seconds.
     let mut all = Vec::new();
     for _ in 0..20 {
         let burst = Vec::from_iter((0..250).map(|_| connect(db)));

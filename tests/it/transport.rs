@@ -930,10 +930,6 @@ async fn a_closed_port_is_detected_before_the_deadline() {
     let mut one = one;
     assert!(matches!(
         one.next().await,
-        Incoming::Silent { node: NodeId(9) }
-    ));
-    assert!(matches!(
-        one.next().await,
         Incoming::PushFailed { node: NodeId(9) }
     ));
 }
@@ -1100,28 +1096,17 @@ async fn the_end_of_a_watched_process_is_detected_without_any_packet() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn silence_after_a_packet_is_reported_and_an_answer_is_not() {
+async fn a_paused_process_is_not_reported_as_crashed() {
     let child = Child::new();
     let mut one = node(1);
     one.transport.dial(child.at, SOON).await.expect("connected");
     assert_eq!(one.connected().await, NodeId(2));
-    // A machine that stalls for a moment also causes silence, but not twenty times in a row.
-    let mut heard = false;
-    for _ in 0..20 {
-        one.transport
-            .send_datagram(NodeId(2), child.at, Bytes::from_static(b"probe"));
-        tokio::time::sleep(Duration::from_millis(500)).await;
-        heard = one.incoming.try_recv().is_err();
-        if heard {
-            break;
-        }
-        while one.incoming.try_recv().is_ok() {}
-    }
-    assert!(heard, "it was acknowledged");
     child.signal("STOP");
-    let silent = |incoming| matches!(incoming, Incoming::Silent { node: NodeId(2) }).then_some(());
-    while_probing(one.transport.clone(), &child, one.until(silent)).await;
+    // Several port checks fit into this window.
+    let report = tokio::time::timeout(Duration::from_millis(700), one.incoming.recv());
+    let report = while_probing(one.transport.clone(), &child, report).await;
     child.signal("CONT");
+    assert!(report.is_err(), "{report:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

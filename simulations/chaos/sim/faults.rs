@@ -405,7 +405,7 @@ impl World {
         );
         self.book.left(host);
         let machine = &mut self.machines[host];
-        (machine.well, machine.paused, machine.beaten) = (None, None, None);
+        (machine.well, machine.paused) = (None, None);
         machine.websockets.clear();
         let waiting = std::mem::take(&mut machine.waiting).into_values();
         let flights = std::mem::take(&mut machine.flights)

@@ -28,20 +28,12 @@ const RESEND: Duration = Duration::from_millis(250);
 /// How long a call waits for its answer.
 const ANSWER: Duration = Duration::from_secs(2);
 
-/// The transport reports a heartbeat as unacknowledged after this time and three round trips.
-const SILENCE: Duration = Duration::from_millis(51);
-
-/// How a heartbeat begins, the kind of datagram that is acknowledged.
-const HEARTBEAT: &[u8] = &[1, 0];
-
 /// A message between hosts, or a task that a host schedules for itself.
 #[derive(Debug, Clone)]
 pub enum Message {
     Datagram(NodeId, NodeId, Bytes),
     /// The system of the other host reports that nobody listens there.
     Refused(NodeId),
-    /// The transport of the other node acknowledged the heartbeat.
-    Arrived(NodeId),
     /// A message on a connection from one process to another.
     Stream(Line, Box<Self>),
     Hello,
@@ -245,15 +237,9 @@ impl World {
 
     /// Sends a datagram of the membership core.
     pub fn throw(&mut self, host: Host, to: Peer, bytes: Bytes) {
-        let now = self.net.now();
         let Some(other) = self.at.get(&to.node).copied() else {
             return;
         };
-        if bytes.starts_with(HEARTBEAT) {
-            let until = now.after(SILENCE + self.net.far(host, other) * 6);
-            self.machines[host].beaten = Some((to.node, until));
-            self.net.wake(host, until);
-        }
         if bytes.len() > self.mtu {
             return self.seen.note("datagram too long for the way");
         }
@@ -278,9 +264,6 @@ impl World {
                 self.net.send(host, sender, Message::Refused(to));
             }
             return;
-        }
-        if bytes.starts_with(HEARTBEAT) {
-            self.net.send(host, sender, Message::Arrived(to));
         }
         self.meet(host, from);
         if let Some(process) = self.process(host) {
@@ -332,7 +315,7 @@ impl World {
         };
         if process.met.remove(&node).is_none() {
             // Its requests go through a third host.
-            return process.node.handle_silence(node, now);
+            return;
         }
         process.node.handle_closed(node, Evidence::Closed, now);
         self.lost(host, node);
@@ -430,7 +413,6 @@ impl World {
             Message::Hello
             | Message::Datagram(..)
             | Message::Refused(_)
-            | Message::Arrived(_)
             | Message::Stream(..)
             | Message::Todo(..) => {}
         }

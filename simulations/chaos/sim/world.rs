@@ -121,8 +121,6 @@ pub struct Machine {
     pub heard: BTreeMap<Host, u8>,
     /// Since when no write to the disk returns, and until when.
     pub hangs: Option<(Mono, Mono)>,
-    /// The node that was sent an unacknowledged heartbeat, and when the acknowledgement is due.
-    pub beaten: Option<(NodeId, Mono)>,
     pub instances: BTreeMap<InstanceId, Instance>,
     pub flights: BTreeMap<u64, Flight>,
     pub waiting: BTreeMap<u64, Request>,
@@ -309,7 +307,6 @@ impl World {
                 address: 0,
                 heard: BTreeMap::new(),
                 hangs: None,
-                beaten: None,
                 instances: BTreeMap::new(),
                 flights: BTreeMap::new(),
                 waiting: BTreeMap::new(),
@@ -423,10 +420,6 @@ impl World {
                     self.turn(host);
                 }
             }
-            Message::Arrived(node) => {
-                let beaten = &mut self.machines[host].beaten;
-                *beaten = beaten.filter(|(to, _)| *to != node);
-            }
             Message::Stream(line, message) => self.streamed(host, line, *message),
             // These only come on streams.
             Message::Hello
@@ -532,12 +525,7 @@ impl World {
         let seed = self.chance.next_u64();
         let machine = &mut self.machines[host];
         machine.resumed = None;
-        (
-            machine.is_dark,
-            machine.paused,
-            machine.beaten,
-            machine.well,
-        ) = (false, None, None, Some(now.mono));
+        (machine.is_dark, machine.paused, machine.well) = (false, None, Some(now.mono));
         if self.script.mix.behind_routers.contains(&host) {
             machine.well = Some(now.mono.after(Duration::from_millis(ROUTE_MS)));
         }
@@ -667,21 +655,12 @@ impl World {
             return self.net.wake(host, until);
         }
         self.machines[host].paused = None;
-        let silent = self.machines[host]
-            .beaten
-            .take_if(|(_, until)| *until <= now.mono);
         let Some(process) = self.process(host) else {
             return;
         };
-        if process.wakes_at.is_some_and(|at| at <= now.mono) {
-            process.wakes_at = None;
-        } else if silent.is_none() {
-            return;
+        if process.wakes_at.take_if(|at| *at <= now.mono).is_some() {
+            self.turn(host);
         }
-        if let Some((node, _)) = silent {
-            process.node.handle_silence(node, now);
-        }
-        self.turn(host);
     }
 }
 

@@ -90,7 +90,6 @@ impl NodeTask {
                     tracing::debug!(%from, %error, "refused a packet of a peer");
                 }
             }
-            Incoming::Silent { node } => self.node.handle_silence(node, now),
             Incoming::Push { from, bytes } => {
                 if !self.context.registry_writer.frame(from, bytes) {
                     tracing::debug!(

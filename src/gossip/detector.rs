@@ -1,0 +1,291 @@
+//! Times foca's probes and suspicions, and retransmits while they are pending.
+//!
+//! A silent host is detected after about 1.1 s: 0.15 s until some member probes it, 0.25 s for the
+//! probe and 0.7 s of suspicion. Timeouts are counted in rounds of [`RETRY_INTERVAL`] plus the
+//! member's round-trip time, so they stretch when the network or this node is slow.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+use foca::{ProbeNumber, Timer, TimerToken};
+
+use super::packet::{Packet, SyncKind};
+use super::swim::{self, Entry, Scope};
+use super::{Event, Member, Membership, Peer, State};
+use crate::id::NodeId;
+use crate::time::Mono;
+
+/// SWIM's protocol period. It causes all idle traffic: one ping and one ack per node.
+pub(super) const PROBE_INTERVAL: Duration = Duration::from_millis(250);
+
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Caps the RTT estimate, which a stalled peer inflates.
+const RTT_MAX: Duration = Duration::from_secs(1);
+
+/// Retries of a probe, each with new indirect probes. At 20 % loss a single attempt fails about once
+/// in 13 probes, and the whole cluster would gossip about it.
+const PROBE_RETRIES: u32 = 4;
+
+/// The rounds in which a suspect can refute.
+const SUSPICION_ROUNDS: u32 = 14;
+
+/// The same if its host reports that the port is closed.
+const PORT_CLOSED_ROUNDS: u32 = 2;
+
+/// The same while this node's own connectivity is in doubt. Six is Lifeguard's multiplier.
+const ISOLATED_ROUNDS: u32 = 6 * SUSPICION_ROUNDS;
+
+/// The consecutive failed probes after which this node considers itself isolated. One dead member
+/// causes at most two, around a reshuffle of the probe order.
+const ISOLATION_THRESHOLD: u32 = 3;
+
+/// Bounds the traffic that another node's member list can trigger.
+const REPORTED_MAX: usize = 32;
+
+/// Why a member is suspected, from the weakest evidence to the strongest.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Cause {
+    /// Another node's member list has it as down.
+    Reported,
+    ProbeFailed,
+    PortClosed,
+}
+
+#[derive(Debug)]
+struct Probe {
+    target: Peer,
+    number: ProbeNumber,
+    ping: Bytes,
+    retries: u32,
+    due: Mono,
+}
+
+#[derive(Debug)]
+struct Suspicion {
+    /// The suspicion stands as long as foca has exactly this entry.
+    entry: Entry,
+    cause: Cause,
+    rounds: u32,
+    due: Mono,
+    /// Whether another probe has succeeded meanwhile, which shows that this node's network works.
+    has_connectivity: bool,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Detector {
+    pub(super) rtt: BTreeMap<NodeId, Duration>,
+    token: TimerToken,
+    /// When foca evaluates its probe and starts the next. Deferred while `probe` is pending.
+    next_probe: Option<Mono>,
+    probe: Option<Probe>,
+    suspicions: BTreeMap<NodeId, Suspicion>,
+    consecutive_failures: u32,
+}
+
+impl Detector {
+    pub(super) fn due(&self) -> Option<Mono> {
+        let probe = self.probe.as_ref().map(|probe| probe.due);
+        let suspicions = self.suspicions.values().map(|suspicion| suspicion.due);
+        suspicions.chain(probe.or(self.next_probe)).min()
+    }
+
+    /// Restarts all timeouts, because the silence so far was this node's fault.
+    pub(super) fn restart(&mut self) {
+        if let Some(probe) = &mut self.probe {
+            probe.retries = 0;
+        }
+        for suspicion in self.suspicions.values_mut() {
+            suspicion.rounds = 0;
+            suspicion.has_connectivity = false;
+            suspicion.cause = suspicion.cause.min(Cause::ProbeFailed);
+        }
+    }
+
+    /// This node was declared down, and foca has abandoned its probe.
+    pub(super) fn handle_renewal(&mut self) {
+        self.probe = None;
+        self.restart();
+    }
+
+    fn is_isolated(&self) -> bool {
+        self.consecutive_failures >= ISOLATION_THRESHOLD
+    }
+
+    fn round(&self, node: NodeId) -> Duration {
+        // Without a connection there is no measurement, so assume the worst known.
+        let rtt = self.rtt.get(&node).or_else(|| self.rtt.values().max());
+        RETRY_INTERVAL + rtt.copied().unwrap_or_default().min(RTT_MAX)
+    }
+}
+
+impl Membership {
+    /// Takes over a timer of foca. `SendIndirectProbe` is implied by [`Self::start_probe`].
+    pub(super) fn schedule(&mut self, timer: Timer<Peer>, delay: Duration) {
+        if let Timer::ProbeRandomMember(token) = timer {
+            self.detector.token = token;
+            self.detector.next_probe = Some(self.now.after(delay));
+        } else if let Timer::ChangeSuspectToDown {
+            member_id,
+            incarnation,
+            ..
+        } = timer
+            && self.swim.get(member_id.node)
+                == Some(Entry::new(member_id, incarnation, foca::State::Suspect))
+        {
+            self.suspect(member_id.node, Cause::ProbeFailed);
+        }
+    }
+
+    pub(super) fn start_probe(&mut self, target: Peer, number: ProbeNumber, ping: Bytes) {
+        self.detector.probe = Some(Probe {
+            target,
+            number,
+            ping,
+            retries: 0,
+            due: self.now.after(self.detector.round(target.node)),
+        });
+    }
+
+    /// Only acks count towards local health: a node that cannot send still receives other packets.
+    pub(super) fn handle_ack(&mut self, number: ProbeNumber) {
+        let detector = &mut self.detector;
+        if detector.is_isolated() {
+            detector.restart();
+        }
+        detector.consecutive_failures = 0;
+        for suspicion in detector.suspicions.values_mut() {
+            suspicion.has_connectivity = true;
+        }
+        if let Some(probe) = detector.probe.take_if(|probe| probe.number == number) {
+            // Sends nothing now, but foca requires this timer in every probe cycle.
+            self.probe_indirectly(probe.target);
+        }
+    }
+
+    pub(super) fn run_detector(&mut self) {
+        let now = self.now;
+        if let Some(probe) = self.detector.probe.take_if(|probe| probe.due <= now) {
+            self.retry_probe(probe);
+        }
+        let detector = &mut self.detector;
+        if detector.probe.is_none() && detector.next_probe.take_if(|due| *due <= now).is_some() {
+            self.fire(Timer::ProbeRandomMember(self.detector.token));
+        }
+        let suspicions = &mut self.detector.suspicions;
+        let due = suspicions.extract_if(.., |_, suspicion| suspicion.due <= now);
+        for (_, suspicion) in due.collect::<Vec<_>>() {
+            self.run_suspicion(suspicion);
+        }
+    }
+
+    fn retry_probe(&mut self, mut probe: Probe) {
+        if probe.retries == PROBE_RETRIES {
+            let failures = &mut self.detector.consecutive_failures;
+            *failures = failures.saturating_add(1);
+            return;
+        }
+        self.probe_indirectly(probe.target);
+        if self.members.live(probe.target.node) == Some(probe.target) {
+            let (digest, message) = (self.digest(), probe.ping.clone());
+            self.retransmit(
+                probe.target,
+                &Packet::Swim { digest, message },
+                probe.retries,
+            );
+            probe.retries += 1;
+            probe.due = self.now.after(self.detector.round(probe.target.node));
+            self.detector.probe = Some(probe);
+        }
+    }
+
+    fn probe_indirectly(&mut self, probed_id: Peer) {
+        let token = self.detector.token;
+        self.fire(Timer::SendIndirectProbe { probed_id, token });
+    }
+
+    /// Starts a suspicion of a live member, or strengthens the current one.
+    pub(super) fn suspect(&mut self, node: NodeId, cause: Cause) {
+        let (Some(peer), Some(known)) = (self.members.live(node), self.swim.get(node)) else {
+            return;
+        };
+        let suspicions = &mut self.detector.suspicions;
+        if let Some(current) = suspicions.get_mut(&node)
+            && current.entry == known
+        {
+            if cause == Cause::PortClosed && current.cause != cause {
+                // A stateless reset may come from a live process, which needs time to reconnect.
+                current.rounds = 0;
+            }
+            current.cause = current.cause.max(cause);
+        } else if cause > Cause::Reported || suspicions.len() < REPORTED_MAX {
+            let entry = Entry::new(peer, known.incarnation(), foca::State::Suspect);
+            self.apply(entry.clone(), Scope::Local);
+            self.run_suspicion(Suspicion {
+                entry,
+                cause,
+                rounds: 0,
+                due: self.now,
+                has_connectivity: false,
+            });
+        }
+        if cause == Cause::ProbeFailed {
+            self.set_live_state(peer, State::Suspect, Event::Suspect(peer));
+        }
+    }
+
+    fn run_suspicion(&mut self, mut suspicion: Suspicion) {
+        let (peer, incarnation) = (*suspicion.entry.id(), suspicion.entry.incarnation());
+        if self.swim.get(peer.node).as_ref() != Some(&suspicion.entry) {
+            // Workaround: foca 2.0.0 sends `TurnUndead` on `ChangeSuspectToDown` even after a
+            // refutation, which makes a healthy member change its identity. So drop the timer.
+            return self.set_live_state(peer, State::Alive, Event::Trusted(peer));
+        }
+        let (rounds, scope) = self.suspicion_timeout(&suspicion);
+        if suspicion.rounds < rounds {
+            // Lifeguard's buddy system: the suspect need not wait for gossip to refute.
+            let packet = self.sync_packet(SyncKind::Push, vec![suspicion.entry.clone()]);
+            if suspicion.rounds < SUSPICION_ROUNDS {
+                self.retransmit(peer, &packet, suspicion.rounds);
+            } else if suspicion.rounds.is_multiple_of(4) {
+                self.retransmit(peer, &packet, suspicion.rounds / 4);
+            }
+            suspicion.rounds += 1;
+            suspicion.due = self.now.after(self.detector.round(peer.node));
+            self.detector.suspicions.insert(peer.node, suspicion);
+        } else if scope == Scope::Cluster && incarnation != swim::LEFT {
+            self.fire(Timer::ChangeSuspectToDown {
+                member_id: peer,
+                incarnation,
+                token: self.detector.token,
+            });
+        } else {
+            self.apply(Entry::down(peer), scope);
+        }
+    }
+
+    /// After how many rounds a suspect is declared down, and who is told. A node that may be the
+    /// faulty one itself must not have healthy members evicted everywhere.
+    fn suspicion_timeout(&self, suspicion: &Suspicion) -> (u32, Scope) {
+        let is_healthy = suspicion.has_connectivity && !self.detector.is_isolated();
+        // No other member can prove connectivity, and gossip would stay queued until it is stale.
+        let is_last = self.alive_count() == 1;
+        match suspicion.cause {
+            Cause::PortClosed if is_last => (PORT_CLOSED_ROUNDS, Scope::Local),
+            Cause::PortClosed => (PORT_CLOSED_ROUNDS, Scope::Cluster),
+            _ if is_last => (SUSPICION_ROUNDS, Scope::Local),
+            _ if !is_healthy => (ISOLATED_ROUNDS, Scope::Local),
+            Cause::Reported => (SUSPICION_ROUNDS, Scope::Local),
+            Cause::ProbeFailed => (SUSPICION_ROUNDS, Scope::Cluster),
+        }
+    }
+
+    fn set_live_state(&mut self, peer: Peer, state: State, event: Event) {
+        if self.members.live(peer.node) == Some(peer) && self.state(peer.node) != Some(state) {
+            let since = self.now;
+            self.members.insert(Member { peer, state, since });
+            self.emit(event);
+        }
+    }
+}

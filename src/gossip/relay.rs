@@ -1,0 +1,135 @@
+//! Sends and receives packets, through a third member where the direct path fails.
+//!
+//! SWIM's indirect probes use random members, which rarely helps when most nodes are behind NAT and
+//! reach only one public node. Relays are therefore chosen among the members heard from recently.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::packet::Packet;
+use super::{BadPacket, Membership, Output, Peer};
+use crate::id::NodeId;
+use crate::time::Mono;
+
+/// How many recent senders are remembered as relay candidates.
+const RECENT_MAX: usize = 8;
+
+/// How long a direct packet counts as proof of a direct path.
+const RECENT_TTL: Duration = Duration::from_secs(1);
+
+#[derive(Debug, Default)]
+pub(super) struct Routes {
+    /// The senders of the latest direct packets, most recent first.
+    recent: VecDeque<(NodeId, Mono)>,
+    /// The relay of each member that is heard only indirectly.
+    relays: BTreeMap<NodeId, NodeId>,
+}
+
+impl Routes {
+    pub(super) fn retain(&mut self, keep: impl Fn(&NodeId) -> bool) {
+        self.relays.retain(|node, _| keep(node));
+    }
+
+    fn record_direct(&mut self, from: NodeId, now: Mono) {
+        self.relays.remove(&from);
+        self.recent
+            .retain(|(node, at)| *node != from && now.since(*at) < RECENT_TTL);
+        self.recent.push_front((from, now));
+        self.recent.truncate(RECENT_MAX);
+    }
+
+    fn recent(&self) -> impl Iterator<Item = NodeId> + Clone {
+        self.recent.iter().map(|(node, _)| *node)
+    }
+}
+
+impl Membership {
+    pub(super) fn receive(&mut self, from: NodeId, bytes: &[u8]) -> Result<(), BadPacket> {
+        self.check_ban(from)?;
+        let packet = Packet::decode(bytes)?;
+        self.routes.record_direct(from, self.now);
+        let Packet::Relayed {
+            origin,
+            target,
+            packet,
+        } = packet
+        else {
+            return self.handle_packet(from, packet);
+        };
+        if target == self.me().node {
+            return self.receive_relayed(origin, from, &packet);
+        }
+        // Also limits a packet to one relay.
+        if origin != from {
+            let claimed = origin;
+            return Err(BadPacket::Sender { claimed, from });
+        }
+        if let Some(member) = self.members.get(target) {
+            let (to, bytes) = (member.peer, Bytes::copy_from_slice(bytes));
+            self.outputs.push_back(Output::Send { to, bytes });
+        }
+        Ok(())
+    }
+
+    fn receive_relayed(
+        &mut self,
+        origin: NodeId,
+        relay: NodeId,
+        bytes: &[u8],
+    ) -> Result<(), BadPacket> {
+        self.check_ban(origin)?;
+        let packet = Packet::decode(bytes)?;
+        self.routes.relays.insert(origin, relay);
+        let result = self.handle_packet(origin, packet);
+        // If the direct copy arrived too, only the reply is relayed. Otherwise both ends would keep
+        // each other relaying for ever after one lost packet.
+        if self.routes.recent().any(|node| node == origin) {
+            self.routes.relays.remove(&origin);
+        }
+        result
+    }
+
+    fn check_ban(&self, node: NodeId) -> Result<(), BadPacket> {
+        if self.is_banned(node) {
+            return Err(BadPacket::Banned(node));
+        }
+        Ok(())
+    }
+
+    /// Sends directly, and also through the member's relay if it has one.
+    pub(super) fn send(&mut self, to: Peer, packet: &Packet) {
+        self.send_via(to, packet, None);
+    }
+
+    /// Like [`Self::send`], and tries a different relay on each attempt.
+    pub(super) fn retransmit(&mut self, to: Peer, packet: &Packet, attempt: u32) {
+        let candidate = self
+            .routes
+            .recent()
+            .filter(|node| *node != to.node && self.members.live(*node).is_some())
+            .cycle()
+            .nth(attempt as usize);
+        self.send_via(to, packet, candidate);
+    }
+
+    fn send_via(&mut self, to: Peer, packet: &Packet, candidate: Option<NodeId>) {
+        let packet = packet.encode();
+        let bytes = packet.clone();
+        self.outputs.push_back(Output::Send { to, bytes });
+        let known = self.routes.relays.get(&to.node).copied();
+        let relays = [known, candidate.filter(|_| candidate != known)];
+        for relay in relays.into_iter().flatten() {
+            if let Some(relay) = self.members.live(relay) {
+                let relayed = Packet::Relayed {
+                    origin: self.me().node,
+                    target: to.node,
+                    packet: packet.clone(),
+                };
+                let bytes = relayed.encode();
+                self.outputs.push_back(Output::Send { to: relay, bytes });
+            }
+        }
+    }
+}
