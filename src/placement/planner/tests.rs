@@ -33,56 +33,45 @@ fn by_the_rule(view: &View) -> BTreeMap<ComponentName, Targets> {
             && want.reserve <= node.capacity
             && (view.majority || want.singleton != Singleton::Strict)
     };
-    let mut edges: Vec<_> = view
-        .wants
-        .iter()
-        .flat_map(|(name, want)| {
-            let key = want.key(name);
-            let nodes = view.nodes.iter().filter(move |(_, node)| fits(want, node));
-            nodes.map(move |(id, node)| {
-                (
-                    key.cost(*id, InverseWeight::of(node.weight)),
-                    *id,
-                    name,
-                    want,
-                )
-            })
-        })
-        .collect();
-    edges.sort_by_key(|edge| (edge.0, edge.1, edge.2));
-    let mut answer: BTreeMap<ComponentName, Targets> = view
-        .wants
-        .keys()
-        .map(|name| (name.clone(), Targets::new()))
-        .collect();
-    let mut loads: BTreeMap<NodeId, u64> = BTreeMap::new();
+    // Indices, because map lookups per edge take minutes in a debug build.
+    let (nodes, wants) = (Vec::from_iter(&view.nodes), Vec::from_iter(&view.wants));
+    let mut edges = Vec::new();
+    for (w, (name, want)) in wants.iter().enumerate() {
+        let key = want.key(name);
+        for (n, (id, node)) in nodes.iter().enumerate() {
+            if fits(want, node) {
+                edges.push((key.cost(**id, InverseWeight::of(node.weight)), n, w, 0));
+            }
+        }
+    }
+    edges.sort();
+    let mut targets = vec![Targets::new(); wants.len()];
+    let mut unplaced = Vec::from_iter(view.wants.values().map(ComponentNeeds::count));
+    let mut loads = vec![0_u64; nodes.len()];
+    let rounds = view.wants.values().map(|want| want.max_per_node.get());
+    let rounds = rounds.max().unwrap_or(0);
     for hard in [false, true] {
-        for round in 0..view
-            .wants
-            .values()
-            .map(|want| want.max_per_node.get())
-            .max()
-            .unwrap_or(0)
-        {
-            for (_, id, name, want) in &edges {
-                let targets = answer.get_mut(*name).expect("all are in");
-                let (load, node) = (loads.entry(*id).or_insert(0), &view.nodes[id]);
+        for round in 0..rounds {
+            for (_, n, w, has) in &mut edges {
+                if *has != round || unplaced[*w] == 0 {
+                    continue;
+                }
+                let ((id, node), want, load) = (nodes[*n], wants[*w].1, &mut loads[*n]);
                 let target = total * u128::from(node.weight.get()) * 5 / (weights * 4);
                 let limit = target.max(u128::from(node.capacity / 2));
-                let has = targets.get(id).copied().unwrap_or(0);
-                if targets.values().sum::<u32>() < want.count()
-                    && has == round
-                    && has < want.max_per_node.get()
+                if *has < want.max_per_node.get()
                     && *load + want.reserve <= node.capacity
                     && (hard || u128::from(*load) < limit.max(1))
                 {
                     *load += want.reserve;
-                    targets.insert(*id, has + 1);
+                    *has += 1;
+                    unplaced[*w] -= 1;
+                    targets[*w].insert(*id, *has);
                 }
             }
         }
     }
-    answer
+    view.wants.keys().cloned().zip(targets).collect()
 }
 
 fn answer(planner: &Planner, view: &View) -> BTreeMap<ComponentName, Targets> {
