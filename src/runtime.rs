@@ -178,6 +178,19 @@ pub struct Found {
     pub volumes: BTreeMap<String, String>,
 }
 
+/// What a node has under the name of a volume. Ordered by how much that proves.
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize,
+)]
+#[serde(rename_all = "snake_case")]
+pub enum VolumeState {
+    Absent,
+    /// A volume that another program created.
+    Unmarked,
+    /// A volume that Maelstrom created or took over. The marker does not survive its removal.
+    Marked,
+}
+
 /// A running or paused container that mounts a volume read-write.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct VolumeWriter {
@@ -371,10 +384,21 @@ pub trait Runtime: fmt::Debug + Send + Sync + 'static {
         Box::pin(async { Ok(BTreeMap::new()) })
     }
 
-    /// Whether a volume exists on this node.
-    fn has_volume<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<bool, RuntimeError>> {
+    /// Inspects a volume on this node.
+    fn volume_state<'a>(
+        &'a self,
+        name: &'a str,
+    ) -> BoxFuture<'a, Result<VolumeState, RuntimeError>> {
         let _ = name;
-        Box::pin(async { Ok(false) })
+        Box::pin(async { Ok(VolumeState::Absent) })
+    }
+
+    /// Marks a volume if it exists and can be marked. Returns its new state.
+    fn mark_volume<'a>(
+        &'a self,
+        name: &'a str,
+    ) -> BoxFuture<'a, Result<VolumeState, RuntimeError>> {
+        self.volume_state(name)
     }
 
     /// The containers that can write to these volumes now, whoever started them.

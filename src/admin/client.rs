@@ -344,6 +344,17 @@ impl Client {
         .await
     }
 
+    /// Accepts a missing or recreated volume in its current state.
+    pub async fn accept_volume(
+        &self,
+        name: &str,
+        node: Option<&str>,
+    ) -> Result<VolumeView, ClientError> {
+        let (path, node) = (["volumes", name, "accept"], node.map(str::to_owned));
+        self.edit(Method::POST, &path, &VolumeQuery { node }, "", &Expect::Any)
+            .await
+    }
+
     /// Begins to move a volume to a node. The move goes on after the answer.
     pub async fn move_volume(&self, name: &str, node: &str) -> Result<MoveView, ClientError> {
         let (path, node) = (["volumes", name, "move"], node.to_owned());

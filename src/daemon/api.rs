@@ -252,6 +252,7 @@ fn routes() -> OpenApiRouter<Arc<ApiContext>> {
         ))
         .routes(routes!(volumes::list_volumes))
         .routes(routes!(volumes::remove_volume))
+        .routes(routes!(volumes::accept_volume))
         .routes(routes!(volume_moves::get_move, volume_moves::move_volume))
         .routes(routes!(nodes::list_nodes))
         .routes(routes!(

@@ -20,7 +20,7 @@ use super::files::Files;
 use super::freezer::Freezer;
 use super::{
     Blobs, BoxFuture, Found, ImageDigest, InstanceSpec, LogBook, OnProgress, Owner, Runtime,
-    RuntimeError, RuntimeEvent, Started, VolumeWriter, listening,
+    RuntimeError, RuntimeEvent, Started, VolumeState, VolumeWriter, listening,
 };
 use crate::failure::Phase;
 use crate::id::{InstanceId, NodeId};
@@ -41,6 +41,7 @@ mod exec;
 mod image;
 mod instance;
 mod login;
+mod marker;
 mod network;
 mod own_image;
 mod parent;
@@ -235,10 +236,23 @@ impl Runtime for DockerRuntime {
         })
     }
 
-    fn has_volume<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<bool, RuntimeError>> {
+    fn volume_state<'a>(
+        &'a self,
+        name: &'a str,
+    ) -> BoxFuture<'a, Result<VolumeState, RuntimeError>> {
         Box::pin(async move {
-            let found = volumes::exists(&self.0.client, name).await;
-            found.map_err(|error| error.at(Phase::Start))
+            let state = marker::state(&self.0.client, name).await;
+            state.map_err(|error| error.at(Phase::Start))
+        })
+    }
+
+    fn mark_volume<'a>(
+        &'a self,
+        name: &'a str,
+    ) -> BoxFuture<'a, Result<VolumeState, RuntimeError>> {
+        Box::pin(async move {
+            let state = marker::mark(&self.0.client, name).await;
+            state.map_err(|error| error.at(Phase::Start))
         })
     }
 

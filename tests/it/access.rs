@@ -17,7 +17,8 @@ use crate::support::sample::testapp;
 const ONLY_ADMIN: &str = "PUT alerts/x, DELETE alerts/x, POST alerts/x/test, GET backup, PUT certificates/x, \
     DELETE certificates/x, PATCH nodes/x, DELETE nodes/x, POST nodes/x/cordon, POST nodes/x/drain, \
     POST nodes/x/uncordon, POST queues/x/peek, POST queues/x/purge, POST queues/x/redrive, GET rotation, \
-    POST rotation, GET tokens, POST tokens/x, DELETE tokens/x, DELETE volumes/x, POST volumes/x/move";
+    POST rotation, GET tokens, POST tokens/x, DELETE tokens/x, DELETE volumes/x, POST volumes/x/move, \
+    POST volumes/x/accept";
 
 fn token(node: &Daemon, name: &str, role: &str, only: &[&str]) -> String {
     let spec = json!({"role": role, "only": only, "valid_ms": 3_600_000}).to_string();

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use crate::support::cluster::Cluster;
 use crate::support::daemon::Daemon;
 use crate::support::disk::SmallDisk;
-use crate::support::engine::IMAGE;
+use crate::support::engine::{Engine, IMAGE};
 use crate::support::laptop::{Laptop, assert_has};
 use crate::support::machines::Machines;
 use crate::support::maelctl::{self, code_and_text};
@@ -308,4 +308,94 @@ fn a_foreign_writer_blocks_a_takeover_but_a_sidecar_does_not_block_a_restart() {
     run("postgres", "rw");
     put(node, "db", &json!({"volumes": ["shop_data:/data"]}));
     wait_for_event(node, "docker stop shop-postgres-1");
+}
+
+/// Starts a container that mounts the volume `data`, which Docker creates if it is missing.
+fn start_sidecar(engine: &Engine, mode: &str) {
+    let binds = [format!("data:/data:{mode}")];
+    let body = json!({"Image": IMAGE, "Env": ["PORT=8080"], "HostConfig": {"Binds": binds}});
+    engine.call("POST", "/containers/create?name=sidecar", Some(&body));
+    engine.call("POST", "/containers/sidecar/start", None);
+}
+
+/// Runs `change` while the node of a one-node cluster is down and its engine has no containers.
+fn while_down(cluster: &mut Cluster, engine: &mut Engine, change: impl FnOnce(&mut Engine)) {
+    let killed = cluster.kill_9(0);
+    engine.clear();
+    change(engine);
+    cluster.start_again(0, killed);
+}
+
+/// Waits until db fails to start for this reason, then runs the command that the error suggests.
+fn follow_remedy(node: &Daemon, reason: &str) {
+    let remedy = ["volume", "accept", "data", "--on", "n0"];
+    let error = format!("{reason} on node n0; run `maelctl {}`", remedy.join(" "));
+    node.until(&error, || {
+        node.api("GET", "/v1/components/db", "").1.contains(&error)
+    });
+    assert!(!node.states().contains(&"ready".to_owned()));
+    check(node, &remedy, 0, "accepted");
+}
+
+#[test]
+#[ignore = "requires root and dockerd"]
+fn a_recreated_volume_blocks_its_component_until_the_operator_accepts_it() {
+    let mut machines = Machines::start("recreated", 1);
+    let mut cluster = machines.cluster();
+    let data = folder(&machines, 0, "data");
+    let engine = &mut machines.engines[0];
+    put(&cluster.nodes[0], "db", &json!({"volumes": ["data:/data"]}));
+    together(&cluster, 1);
+
+    // Maelstrom has created the first lost volume, and a sidecar the second.
+    for mode in ["ro", "rw"] {
+        while_down(&mut cluster, engine, |engine| {
+            engine.call("DELETE", "/volumes/data", None);
+            start_sidecar(engine, mode);
+        });
+        let node = &cluster.nodes[0];
+        std::fs::write(data.join("rows"), "restored").expect("a file");
+        check(node, &["volume", "ls"], 0, "no (recreated)");
+        check(node, &["volume", "rm", "data"], 6, "volume accept data");
+        follow_remedy(node, "removed and recreated");
+        together(&cluster, 1);
+        let files = data.read_dir().expect("a directory").flatten();
+        assert_eq!(Vec::from_iter(files.map(|file| file.file_name())), ["rows"]);
+    }
+
+    while_down(&mut cluster, engine, |engine| {
+        engine.call("DELETE", "/volumes/data", None)
+    });
+    follow_remedy(&cluster.nodes[0], "is missing");
+    together(&cluster, 1);
+}
+
+#[test]
+#[ignore = "requires root and dockerd"]
+fn a_volume_is_recognized_by_either_marker_after_the_data_root_was_copied() {
+    let mut machines = Machines::start("copied", 1);
+    let mut cluster = machines.cluster();
+    let engine = &mut machines.engines[0];
+    engine.call("POST", "/volumes/create", Some(&json!({"Name": "adopted"})));
+    put(
+        &cluster.nodes[0],
+        "db",
+        &json!({"volumes": ["data:/data", "adopted:/adopted"]}),
+    );
+    together(&cluster, 1);
+
+    for lost in ["data/maelstrom.claimed", "metadata.db"] {
+        while_down(&mut cluster, engine, |engine| {
+            engine.stop();
+            let script = r#"mv "$0" "$0.old" && cp -r "$0.old" "$0" && rm -r "$0.old" "$0/$1""#;
+            let status = Command::new("sh")
+                .args(["-c", script])
+                .arg(engine.volumes())
+                .arg(lost)
+                .status();
+            assert!(status.expect("it runs").success());
+            engine.begin().expect("an engine");
+        });
+        together(&cluster, 1);
+    }
 }

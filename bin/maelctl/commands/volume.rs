@@ -21,19 +21,26 @@ pub(crate) enum Volume {
     /// Move a volume to another node, with the components that mount it
     #[command(alias = "mv")]
     Move(move_to::Args),
+    /// Unblock the components of a missing volume, after a restore or without its data
+    #[command(
+        before_help = "Examples:\n  maelctl volume accept pgdata\n  maelctl volume accept pgdata --on node2\n",
+        after_help = "A volume that `volume ls` shows as missing or recreated blocks its components. \
+                      Once accepted, they use the volume as it is, or a new one if there is none. \
+                      Nothing is deleted."
+    )]
+    Accept(Selection),
     /// Remove volumes with their data
-    #[command(alias = "delete")]
-    Rm(Rm),
+    #[command(
+        alias = "delete",
+        before_help = "Examples:\n  maelctl volume rm pgdata\n  maelctl volume rm pgdata --on node2\n",
+        after_help = "The data is lost. A volume that a component uses is not removed, but the old copy \
+                      that a move has left is. Removing a missing volume accepts its loss."
+    )]
+    Rm(Selection),
 }
 
 #[derive(Debug, clap::Args)]
-#[command(
-    before_help = "Examples:\n  maelctl volume rm pgdata\n  maelctl volume rm pgdata --on node2\n",
-    after_help = "The data is lost. A volume that a component uses is not removed, but the old copy \
-                  that a move has left is. A volume that `volume ls` shows as missing blocks its \
-                  components. Removing it accepts the loss: they start with a new volume."
-)]
-pub(crate) struct Rm {
+pub(crate) struct Selection {
     /// Names of the volumes
     #[arg(required = true, add = names::volumes())]
     names: Vec<String>,
@@ -46,6 +53,7 @@ pub(crate) async fn run(command: Volume, context: &Context) -> Result<(), Failur
     match command {
         Volume::Ls => list(context).await,
         Volume::Move(args) => move_to::run(&args, context).await,
+        Volume::Accept(args) => accept(&args, context).await,
         Volume::Rm(args) => remove(&args, context).await,
     }
 }
@@ -62,6 +70,7 @@ async fn list(context: &Context) -> Result<(), Failure> {
         .column("NODE", |volume| &volume.node)
         .column("COMPONENT", components)
         .column("IN USE", |volume| match (volume.moving, volume.stale) {
+            _ if volume.recreated => "no (recreated)",
             _ if volume.missing => "no (missing)",
             (true, _) => "moving",
             (false, true) => "no (old copy)",
@@ -71,7 +80,23 @@ async fn list(context: &Context) -> Result<(), Failure> {
     context.list(&list, &table, "no volumes")
 }
 
-async fn remove(args: &Rm, context: &Context) -> Result<(), Failure> {
+async fn accept(args: &Selection, context: &Context) -> Result<(), Failure> {
+    context
+        .each(&args.names, async |name| {
+            let volume = context
+                .client
+                .accept_volume(name, args.on.as_deref())
+                .await?;
+            let text = format!(
+                "volume {name} on node {} accepted; failed starts are retried within 30 s",
+                volume.node
+            );
+            context.show(&volume, &volume.name, text)
+        })
+        .await
+}
+
+async fn remove(args: &Selection, context: &Context) -> Result<(), Failure> {
     context
         .each(&args.names, async |name| {
             let volume = context

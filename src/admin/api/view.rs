@@ -158,9 +158,12 @@ pub struct VolumeView {
     /// Whether a move of the volume is under way.
     #[serde(default)]
     pub moving: bool,
-    /// Whether the volume held data and no longer exists on its node.
+    /// Whether the volume held data and was removed from its node.
     #[serde(default)]
     pub missing: bool,
+    /// Whether another volume has taken the name of the missing one.
+    #[serde(default)]
+    pub recreated: bool,
 }
 
 /// The node to which a component is bound.

@@ -44,21 +44,7 @@ pub(super) async fn remove_volume(
     Name(name): Name<String>,
     Query(query): Query<VolumeQuery>,
 ) -> Answer<VolumeView> {
-    let all = context.volumes().await;
-    let (mut found, others): (Vec<_>, Vec<_>) = all.into_iter().partition(|one| {
-        let is_there = |node: &String| one.node == *node || one.node_id == *node;
-        one.name == name && query.node.as_ref().is_none_or(is_there)
-    });
-    let Some(volume) = found.pop() else {
-        let names = others.iter().map(|volume| volume.name.as_str());
-        return Err(ApiError::not_found("volume", &name, names));
-    };
-    if let Some(other) = found.pop() {
-        let (one, other) = (volume.node, other.node);
-        let message = format!("nodes {other} and {one} both have a volume {name}");
-        return Err(ApiError::new(Code::Conflict, message)
-            .hint("say which one: `maelctl volume rm NAME --on NODE`"));
-    }
+    let (volume, others) = context.find_volume(&name, &query).await?;
     let existing = |name: &String| {
         let name = name.parse().ok()?;
         context.catalog.read().component(&name).map(|_| name)
@@ -69,6 +55,14 @@ pub(super) async fn remove_volume(
         return Err(ApiError::new(Code::Conflict, message));
     }
     let user = volume.components.iter().find_map(existing);
+    if volume.recreated && user.is_some() {
+        let message = format!("volume {name} was recreated, and may hold restored data");
+        let hint = format!(
+            "`maelctl volume accept {name} --on {}` uses it as it is",
+            volume.node
+        );
+        return Err(ApiError::new(Code::Conflict, message).hint(hint));
+    }
     if let Some(user) = user.as_ref().filter(|_| !volume.stale && !volume.missing) {
         let message = format!("component {user} keeps its data in volume {name}");
         let hint = format!("`maelctl comp rm {user}` first, if the data is not needed any more");
@@ -84,11 +78,11 @@ pub(super) async fn remove_volume(
             "volume {name} is missing on node {node}, so this old copy may be the only one left"
         );
         let hint = format!(
-            "restore it on {node} from this copy, or accept the data loss with `maelctl volume rm {name} --on {node}`"
+            "run `maelctl volume accept {name} --on {node}` after restoring it there, or to continue without its data"
         );
         return Err(ApiError::new(Code::Conflict, message).hint(hint));
     }
-    if volume.missing {
+    if volume.missing && !volume.recreated {
         // The engine is left alone: the operator may have restored the volume in the meantime.
         context
             .forget_volume(&volume, is_last && user.is_none())
@@ -113,7 +107,69 @@ pub(super) async fn remove_volume(
     })
 }
 
+/// Accepts a missing or recreated volume in its current state, which unblocks its components.
+#[utoipa::path(
+    post,
+    path = "/v1/volumes/{name}/accept",
+    params(VolumeQuery),
+    responses((status = 200, body = VolumeView))
+)]
+pub(super) async fn accept_volume(
+    State(context): Context,
+    Name(name): Name<String>,
+    Query(query): Query<VolumeQuery>,
+) -> Answer<VolumeView> {
+    let (volume, _) = context.find_volume(&name, &query).await?;
+    if volume.stale {
+        let message = format!("volume {name} on node {} is an old copy", volume.node);
+        let hint = "restore the volume on its current node from this copy, and accept it there";
+        return Err(ApiError::new(Code::Conflict, message).hint(hint));
+    }
+    if volume.missing {
+        let accept = volume_claims::accept(node_of(&volume)?, name);
+        context.edit(accept).await?;
+    }
+    Ok(Json(VolumeView {
+        missing: false,
+        recreated: false,
+        ..volume
+    }))
+}
+
+fn node_of(volume: &VolumeView) -> Result<NodeId, ApiError> {
+    let message = format!("node {} sent an invalid ID", volume.node);
+    volume
+        .node_id
+        .parse()
+        .map_err(|_| ApiError::new(Code::Internal, message))
+}
+
 impl ApiContext {
+    /// The volume that a request names, and all other volumes.
+    async fn find_volume(
+        &self,
+        name: &str,
+        query: &VolumeQuery,
+    ) -> Result<(VolumeView, Vec<VolumeView>), ApiError> {
+        let all = self.volumes().await;
+        let (mut found, others): (Vec<_>, Vec<_>) = all.into_iter().partition(|one| {
+            let is_there = |node: &String| one.node == *node || one.node_id == *node;
+            one.name == name && query.node.as_ref().is_none_or(is_there)
+        });
+        let Some(volume) = found.pop() else {
+            let names = others.iter().map(|volume| volume.name.as_str());
+            return Err(ApiError::not_found("volume", name, names));
+        };
+        if let Some(other) = found.pop() {
+            let (one, other) = (volume.node, other.node);
+            let message = format!("nodes {other} and {one} both have a volume {name}");
+            return Err(
+                ApiError::new(Code::Conflict, message).hint("say which one with `--on NODE`")
+            );
+        }
+        Ok((volume, others))
+    }
+
     /// The refusal of a definition whose volumes are on several nodes.
     pub(super) fn volumes_apart(&self, Apart(nodes): &Apart) -> ApiError {
         let names: Vec<String> = nodes.iter().map(|node| self.homes.name(*node)).collect();
@@ -168,26 +224,32 @@ impl ApiContext {
     /// The volumes on this node that belong to components. Those of other programs are not ours to show or
     /// to remove.
     pub(super) async fn own_volumes(&self) -> Vec<VolumeView> {
-        // Read first, or a volume that is created during the listing would look missing.
-        let mut missing = self.catalog.read().volume_claims.on(self.node);
         let found = self.runtime.volume_uses().await;
         let found = found.inspect_err(|error| tracing::debug!(%error, "cannot list the volumes"));
         let mut users = self.volume_users();
-        match &found {
-            Ok(found) if self.runtime.copier().is_some() => {
-                missing.retain(|name| !found.contains_key(name))
+        // Without an answer from Docker, the state of claimed volumes is unknown.
+        let claimed = if found.is_ok() && self.runtime.copier().is_some() {
+            self.catalog.read().volume_claims.on(self.node)
+        } else {
+            Vec::new()
+        };
+        let mut volumes = found.unwrap_or_default();
+        let (mut absent, mut recreated) = (BTreeSet::new(), BTreeSet::new());
+        for name in claimed {
+            match self.volume_guard.check_not_missing(&name).await {
+                Err(MountError::Missing { volume, .. }) => _ = absent.insert(volume),
+                Err(MountError::Recreated { volume, .. }) => _ = recreated.insert(volume),
+                Ok(()) | Err(MountError::InUse { .. } | MountError::Runtime(_)) => {}
             }
-            // Without an answer from Docker, their state is unknown.
-            Ok(_) | Err(_) => missing.clear(),
+            volumes.entry(name).or_default();
         }
-        let volumes = found.unwrap_or_default().into_iter();
-        let volumes = volumes.chain(missing.iter().map(|name| (name.clone(), false)));
         let definitions = self.catalog.read();
         let moves = &definitions.volume_moves;
-        let volumes = volumes.map(|(name, in_use)| VolumeView {
+        let volumes = volumes.into_iter().map(|(name, in_use)| VolumeView {
             stale: (moves.get(&name)).is_some_and(|last| last.access(self.node) == Access::Stale),
             moving: moves.get(&name).is_some_and(|last| last.is_under_way()),
-            missing: missing.contains(&name),
+            missing: absent.contains(&name) || recreated.contains(&name),
+            recreated: recreated.contains(&name),
             components: users
                 .remove(&name)
                 .unwrap_or_default()
@@ -291,12 +353,7 @@ impl ApiContext {
 
     /// Releases the claim of a volume that is gone. With `unbind`, homes forget it too.
     async fn forget_volume(&self, volume: &VolumeView, unbind: bool) -> Result<(), ApiError> {
-        let node = volume.node_id.parse::<NodeId>().map_err(|_| {
-            ApiError::new(
-                Code::Internal,
-                format!("node {} sent an invalid ID", volume.node),
-            )
-        })?;
+        let node = node_of(volume)?;
         self.edit(volume_claims::release(node, volume.name.clone()))
             .await?;
         if unbind {

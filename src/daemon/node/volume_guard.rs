@@ -3,7 +3,7 @@
 //! Docker silently creates a volume that does not exist, and lets any number of containers write to
 //! one, so every mount has to be checked first.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use crate::daemon::registry::catalog::Catalog;
@@ -12,16 +12,21 @@ use crate::daemon::registry::writer::RegistryWriter;
 use crate::failure::Phase;
 use crate::id::{ComponentName, NodeId};
 use crate::model::Component;
-use crate::runtime::{Runtime, RuntimeError};
+use crate::runtime::{Runtime, RuntimeError, VolumeState};
 
 /// Why a volume must not be mounted.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum MountError {
     #[error(
-        "volume {volume} is missing on node {node}; restore it there from a backup or an old copy \
-         (`maelctl volume ls`), or accept the data loss with `maelctl volume rm {volume} --on {node}`"
+        "volume {volume} is missing on node {node}; run `maelctl volume accept {volume} --on {node}` \
+         after restoring it there, or to continue without its data"
     )]
     Missing { volume: String, node: String },
+    #[error(
+        "volume {volume} was removed and recreated on node {node}; run `maelctl volume accept \
+         {volume} --on {node}` after restoring it there, or to continue without its data"
+    )]
+    Recreated { volume: String, node: String },
     #[error(
         "container {container} on node {node} mounts volume {volume} read-write, and a second \
          writer could corrupt it; run `docker stop {container}` there first"
@@ -105,25 +110,36 @@ impl VolumeGuard {
         Ok(())
     }
 
-    /// Fails if a claimed volume no longer exists.
-    pub(super) async fn check_not_missing(&self, volume: &str) -> Result<(), MountError> {
-        let is_claimed = self
-            .catalog
-            .read()
-            .volume_claims
-            .contains(self.node, volume);
-        if is_claimed && !self.runtime.has_volume(volume).await? {
-            return Err(MountError::Missing {
-                volume: volume.to_owned(),
-                node: self.node_name.clone(),
-            });
+    /// Fails if a claimed volume was removed, even if another one has its name by now.
+    pub(crate) async fn check_not_missing(&self, volume: &str) -> Result<(), MountError> {
+        // Read first, or a volume that is claimed during the inspection would look missing.
+        let expected = self.expected(volume);
+        if expected == VolumeState::Absent {
+            return Ok(());
         }
-        Ok(())
+        let found = self.runtime.volume_state(volume).await?;
+        if found >= expected {
+            return Ok(());
+        }
+        let (volume, node) = (volume.to_owned(), self.node_name.clone());
+        Err(if found == VolumeState::Absent {
+            MountError::Missing { volume, node }
+        } else {
+            MountError::Recreated { volume, node }
+        })
     }
 
-    /// Claims volumes that an instance has mounted. [`Self::reconcile`] retries after a failure.
-    pub(super) async fn claim(&self, mut volumes: Vec<String>, registry: &RegistryWriter) {
-        volumes.retain(|volume| !self.is_bound(volume));
+    /// Marks and claims volumes that an instance has mounted. [`Self::reconcile`] retries after a
+    /// failure.
+    pub(super) async fn claim(&self, mounted: Vec<String>, registry: &RegistryWriter) {
+        let mut volumes = BTreeMap::new();
+        for volume in mounted {
+            match self.runtime.mark_volume(&volume).await {
+                Ok(state) if self.is_bound(&volume) && state <= self.expected(&volume) => {}
+                Ok(state) => _ = volumes.insert(volume, state),
+                Err(error) => tracing::warn!(%error, volume, "cannot claim a volume yet"),
+            }
+        }
         if !volumes.is_empty()
             && let Err(error) = registry
                 .edit(volume_claims::claim(self.node, volumes))
@@ -135,7 +151,15 @@ impl VolumeGuard {
 
     /// Claims those of these volumes that running instances write to. An adopted instance may have
     /// been started by a daemon that crashed before the claim, or by an older version.
+    ///
+    /// Also marks accepted volumes, whose components may be scaled to zero for a long time.
     pub(super) async fn reconcile(&self, volumes: &BTreeSet<String>, registry: &RegistryWriter) {
+        let accepted = volumes
+            .iter()
+            .filter(|volume| self.is_bound(volume) && self.expected(volume) == VolumeState::Absent)
+            .cloned()
+            .collect();
+        self.claim(accepted, registry).await;
         let unclaimed: Vec<String> = volumes
             .iter()
             .filter(|volume| !self.is_bound(volume))
@@ -150,6 +174,13 @@ impl VolumeGuard {
             }
             Err(error) => tracing::debug!(%error, "cannot list volume mounts"),
         }
+    }
+
+    fn expected(&self, volume: &str) -> VolumeState {
+        self.catalog
+            .read()
+            .volume_claims
+            .expected(self.node, volume)
     }
 
     fn is_bound(&self, volume: &str) -> bool {

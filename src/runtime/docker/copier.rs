@@ -20,7 +20,7 @@ use bytes::Bytes;
 use futures_util::{Stream, TryStreamExt as _};
 
 use super::client::{CallError, QUICK, SLOW};
-use super::{Shared, events, own_image, pull, volumes};
+use super::{Shared, events, marker, own_image, pull, volumes};
 use crate::model::blob::VOLUMES;
 use crate::model::component::{Image, PullPolicy};
 use crate::runtime::OnProgress;
@@ -189,6 +189,7 @@ impl Copier {
             source: Some(name.clone()),
             typ: Some(MountType::VOLUME),
             read_only: Some(label == EXPORT),
+            volume_options: (label == IMPORT).then(marker::label),
             ..Mount::default()
         };
         let body = ContainerCreateBody {

@@ -14,6 +14,7 @@ use serde_json::Value;
 use super::super::files::SettingsFiles;
 use super::super::{InstanceSpec, Owner, RuntimeError, supervisor};
 use super::image::ImageMetadata;
+use super::marker;
 use crate::failure::Phase;
 use crate::id::InstanceId;
 use crate::model::cfg::DIRECTORY;
@@ -451,6 +452,8 @@ fn mount(volume: &Volume, host_config: &mut HostConfig) {
         source,
         typ: Some(typ),
         read_only: Some(volume.read_only),
+        volume_options: (volume.kind == VolumeKind::Volume && !volume.read_only)
+            .then(marker::label),
         ..Mount::default()
     });
 }

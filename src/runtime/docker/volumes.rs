@@ -57,17 +57,6 @@ pub(super) async fn uses(client: &Client) -> Result<BTreeMap<String, bool>, Call
         .collect())
 }
 
-pub(super) async fn exists(client: &Client, name: &str) -> Result<bool, CallError> {
-    let call = client.call("inspect volume", SLOW, async |docker| {
-        docker.inspect_volume(name).await
-    });
-    match call.await {
-        Ok(_) => Ok(true),
-        Err(error) if error.is_missing() => Ok(false),
-        Err(error) => Err(error),
-    }
-}
-
 /// The running and paused containers that mount one of these volumes read-write.
 pub(super) async fn writers(
     client: &Client,

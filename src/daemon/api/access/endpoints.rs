@@ -102,6 +102,7 @@ const ENDPOINTS: &[(&str, &str, Role, About)] = &[
     ("GET", "version", View, Cluster),
     ("GET", "volumes", View, Cluster),
     ("DELETE", "volumes/{name}", Admin, Cluster),
+    ("POST", "volumes/{name}/accept", Admin, Cluster),
     ("GET", "volumes/{name}/move", View, Cluster),
     ("POST", "volumes/{name}/move", Admin, Cluster),
 ];
@@ -203,6 +204,7 @@ impl ApiContext {
             "queues/{name}/redrive" => (Subject::Queue(name), "its dead letters were moved back"),
             "sources/{name}/run" => (Subject::Source(name), "a run was started"),
             "volumes/{name}" => (Subject::Volume(name), "removed"),
+            "volumes/{name}/accept" => (Subject::Volume(name), "accepted in its current state"),
             "volumes/{name}/move" if role > View => (Subject::Volume(name), "a move was started"),
             _ => return Ok(None),
         };

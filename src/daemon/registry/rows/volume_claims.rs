@@ -13,13 +13,23 @@ use crate::daemon::registry::edit::{Edit, EditError, Edited};
 use crate::hash::hash64;
 use crate::id::{ComponentName, NodeId};
 use crate::model::volume_move::Access;
+use crate::runtime::VolumeState;
 
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Claim {
     node: NodeId,
     volume: String,
     /// The last component that used the volume was removed, so another program may own it by now.
     is_orphaned: bool,
+    /// A lesser state means that the data is lost. `Absent` after the operator has accepted the volume
+    /// as it is, until its node marks it.
+    expected: VolumeState,
+}
+
+impl Claim {
+    fn write(&self) -> Result<Write, EditError> {
+        ClaimRows::write(&row_name(self.node, &self.volume), Some(json_row(self)))
+    }
 }
 
 /// One row per node and volume, so nodes with volumes of the same name never conflict.
@@ -41,14 +51,20 @@ impl Rows for ClaimRows {
 }
 
 impl ClaimRows {
-    pub(crate) fn contains(&self, node: NodeId, volume: &str) -> bool {
-        self.0.contains_key(&row_name(node, volume))
+    fn get(&self, node: NodeId, volume: &str) -> Option<&Claim> {
+        self.0.get(&row_name(node, volume))
+    }
+
+    /// The least state in which a volume may be mounted.
+    pub(crate) fn expected(&self, node: NodeId, volume: &str) -> VolumeState {
+        self.get(node, volume)
+            .map_or(VolumeState::Absent, |claim| claim.expected)
     }
 
     /// Whether a claim exists and is not orphaned.
     pub(crate) fn is_bound(&self, node: NodeId, volume: &str) -> bool {
-        let claim = self.0.get(&row_name(node, volume));
-        claim.is_some_and(|claim| !claim.is_orphaned)
+        self.get(node, volume)
+            .is_some_and(|claim| !claim.is_orphaned)
     }
 
     /// The claimed volumes of a node.
@@ -59,25 +75,40 @@ impl ClaimRows {
 
     /// The write that deletes a claim, if it exists.
     pub(super) fn without(&self, node: NodeId, volume: &str) -> Result<Option<Write>, EditError> {
-        self.contains(node, volume)
-            .then(|| Self::write(&row_name(node, volume), None))
+        self.get(node, volume)
+            .map(|_| Self::write(&row_name(node, volume), None))
             .transpose()
     }
 }
 
 /// Claims volumes that an instance has mounted on `node`.
-pub(crate) fn claim(node: NodeId, volumes: Vec<String>) -> Edit {
+pub(crate) fn claim(node: NodeId, volumes: BTreeMap<String, VolumeState>) -> Edit {
     Edit::new(move |definitions, _| {
-        let mut writes = BTreeMap::new();
-        for volume in &volumes {
+        let mut writes = Vec::new();
+        for (volume, state) in &volumes {
             // A move or a removal may have finished since the caller saw the mount.
             let last_move = definitions.volume_moves.get(volume);
             let has_moved = last_move.is_some_and(|last| last.access(node) == Access::Stale);
             if !has_moved && !definitions.users(volume).is_empty() {
-                writes.insert(volume, write(node, volume)?);
+                writes.push(write(node, volume, *state)?);
             }
         }
-        Ok(Edited::of(writes.into_values()))
+        Ok(Edited::of(writes))
+    })
+}
+
+/// Accepts whatever a node has under the name of a volume, even nothing. The claim stays bound, so a
+/// sidecar does not block the next start.
+pub(crate) fn accept(node: NodeId, volume: String) -> Edit {
+    Edit::new(move |definitions, _| {
+        let Some(claim) = definitions.volume_claims.get(node, &volume) else {
+            return Err(EditError::Overtaken);
+        };
+        let accepted = Claim {
+            expected: VolumeState::Absent,
+            ..claim.clone()
+        };
+        Ok(Edited::of([accepted.write()?]))
     })
 }
 
@@ -95,27 +126,27 @@ pub(super) fn orphan(
     definitions: &Definitions,
     removed: &ComponentName,
 ) -> Result<Vec<Write>, EditError> {
-    let claims = definitions.volume_claims.0.iter();
+    let claims = definitions.volume_claims.0.values();
     claims
-        .filter(|(_, claim)| definitions.users(&claim.volume).iter().eq([removed]))
-        .map(|(name, claim)| {
-            let orphaned = Claim {
-                node: claim.node,
-                volume: claim.volume.clone(),
+        .filter(|claim| definitions.users(&claim.volume).iter().eq([removed]))
+        .map(|claim| {
+            Claim {
                 is_orphaned: true,
-            };
-            ClaimRows::write(name, Some(json_row(&orphaned)))
+                ..claim.clone()
+            }
+            .write()
         })
         .collect()
 }
 
-pub(super) fn write(node: NodeId, volume: &str) -> Result<Write, EditError> {
+pub(super) fn write(node: NodeId, volume: &str, expected: VolumeState) -> Result<Write, EditError> {
     let claim = Claim {
         node,
         volume: volume.to_owned(),
         is_orphaned: false,
+        expected,
     };
-    ClaimRows::write(&row_name(node, volume), Some(json_row(&claim)))
+    claim.write()
 }
 
 /// Hashed, because a volume name alone can fill a key.

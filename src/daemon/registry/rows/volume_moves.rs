@@ -15,6 +15,7 @@ use crate::id::{ComponentName, NodeId};
 use crate::model::Component;
 use crate::model::component::Home;
 use crate::model::volume_move::{Access, Stage, VolumeMove};
+use crate::runtime::VolumeState;
 
 /// Only for volumes that somebody has tried to move.
 #[derive(Debug, Default)]
@@ -107,7 +108,7 @@ pub(crate) fn advance(numbers: Numbers, stage: Stage, target: String) -> Edit {
             writes.extend(next.map(|next| write(volume, &next)).transpose()?);
             if stage == Stage::Copying {
                 writes.extend(definitions.volume_claims.without(last.from, volume)?);
-                writes.push(volume_claims::write(last.to, volume)?);
+                writes.push(volume_claims::write(last.to, volume, VolumeState::Marked)?);
             }
         }
         Ok(Edited::of(writes))

@@ -1,0 +1,83 @@
+//! Marks volumes, to tell them from a later volume of the same name.
+//!
+//! Docker gives volumes no ID. `CreatedAt` changes with writes (before version 23) and with a moved
+//! data root, and a file inside the volume breaks programs such as `initdb`. So either of two markers
+//! counts:
+//!
+//! - A label, which needs no privileges but can only be set when the volume is created.
+//! - A file beside the volume's `_data` directory, which also works for existing volumes but needs
+//!   access to the data root. Containers do not see it, and Docker removes it with the volume.
+
+use std::fs::File;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use bollard::models::{MountVolumeOptions, Volume};
+
+use super::client::{CallError, Client, SLOW};
+use crate::runtime::VolumeState;
+use crate::runtime::disk::on_disk;
+
+/// The name of both the label and the file.
+const MARKER: &str = "maelstrom.claimed";
+
+/// Mount options that label the volume if the mount creates it. Readers must not use them: they never
+/// create the volume that holds the data.
+pub(super) fn label() -> MountVolumeOptions {
+    MountVolumeOptions {
+        labels: Some([(MARKER.to_owned(), "true".to_owned())].into()),
+        ..MountVolumeOptions::default()
+    }
+}
+
+pub(super) async fn state(client: &Client, name: &str) -> Result<VolumeState, CallError> {
+    inspect(client, name, Path::exists).await
+}
+
+/// Marks a volume if possible, and returns its new state. Labelled volumes get the file too, because
+/// labels are lost with Docker's `metadata.db`.
+pub(super) async fn mark(client: &Client, name: &str) -> Result<VolumeState, CallError> {
+    inspect(client, name, |path| {
+        path.exists()
+            || create(path)
+                .inspect_err(|error| tracing::debug!(%error, ?path, "cannot write a volume marker"))
+                .is_ok()
+    })
+    .await
+}
+
+async fn inspect(
+    client: &Client,
+    name: &str,
+    has_file: fn(&Path) -> bool,
+) -> Result<VolumeState, CallError> {
+    let call = client.call("inspect volume", SLOW, async |docker| {
+        docker.inspect_volume(name).await
+    });
+    let volume = match call.await {
+        Err(error) if error.is_missing() => return Ok(VolumeState::Absent),
+        result => result?,
+    };
+    let has_file = match file_path(&volume).filter(|_| client.is_local()) {
+        Some(path) => on_disk(move || has_file(&path)).await == Some(true),
+        None => false,
+    };
+    Ok(if has_file || volume.labels.contains_key(MARKER) {
+        VolumeState::Marked
+    } else {
+        VolumeState::Unmarked
+    })
+}
+
+/// `None` unless the volume has the layout of the `local` driver.
+fn file_path(volume: &Volume) -> Option<PathBuf> {
+    let data = Path::new(&volume.mountpoint);
+    (volume.driver == "local" && data.ends_with(Path::new(&volume.name).join("_data")))
+        .then(|| data.with_file_name(MARKER))
+}
+
+/// Synced before the claim is written, or a power failure would look like a replaced volume.
+fn create(path: &Path) -> io::Result<()> {
+    File::create_new(path)?.sync_all()?;
+    File::open(path.with_file_name("."))?.sync_all()
+}
