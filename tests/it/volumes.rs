@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 use serde_json::{Value, json};
 
 use crate::support::cluster::Cluster;
-use crate::support::daemon::Daemon;
+use crate::support::daemon::{Daemon, binary};
 use crate::support::disk::SmallDisk;
 use crate::support::engine::{Engine, IMAGE};
 use crate::support::laptop::{Laptop, assert_has};
@@ -396,6 +396,54 @@ fn a_volume_is_recognized_by_either_marker_after_the_data_root_was_copied() {
             assert!(status.expect("it runs").success());
             engine.begin().expect("an engine");
         });
+        together(&cluster, 1);
+    }
+}
+
+#[test]
+#[ignore = "requires root and dockerd"]
+fn claims_follow_a_host_that_gets_a_new_node_id() {
+    let machines = Machines::start("rejoin", 1);
+    let mut cluster = machines.cluster();
+    let engine = &machines.engines[0];
+    // A volume that is added later is not listed in the home.
+    put(
+        &cluster.nodes[0],
+        "db",
+        &json!({"constraints": ["node=n0"]}),
+    );
+    together(&cluster, 1);
+    let db = json!({"constraints": ["node=n0"], "volumes": ["data:/data"]});
+    check(&cluster.nodes[0], &["stop", "db"], 0, "");
+    together(&cluster, 0);
+    put(&cluster.nodes[0], "db", &db);
+    check(&cluster.nodes[0], &["start", "db"], 0, "");
+    together(&cluster, 1);
+
+    for is_lost in [false, true] {
+        let backups = tempfile::tempdir().expect("a directory");
+        let backup = backups.path().join("backup").display().to_string();
+        check(&cluster.nodes[0], &["backup", &backup], 0, "");
+        let old = cluster.nodes[0].get_json("/v1/components/db")["home"]["id"].clone();
+        let (dir, site) = cluster.kill_9(0);
+        engine.clear();
+        if is_lost {
+            engine.call("DELETE", "/volumes/data", None);
+        }
+        start_sidecar(engine, if is_lost { "ro" } else { "rw" });
+        std::fs::remove_dir_all(&dir).expect("removed");
+        let restore = Command::new(binary())
+            .args(["restore", &backup, "--data-dir"])
+            .arg(&dir)
+            .status();
+        assert!(restore.expect("it runs").success());
+        cluster.start_again(0, (dir, site));
+
+        let node = &cluster.nodes[0];
+        check(node, &["node", "rm", old.as_str().expect("an ID")], 0, "");
+        if is_lost {
+            follow_remedy(node, "removed and recreated");
+        }
         together(&cluster, 1);
     }
 }

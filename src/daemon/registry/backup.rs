@@ -8,7 +8,7 @@ use std::cell::Cell;
 use std::path::Path;
 
 use super::edit::EditError;
-use super::rows::{Definitions, orders, runs};
+use super::rows::{Definitions, homes, orders, runs};
 use crate::crdt::{Registry, Write};
 use crate::daemon::cluster::identity::SECRET;
 use crate::daemon::{DaemonError, clock};
@@ -81,12 +81,15 @@ pub(crate) fn restore_as(
             Some(original) if is_copy => {
                 let moved = definitions.homes.moved(original, node);
                 writes.extend(moved.map_err(|error| refused(&error))?);
+                let claims = &definitions.volume_claims;
+                let claims = claims.transfer(&claims.on(original), original, node);
+                writes.extend(claims.map_err(|error| refused(&error))?);
                 let stopped = stop_workers(&definitions, now);
                 writes.extend(stopped.map_err(|error| refused(&error))?);
             }
             _ => {
-                let forgotten = definitions.homes.forgotten();
-                writes.extend(forgotten.map_err(|error| refused(&error))?);
+                let homes = homes::restored(&definitions);
+                writes.extend(homes.map_err(|error| refused(&error))?);
             }
         }
         let written = registry

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use tokio::sync::watch;
 
-use super::{Definitions, Rows, json_row, values};
+use super::{Definitions, Rows, json_row, values, volume_claims};
 use crate::crdt::{Kind, Register, Write};
 use crate::daemon::cluster::Cluster;
 use crate::daemon::registry::audit::AuditEntry;
@@ -64,12 +64,14 @@ impl Rows for HomeRows {
 /// Binds a component to a node. `from` is the node to which it was bound.
 pub(crate) fn bind(name: ComponentName, from: Option<NodeId>, home: Home) -> Edit {
     Edit::new(move |definitions, _| {
-        let current = definitions.require_component(&name)?.home.as_ref();
-        if current.map(|home| home.node) != from {
+        let component = definitions.require_component(&name)?;
+        if component.home.as_ref().map(|home| home.node) != from {
             // Another node was faster, or the definition was changed.
             return Ok(Edited::default());
         }
-        let edited = Edited::of(definitions.homes.replaced(&name, &home)?);
+        let mut writes = volume_claims::follow(definitions, component, home.node)?;
+        writes.extend(definitions.homes.replaced(&name, &home)?);
+        let edited = Edited::of(writes);
         let text = match from {
             // A constraint names the node, so this is no news for the author of the definition.
             _ if home.volumes.is_empty() => return Ok(edited),
@@ -81,6 +83,28 @@ pub(crate) fn bind(name: ComponentName, from: Option<NodeId>, home: Home) -> Edi
         };
         Ok(edited.logged(AuditEntry::put(definitions, &name, text)))
     })
+}
+
+/// The writes for a restored backup. Homes that a constraint chose by name are removed, because another
+/// machine may have the name of a lost one, unless the component has claimed volumes there since.
+pub(crate) fn restored(definitions: &Definitions) -> Result<Vec<Write>, EditError> {
+    let homes = definitions.homes.iter();
+    let writes = homes
+        .filter(|(_, home)| home.volumes.is_empty())
+        .map(|(name, home)| {
+            let volumes = definitions
+                .component(name)
+                .into_iter()
+                .flat_map(|entry| entry.value.writable_volumes())
+                .filter(|volume| definitions.volume_claims.is_bound(home.node, volume))
+                .collect();
+            let home = Home {
+                volumes,
+                ..home.clone()
+            };
+            write(name, (!home.volumes.is_empty()).then_some(&home))
+        });
+    writes.collect()
 }
 
 /// Marks the row that remembers where a component had volumes that it no longer mounts.
@@ -204,13 +228,6 @@ impl HomeRows {
             write(name, Some(&home))
         });
         moved.collect()
-    }
-
-    /// The writes that remove the homes without data, which constraints have chosen by name: another
-    /// machine may have the name of a lost one.
-    pub(crate) fn forgotten(&self) -> Result<Vec<Write>, EditError> {
-        let named = self.iter().filter(|(_, home)| home.volumes.is_empty());
-        named.map(|(name, _)| write(name, None)).collect()
     }
 
     /// The writes after a volume was removed from a node. Homes on other nodes stay: one that is down may

@@ -3,7 +3,7 @@
 //! A home cannot tell that: it may be assigned before its volumes exist, and need not list volumes
 //! that were added later. Like the data, a claim outlives the components that mount the volume.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
@@ -12,6 +12,7 @@ use crate::crdt::{Kind, Register, Write};
 use crate::daemon::registry::edit::{Edit, EditError, Edited};
 use crate::hash::hash64;
 use crate::id::{ComponentName, NodeId};
+use crate::model::Component;
 use crate::model::volume_move::Access;
 use crate::runtime::VolumeState;
 
@@ -73,6 +74,29 @@ impl ClaimRows {
         claims.map(|claim| claim.volume.clone()).collect()
     }
 
+    /// The writes that transfer the claims of these volumes to a node, unless it has its own.
+    pub(crate) fn transfer<'a>(
+        &self,
+        volumes: impl IntoIterator<Item = &'a String>,
+        from: NodeId,
+        to: NodeId,
+    ) -> Result<Vec<Write>, EditError> {
+        let mut writes = Vec::new();
+        for volume in BTreeSet::from_iter(volumes) {
+            if let (Some(claim), None) = (self.get(from, volume), self.get(to, volume)) {
+                writes.push(
+                    Claim {
+                        node: to,
+                        ..claim.clone()
+                    }
+                    .write()?,
+                );
+                writes.extend(self.without(from, volume)?);
+            }
+        }
+        Ok(writes)
+    }
+
     /// The write that deletes a claim, if it exists.
     pub(super) fn without(&self, node: NodeId, volume: &str) -> Result<Option<Write>, EditError> {
         self.get(node, volume)
@@ -119,6 +143,24 @@ pub(crate) fn release(node: NodeId, volume: String) -> Edit {
             definitions.volume_claims.without(node, &volume)?,
         ))
     })
+}
+
+/// The writes that make the claims of a component follow its home to a host that rejoined as `to`. They
+/// must precede the write of the home, which lets instances start.
+///
+/// A new `node=` constraint has no current home and transfers nothing: the operator chose that node's volumes.
+pub(super) fn follow(
+    definitions: &Definitions,
+    component: &Component,
+    to: NodeId,
+) -> Result<Vec<Write>, EditError> {
+    let Some(home) = definitions.homes.of(component) else {
+        return Ok(Vec::new());
+    };
+    let mounted = component.named_volumes().map(|volume| &volume.source);
+    definitions
+        .volume_claims
+        .transfer(mounted.chain(&home.volumes), home.node, to)
 }
 
 /// The writes that orphan the claims whose only user is a component that is being removed.

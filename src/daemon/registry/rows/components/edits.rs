@@ -41,6 +41,10 @@ impl From<Put> for Edit {
             let mut writes = put(definitions, &component, new.expect, why, new.serves, now)?;
             if let Some(home) = &new.home {
                 writes.splice(..0, definitions.homes.replaced(name, home)?);
+                writes.splice(
+                    ..0,
+                    volume_claims::follow(definitions, &component, home.node)?,
+                );
                 writes.splice(..0, volume_moves::revived(definitions, &component, home)?);
             }
             let orders = orders::write(name, definitions.orders.of(name).end(now))?;
