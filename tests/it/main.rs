@@ -20,6 +20,7 @@ mod affinity;
 mod alerts;
 mod applications;
 mod backup;
+mod bootstrap;
 mod calls;
 mod cfg;
 mod cluster;

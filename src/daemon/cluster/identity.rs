@@ -7,7 +7,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 
 use serde::de::DeserializeOwned;
 
-use crate::crdt::Register;
+use crate::crdt::{Kind, Register};
 use crate::daemon::clock::Clock;
 use crate::id::{ClusterId, NodeId};
 use crate::keyring::{Generation, Keyring};
@@ -97,6 +97,16 @@ pub(crate) fn trust(
         .with_earlier(&live, &secrets(keyring.ended()))
 }
 
+/// Whether the node loses nothing by joining another cluster: it never had a peer, and has no registry
+/// rows except the TLS keys that it generates by itself.
+pub(crate) fn is_unused(store: &mut Store, loaded: &Loaded) -> Result<bool, StoreError> {
+    let is_empty = loaded
+        .registers
+        .iter()
+        .all(|(key, _)| key.kind() == Kind::TLS_KEY);
+    Ok(is_empty && read::<Vec<SocketAddr>>(store, super::PEERS)?.is_empty())
+}
+
 /// The secret of this node's cluster. Joins the cluster of the token if that loses nothing.
 ///
 /// # Errors
@@ -108,9 +118,7 @@ pub(crate) fn settle(
     has_seeds: bool,
 ) -> Result<Secret, IdentityError> {
     let stored = stored(store)?;
-    let has_peers = !read::<Vec<SocketAddr>>(store, super::PEERS)?.is_empty();
-    // A node that never had a peer or a registry row loses nothing when it joins another cluster.
-    let is_unused = loaded.registers.is_empty() && !has_peers;
+    let is_unused = is_unused(store, loaded)?;
     let secret = match (stored, token) {
         // A token among the settings may be older than the last `maelstromd join`.
         (Some(stored), Some(token)) if token.cluster == loaded.cluster => return Ok(stored),
@@ -121,6 +129,11 @@ pub(crate) fn settle(
             });
         }
         (_, Some(token)) => {
+            if is_unused && !loaded.registers.is_empty() {
+                // They are encrypted with the old secret, and would overwrite the keys of the cluster.
+                let keys = Vec::from_iter(loaded.registers.drain(..).map(|(key, _)| key));
+                store.commit_with(&[], &keys, loaded.hlc, None)?;
+            }
             store.set_cluster(token.cluster)?;
             loaded.cluster = token.cluster;
             token.secret.clone()

@@ -122,7 +122,7 @@ impl SavedState {
             );
         }
         let last_peers: Vec<SocketAddr> = identity::read(&mut store, PEERS)?;
-        let is_unused = loaded.registers.is_empty() && last_peers.is_empty();
+        let is_unused = identity::is_unused(&mut store, &loaded)?;
         let last_cluster = join_token::last_cluster(&config.data_dir).filter(|_| is_unused);
         if let Some(last) = last_cluster.as_ref().filter(|_| config.token().is_none()) {
             tracing::warn!(
