@@ -9,6 +9,7 @@
 //! Call any number of `handle_*` methods, then [`Node::settle`], then carry out what
 //! [`Node::poll_output`] returns. Call [`Node::settle`] again when [`Node::poll_timeout`] is due.
 
+mod bootstrap;
 pub mod home;
 pub mod instances;
 mod known;
@@ -42,10 +43,12 @@ use crate::rng::Rng;
 use crate::schedule::claim::CLOCK_TOLERANCE;
 use crate::time::{Mono, Now};
 
+use bootstrap::Bootstrap;
 use instances::Instances;
 use status::{ComponentLoad, NodeInfo};
 use status_sync::StatusSync;
 
+pub use bootstrap::JoinState;
 pub use known::KnownNodes;
 pub use view::ClusterView;
 
@@ -94,7 +97,8 @@ pub enum Answer {
     Delta(DeltaAck),
     /// Whether the status is sent again.
     Resend(bool),
-    Votes(LeaseResponse),
+    /// Has the state of the voter too, because a joining node asks all its peers for votes anyway.
+    Votes(LeaseResponse, JoinState),
 }
 
 /// What the driver has to do.
@@ -195,6 +199,7 @@ pub struct Node {
     published: BTreeSet<ComponentName>,
     next_load_check: Option<Mono>,
     leases: SingletonLeases,
+    bootstrap: Bootstrap,
     /// `None` while this node is a newcomer.
     assignments: Option<Assignments>,
     sources: BTreeSet<SourceName>,
@@ -221,8 +226,9 @@ impl Node {
         // Without other nodes it can only have voted for itself.
         let has_voted = known.voters.iter().any(|node| *node != me.node);
         let mut leases = SingletonLeases::new(me.node, me.start, has_voted, now.mono);
-        // Only a node that has never been in the cluster knows no others.
-        let has_left = known.is_newcomer && !known.others.is_empty();
+        let is_joining = is_newcomer || (known.is_joining && has_peers);
+        let has_left = known.is_newcomer && !known.is_joining && !known.others.is_empty();
+        known.is_joining = is_joining;
         known.is_newcomer |= is_newcomer;
         known.met.get_or_insert_with(|| known.others.clone());
         if known.is_newcomer {
@@ -257,7 +263,8 @@ impl Node {
             published: BTreeSet::new(),
             next_load_check: None,
             leases,
-            assignments: (!is_newcomer).then(|| Assignments::new(me.node, now.mono)),
+            bootstrap: Bootstrap::default(),
+            assignments: (!is_joining).then(|| Assignments::new(me.node, now.mono)),
             sources: BTreeSet::new(),
             readiness: (false, true),
             changes: Changes::default(),
@@ -398,7 +405,12 @@ impl Node {
                 Answer::Resend(peer.is_some())
             }
             (Request::LeaseVotes(request), _) => {
-                Answer::Votes(self.leases.handle_request(from, &request, now.mono))
+                let state = if self.known.is_joining {
+                    self.bootstrap.state(self.me)
+                } else {
+                    JoinState::Member
+                };
+                Answer::Votes(self.leases.handle_request(from, &request, now.mono), state)
             }
         })
     }
@@ -421,10 +433,36 @@ impl Node {
                 self.status_sync.handle_resend(from, is_granted, now.mono);
             }
             Pending::Votes(number) => {
-                if let Some(Answer::Votes(votes)) = answer {
+                if let Some(Answer::Votes(votes, state)) = answer {
+                    self.handle_join_state(from, state, now);
                     self.handle_votes(from, number, &votes, now);
                 }
             }
+        }
+    }
+
+    /// Sets the nodes behind the seeds of this node. `None` unless all of them answer.
+    pub fn handle_seeds(&mut self, seeds: Option<BTreeSet<NodeId>>, now: Now) {
+        let state = seeds.map_or(JoinState::Searching, JoinState::SeedsReached);
+        self.handle_join_state(self.me, state, now);
+    }
+
+    fn handle_join_state(&mut self, from: NodeId, state: JoinState, now: Now) {
+        if !self.known.is_joining {
+            return;
+        }
+        if state == JoinState::Member {
+            self.known.is_joining = false;
+            self.outputs
+                .push_back(Output::SaveKnown(self.known.clone()));
+            return;
+        }
+        self.bootstrap.handle_state(from, state);
+        let known = self.known.others.iter().copied().chain([self.me]).collect();
+        if self.bootstrap.founder(&known) == Some(self.me) {
+            self.known.is_joining = false;
+            self.leases.bootstrap();
+            self.become_voter(now);
         }
     }
 
@@ -438,11 +476,15 @@ impl Node {
         }
         self.leases.handle_response(from, number, votes, now.mono);
         if was_newcomer && !self.leases.is_newcomer() {
-            self.known.is_newcomer = false;
-            self.known.grants_after = now.wall.after(CLOCK_TOLERANCE);
-            let known = self.known.clone();
-            self.outputs.push_back(Output::SaveKnown(known));
+            self.become_voter(now);
         }
+    }
+
+    fn become_voter(&mut self, now: Now) {
+        self.known.is_newcomer = false;
+        self.known.grants_after = now.wall.after(CLOCK_TOLERANCE);
+        let known = self.known.clone();
+        self.outputs.push_back(Output::SaveKnown(known));
     }
 
     fn call(&mut self, to: Peer, pending: Pending, request: Request, timeout: Duration) {

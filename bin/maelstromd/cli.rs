@@ -110,6 +110,7 @@ pub(crate) struct Restore {
 Examples:
   maelstromd token --once | ssh root@node2 maelstromd join
   maelstromd token --for 30d > token               for machines that start with --token-file
+  maelstromd token --new > token                   for all machines of a cluster that does not exist yet
   maelstromd token --seed 203.0.113.7:8374         if other machines use another address for this node")]
 pub(crate) struct Token {
     /// Data directory of the node [default: as for serve]
@@ -126,6 +127,10 @@ pub(crate) struct Token {
     /// Let only one machine use it
     #[arg(long)]
     pub(crate) once: bool,
+    /// Generate the secret of a new cluster, which is valid until it is rotated. Empty nodes that have
+    /// it and list each other in --join create the cluster
+    #[arg(long, conflicts_with_all = ["life", "once"])]
+    pub(crate) new: bool,
 }
 
 /// A node that runs in the data directory is reloaded. It must be of the same cluster, or have no components and

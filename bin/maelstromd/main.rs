@@ -160,6 +160,10 @@ fn join(flags: &cli::Join) -> anyhow::Result<ExitCode> {
 
 /// Prints a join token.
 fn token(flags: &cli::Token) -> anyhow::Result<ExitCode> {
+    if flags.new {
+        println!("{}", daemon::new_token(flags.seeds.clone())?);
+        return Ok(ExitCode::SUCCESS);
+    }
     let mut token = match daemon::token(&flags.data_dir, flags.life, flags.once) {
         Err(DaemonError::Io { source, .. }) if source.kind() == std::io::ErrorKind::NotFound => {
             anyhow::bail!(

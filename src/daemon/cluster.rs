@@ -25,6 +25,7 @@ pub(crate) mod peer_logs;
 pub(crate) mod peer_request;
 pub(crate) mod peer_stream;
 pub(crate) mod saved_state;
+mod seed_probe;
 mod start;
 
 pub(crate) use discovery::Discovery;

@@ -33,6 +33,8 @@ pub struct KnownNodes {
     /// The other nodes do not count this one among the voters yet, because it is new or has just returned.
     #[serde(default)]
     pub is_newcomer: bool,
+    /// This node has neither created the cluster nor heard from a member. Other empty nodes do not count.
+    pub is_joining: bool,
     /// Nodes that were alive at the same time as this one, also those that were removed since: this
     /// machine is another one, even if it has volumes of the same names. Only `None` in a data
     /// directory of a release that did not store it; then [`super::Node`] takes `others`.

@@ -340,7 +340,9 @@ impl Node {
     // ---- event sources ----
 
     fn run_assignments(&mut self, now: Now) -> bool {
-        if !self.has_planned || (self.assignments.is_none() && self.nodes.len() < 2) {
+        let lacks_status = self.nodes.len() < 2 && !self.known.others.is_empty();
+        let must_wait = self.assignments.is_none() && (self.known.is_joining || lacks_status);
+        if !self.has_planned || must_wait {
             return false;
         }
         let me = self.me;

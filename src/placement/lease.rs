@@ -169,6 +169,11 @@ impl SingletonLeases {
         }
     }
 
+    /// Makes this newcomer the first voter of a new cluster, in which nobody can have voted yet.
+    pub fn bootstrap(&mut self) {
+        self.introductions = None;
+    }
+
     /// Sets whether this newcomer is the only node that had left.
     pub fn set_only_one_away(&mut self, is_only_one_away: bool) {
         self.is_only_one_away = is_only_one_away;

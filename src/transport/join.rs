@@ -193,7 +193,7 @@ impl fmt::Display for JoinToken {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum AnyToken {
     Join(JoinToken),
-    /// The secret itself, as the demo and earlier releases hand it out.
+    /// The secret itself, as `maelstromd token --new` prints it.
     Secret(Token),
 }
 

@@ -1,13 +1,17 @@
 //! Setting up a cluster from hosts that all have the same configuration.
 
 use std::path::Path;
+use std::process::Command;
 
 use maelstrom::crdt::Kind;
 use maelstrom::store::Store;
 use maelstrom::time::Wall;
+use serde_json::json;
 
+use crate::cron;
 use crate::support::cluster::{Cluster, dir};
-use crate::support::daemon::{Daemon, Ports};
+use crate::support::daemon::{Daemon, Ports, binary};
+use crate::support::laptop::outcome;
 use crate::support::maelctl::code_and_text;
 
 fn has_tls_keys(node: &Daemon) -> bool {
@@ -43,4 +47,116 @@ fn an_empty_node_with_https_joins_and_discards_its_tls_keys() {
 
     cluster.all_alive();
     assert!(!cluster.nodes.iter().any(has_tls_keys));
+}
+
+/// Three hosts with the same secret, which all list all three as seeds.
+struct Hosts {
+    test: &'static str,
+    ports: [Ports; 3],
+    token: String,
+}
+
+impl Hosts {
+    fn new(test: &'static str) -> Self {
+        let (code, token) = outcome(Command::new(binary()).args(["token", "--new"]));
+        assert_eq!(code, 0, "{token}");
+        Self {
+            test,
+            ports: std::array::from_fn(|_| Ports::free()),
+            token,
+        }
+    }
+
+    fn spawn(&self, index: usize) -> Daemon {
+        let seeds = self
+            .ports
+            .map(|ports| format!("localhost:{}", ports.peer))
+            .join(",");
+        let name = format!("{}-{index}", self.test);
+        let flags = [
+            "--name",
+            &name,
+            "--token",
+            self.token.trim(),
+            "--join",
+            &seeds,
+        ];
+        Daemon::spawn(dir(&name), "process", self.ports[index], &flags)
+    }
+
+    fn start(&self, count: usize) -> Cluster {
+        let mut cluster = Cluster::empty();
+        cluster
+            .nodes
+            .extend((0..count).map(|index| self.spawn(index)));
+        cluster.until("all answer", || cluster.nodes.iter().all(Daemon::answers));
+        cluster.all_alive();
+        cluster
+    }
+}
+
+#[test]
+fn empty_nodes_with_the_same_configuration_form_a_cluster_with_a_quorum() {
+    let cluster = Hosts::new("bootstrap").start(3);
+    let (node, record) = (&cluster.nodes[0], cron::record("bootstrap", "tick"));
+
+    cron::component(node);
+    cron::schedule(node, "tick", &record, json!({"delivery": "at-most-once"}));
+
+    cluster.until("a majority grants runs", || cron::fired(&record).len() >= 3);
+    assert!(
+        cron::planned(&cron::fired(&record))
+            .values()
+            .all(|count| *count == 1)
+    );
+}
+
+#[test]
+fn reinstalled_nodes_wait_for_an_unreachable_member_even_after_a_restart() {
+    let hosts = Hosts::new("reinstall");
+    let mut old = hosts.start(3);
+    let record = cron::record("reinstall", "old");
+    cron::component(&old.nodes[2]);
+    cron::schedule(&old.nodes[2], "old", &record, json!({}));
+    old.until("the cluster works", || !cron::fired(&record).is_empty());
+    old.nodes.remove(2).stop();
+    drop(old);
+
+    let mut cluster = hosts.start(2);
+    let record = cron::record("reinstall", "new");
+    cron::component(&cluster.nodes[0]);
+    cron::schedule(&cluster.nodes[0], "new", &record, json!({}));
+    cluster.everywhere("/v1/sources/new", 200);
+    cluster.nodes.remove(1).stop();
+    cluster.nodes.push(hosts.spawn(1));
+    let remedy = format!("Start localhost:{} with", hosts.ports[2].peer);
+    cluster.until("both name the missing seed", || {
+        cluster
+            .nodes
+            .iter()
+            .all(|node| node.log().contains(&remedy))
+    });
+    assert!(cron::fired(&record).is_empty());
+
+    cluster.nodes.push(hosts.spawn(2));
+    cluster.until("they have joined", || !cron::fired(&record).is_empty());
+    cluster.until("all answer", || cluster.nodes.iter().all(Daemon::answers));
+    cluster.everywhere("/v1/sources/old", 200);
+}
+
+#[test]
+fn a_node_with_the_join_token_of_a_lost_cluster_says_how_to_create_a_new_one() {
+    let token = Cluster::start("lost", 1).token.clone();
+
+    let node = Daemon::spawn(
+        dir("lost-again"),
+        "process",
+        Ports::free(),
+        &["--token", &token],
+    );
+
+    node.until("it names the command", || {
+        node.log().contains("maelstromd token --new")
+    });
+    std::fs::remove_dir_all(node.kill_9()).expect("removed");
 }

@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use super::PEERS_MAX;
+use super::seed_probe::SeedProbe;
 
 use crate::gossip::{Membership, State};
 use crate::id::NodeId;
@@ -22,7 +23,7 @@ use crate::transport::{DialError, Transport};
 use tokio::sync::watch;
 
 /// The timeout of one attempt: three handshakes whose packets are lost.
-const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The pause after the first failed attempt; each further one is twice as long.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
@@ -37,6 +38,8 @@ const SEEDS_PER_ROUND: usize = 4;
 /// The addresses that are tried, and when each is due.
 #[derive(Debug)]
 pub(crate) struct Discovery {
+    /// Polled only until this node is a member of a cluster.
+    pub(crate) probe: SeedProbe,
     /// Seeds from the user: if one fails, a warning is logged.
     given: Vec<(String, Seed)>,
     /// The addresses at which nodes of the cluster were last seen, in this run or the one before.
@@ -74,11 +77,13 @@ impl Discovery {
         rng: Rng,
         fatal: watch::Sender<Option<String>>,
     ) -> Self {
+        let probe = SeedProbe::new(&given);
         let given = given
             .into_iter()
             .map(|text| (text, Seed::default()))
             .collect();
         Self {
+            probe,
             given,
             addresses: last
                 .into_iter()
@@ -205,6 +210,8 @@ async fn dial(
                 fatal.send_replace(Some(super::REMOVED.to_owned()));
                 return None;
             }
+            // All hosts may have the same list of seeds.
+            Err(DialError::Myself) => {}
             Err(error) => log_failure(given, text, &error.to_string()),
         }
     }

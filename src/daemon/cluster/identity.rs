@@ -20,6 +20,12 @@ use crate::wire;
 /// The note in the store with the secret of the cluster.
 pub(crate) const SECRET: &str = "secret";
 
+/// A node that waits for the secret cannot answer, so to other empty nodes it looks like a host that is down.
+pub(super) const NEEDS_MEMBER: &str = "A join token needs a running member of its cluster: start one, and \
+    open its UDP port. If no host has the data of that cluster any more, run `maelstromd restore` on one, \
+    or create a new cluster: run `maelstromd token --new` once, put its output into the token file of \
+    every host, and restart them with all hosts in --join";
+
 /// The settings ask for an identity that this node cannot have. Nothing was sent and nothing was
 /// changed.
 #[derive(Debug, thiserror::Error)]
@@ -33,10 +39,14 @@ pub enum IdentityError {
     /// No node has given this one the secret.
     #[error("cannot join the cluster: {0}")]
     Join(#[from] JoinError),
+    /// No seed has answered a join token.
+    #[error("cannot join the cluster: {0}. {NEEDS_MEMBER}")]
+    NoMember(String),
     /// Seeds were given without a token at the first start.
     #[error(
         "at the first start, --join needs the token of the cluster; print it with `maelstromd \
-         token` on a node of the cluster, and set it with --token-file or MAEL_JOIN_TOKEN"
+         token` on a node of the cluster, or with `maelstromd token --new` for a new cluster, \
+         and set it with --token-file or MAEL_JOIN_TOKEN"
     )]
     NoToken,
     /// The advertised address cannot be used.

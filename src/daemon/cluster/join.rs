@@ -10,7 +10,7 @@ use std::time::Duration;
 use rustix::io::Errno;
 use rustix::process::{Pid, Signal};
 
-use super::identity::IdentityError;
+use super::identity::{IdentityError, NEEDS_MEMBER};
 use super::join_token::{self, TOKEN};
 use crate::daemon::DaemonError;
 use crate::id::ClusterId;
@@ -54,12 +54,15 @@ pub(super) async fn redeem(token: &JoinToken, more: &[String]) -> Result<Token, 
                     }
                 }
             }
+            if failures == 0 {
+                tracing::warn!("no seed has answered. {NEEDS_MEMBER}");
+            }
             failures += 1;
             tokio::time::sleep(PAUSES.pause(failures, fastrand::u64(..))).await;
         }
     };
     let answer = tokio::time::timeout(PATIENCE, ask).await;
-    let secret = answer.map_err(|_| JoinError::Unreachable(problem))??;
+    let secret = answer.map_err(|_| IdentityError::NoMember(problem))??;
     Ok(Token {
         cluster: token.cluster,
         secret,

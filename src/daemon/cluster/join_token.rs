@@ -43,7 +43,7 @@ pub(super) fn read(data_dir: &Path, name: &str) -> Result<Token, DaemonError> {
         .map_err(|error| io(std::io::Error::new(std::io::ErrorKind::InvalidData, error)))
 }
 
-/// Makes the secret of a new cluster. The first node that starts with it creates the cluster.
+/// Makes the secret of a new cluster. The nodes that start with it create the cluster once all seeds answer.
 ///
 /// # Errors
 /// The system provides no randomness.

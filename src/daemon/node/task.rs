@@ -406,14 +406,25 @@ impl NodeTask {
 
     /// Reports that a new node does not find the cluster that it was told to join.
     fn report_newcomer(&self) {
-        let problem = "this node has a join token, but finds no other node of that cluster. Until \
-                       it does, it handles no schedules and queues. Set an address of the cluster \
-                       with --join HOST:PORT, and open the UDP port of that node";
+        let unreachable = self.context.discovery.probe.unreachable().join(", ");
+        let remedy = if unreachable.is_empty() {
+            "Give every node the same seeds with --join HOST:PORT, and start or remove the nodes \
+             that `maelctl node ls` shows as down"
+                .to_owned()
+        } else {
+            format!(
+                "Start {unreachable} with the same token and open the UDP port, or correct --join"
+            )
+        };
+        let problem = format!(
+            "this node finds no other node that is a member of its cluster, so it handles no schedules \
+             and queues yet. A new cluster is created only when all seeds answer and are empty. {remedy}"
+        );
         tracing::error!("{problem}");
         let name = self.node.view().status().node_name(self.node.view().me());
         let subject = Subject::Node(name);
         self.context
             .event_log
-            .note(EventKind::Failed, subject, None, problem);
+            .note(EventKind::Failed, subject, None, &problem);
     }
 }

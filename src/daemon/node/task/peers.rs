@@ -387,6 +387,14 @@ impl NodeTask {
         self.context
             .discovery
             .connect_due(membership, transport, !missing.is_empty(), now);
+        if self.node.known().is_joining {
+            let seeds = self
+                .context
+                .discovery
+                .probe
+                .poll(membership, transport, now);
+            self.node.handle_seeds(seeds, self.context.clock.now());
+        }
         let is_over = |end: &mut Mono| *end <= now;
         if self.maintained.search_ends.take_if(is_over).is_some() {
             self.warn_missing(&missing);

@@ -1,0 +1,117 @@
+//! Identifies the nodes behind all seeds, which `node::bootstrap` needs to decide whether a cluster exists.
+//!
+//! Discovery cannot tell that: it stops at the first address of a name, and slows down once it has a peer.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+
+use futures_util::future::join_all;
+use tokio::net::lookup_host;
+use tokio::sync::oneshot::{self, error::TryRecvError};
+
+use super::discovery::DIAL_TIMEOUT;
+use crate::gossip::Membership;
+use crate::id::NodeId;
+use crate::telemetry;
+use crate::time::{Backoff, Mono};
+use crate::transport::{DialError, Transport};
+
+/// Between two rounds. Short, because the cluster is unavailable until the last seed is found.
+const PAUSES: Backoff = Backoff::new(std::time::Duration::from_millis(250), DIAL_TIMEOUT);
+
+/// The nodes behind each seed; `None` if one of them does not answer.
+type Round = BTreeMap<String, Option<BTreeSet<NodeId>>>;
+
+#[derive(Debug)]
+pub(crate) struct SeedProbe {
+    last: Round,
+    running: Option<oneshot::Receiver<Round>>,
+    rounds: u32,
+    next: Mono,
+}
+
+impl SeedProbe {
+    pub(super) fn new(seeds: &[String]) -> Self {
+        Self {
+            last: seeds.iter().map(|seed| (seed.clone(), None)).collect(),
+            running: None,
+            rounds: 0,
+            next: Mono(0),
+        }
+    }
+
+    /// Starts a round if one is due. Returns the nodes behind the seeds if the last round reached all.
+    pub(crate) fn poll(
+        &mut self,
+        membership: &Membership,
+        transport: &Transport,
+        now: Mono,
+    ) -> Option<BTreeSet<NodeId>> {
+        match self.running.as_mut().map(oneshot::Receiver::try_recv) {
+            Some(Ok(round)) => (self.last, self.running) = (round, None),
+            Some(Err(TryRecvError::Closed)) => self.running = None,
+            Some(Err(TryRecvError::Empty)) | None => {}
+        }
+        if self.running.is_none() && self.next <= now {
+            self.rounds = self.rounds.saturating_add(1);
+            self.next = now.after(PAUSES.pause(self.rounds, fastrand::u64(..)));
+            let me = *membership.me();
+            let live = membership.live_members().map(|member| member.peer);
+            let live = live
+                .chain([me])
+                .map(|peer| (peer.address, peer.node))
+                .collect();
+            let (mut round, transport) = (self.last.clone(), transport.clone());
+            let (done, running) = oneshot::channel();
+            self.running = Some(running);
+            telemetry::spawn("probe seeds", async move {
+                let mut probes = Vec::new();
+                for (seed, nodes) in &mut round {
+                    probes
+                        .push(async { *nodes = identify(seed, me.node, &live, &transport).await });
+                }
+                join_all(probes).await;
+                let _ = done.send(round);
+            });
+        }
+        let nodes: Vec<_> = self.last.values().cloned().collect::<Option<_>>()?;
+        (!nodes.is_empty()).then(|| nodes.into_iter().flatten().collect())
+    }
+
+    /// The seeds that the last round did not reach.
+    pub(crate) fn unreachable(&self) -> Vec<&str> {
+        let failed = self.last.iter().filter(|(_, nodes)| nodes.is_none());
+        failed.map(|(seed, _)| seed.as_str()).collect()
+    }
+}
+
+/// A name may stand for several nodes, so all its addresses must answer. One address family is enough,
+/// because a dual-stack host may listen on only one.
+async fn identify(
+    seed: &str,
+    me: NodeId,
+    live: &BTreeMap<SocketAddr, NodeId>,
+    transport: &Transport,
+) -> Option<BTreeSet<NodeId>> {
+    let addresses = tokio::time::timeout(DIAL_TIMEOUT, lookup_host(seed))
+        .await
+        .ok()?
+        .ok()?;
+    let (v4, v6): (Vec<_>, Vec<_>) = addresses.partition(SocketAddr::is_ipv4);
+    let node_at = |address: SocketAddr| async move {
+        if let Some(node) = live.get(&address) {
+            return Some(*node);
+        }
+        match transport.dial(address, DIAL_TIMEOUT).await {
+            Ok(peer) => Some(peer.hello.node),
+            Err(error) => (error == DialError::Myself).then_some(me),
+        }
+    };
+    for family in [v4, v6] {
+        let nodes = join_all(family.into_iter().map(node_at)).await;
+        if !nodes.is_empty() && !nodes.contains(&None) {
+            return nodes.into_iter().collect();
+        }
+    }
+    None
+}

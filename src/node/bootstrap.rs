@@ -1,0 +1,82 @@
+//! Decides when empty nodes create a cluster instead of waiting for an existing one.
+//!
+//! Any silent node may be a member of an existing cluster, so the decision is unanimous and has no
+//! timeout: every known node, and every seed of those nodes, must report that it is empty. Then the
+//! seed with the lowest ID creates the cluster, and the others join it as usual.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+use crate::id::NodeId;
+
+/// How far a node is from being a member of a cluster.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum JoinState {
+    /// It is empty, and has no seeds or does not reach all of them.
+    Searching,
+    /// It is empty, and these are all its seeds.
+    SeedsReached(BTreeSet<NodeId>),
+    /// It created the cluster, or has heard from a member.
+    Member,
+}
+
+/// The last states that an empty node has heard, including its own.
+#[derive(Debug, Default)]
+pub(super) struct Bootstrap(BTreeMap<NodeId, JoinState>);
+
+impl Bootstrap {
+    pub(super) fn handle_state(&mut self, node: NodeId, state: JoinState) {
+        self.0.insert(node, state);
+    }
+
+    pub(super) fn state(&self, node: NodeId) -> JoinState {
+        self.0.get(&node).cloned().unwrap_or(JoinState::Searching)
+    }
+
+    /// The node that creates the cluster, if that is safe. `known` includes this node.
+    pub(super) fn founder(&self, known: &BTreeSet<NodeId>) -> Option<NodeId> {
+        let mut all_seeds = BTreeSet::new();
+        for node in known {
+            let JoinState::SeedsReached(seeds) = self.0.get(node)? else {
+                return None;
+            };
+            all_seeds.extend(seeds);
+        }
+        all_seeds
+            .first()
+            .copied()
+            .filter(|_| all_seeds.is_subset(known))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn reached(seeds: &[u64]) -> JoinState {
+        JoinState::SeedsReached(seeds.iter().copied().map(NodeId).collect())
+    }
+
+    /// The founder among the nodes 1 to 3, of which the first two have each other as seeds.
+    fn founder(third: Option<JoinState>) -> Option<NodeId> {
+        let states = [reached(&[2]), reached(&[1])].into_iter().chain(third);
+        Bootstrap((1..).map(NodeId).zip(states).collect()).founder(&[1, 2, 3].map(NodeId).into())
+    }
+
+    #[test]
+    fn a_cluster_is_created_only_if_all_nodes_and_their_seeds_are_empty() {
+        assert_eq!(founder(Some(reached(&[2]))), Some(NodeId(1)));
+        assert_eq!(founder(None), None);
+        for third in [JoinState::Searching, JoinState::Member, reached(&[2, 4])] {
+            assert_eq!(founder(Some(third.clone())), None, "{third:?}");
+        }
+    }
+
+    #[test]
+    fn a_node_that_is_no_seed_does_not_change_the_founder() {
+        let nodes = [1, 2, 3].map(NodeId);
+        let bootstrap = Bootstrap(nodes.map(|node| (node, reached(&[2, 3]))).into());
+        assert_eq!(bootstrap.founder(&nodes.into()), Some(NodeId(2)));
+    }
+}
