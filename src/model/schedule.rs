@@ -3,6 +3,9 @@
 //! Knows nothing of the clock: `schedule::times` decides when a schedule fires, from what is parsed
 //! here.
 
+mod fields;
+
+use std::num::NonZeroU32;
 use std::time::Duration;
 
 use crate::model::invalid::Refusal;
@@ -10,8 +13,10 @@ use crate::model::suggest;
 use crate::model::units::{DURATION_FORM, format_duration, parse_duration};
 use crate::time::Wall;
 
+pub use fields::Fields;
+
 const FORM: &str = "5 fields (minute hour day month weekday), 6 with seconds first, @yearly, @monthly, @weekly, \
-                    @daily, @hourly, @every DURATION or @at TIME";
+                    @daily, @hourly, @every DURATION, @at TIME, or AWS's rate(...) and cron(...)";
 
 /// The shortest interval of `@every`. One second is also the finest step of the 6-field form.
 const EVERY_MIN: Duration = Duration::from_secs(1);
@@ -27,63 +32,8 @@ const WORDS: [(&str, &str); 7] = [
     ("@hourly", "0 * * * *"),
 ];
 
-const MONTHS: [&str; 12] = [
-    "JAN", "FEB", "MAR", "APR", "MAY", "JUN", "JUL", "AUG", "SEP", "OCT", "NOV", "DEC",
-];
-/// Sunday is 0, and also 7.
-const DAYS: [&str; 7] = ["SUN", "MON", "TUE", "WED", "THU", "FRI", "SAT"];
-/// The last day of each month in a leap year.
-const LAST_DAYS: [u64; 12] = [31, 29, 31, 30, 31, 30, 31, 31, 30, 31, 30, 31];
-
-/// One of the fields: its range of values, and their names if they have any.
-struct FieldSpec {
-    name: &'static str,
-    least: u64,
-    most: u64,
-    names: &'static [&'static str],
-}
-
-const FIELD_SPECS: [FieldSpec; 6] = [
-    FieldSpec {
-        name: "second",
-        least: 0,
-        most: 59,
-        names: &[],
-    },
-    FieldSpec {
-        name: "minute",
-        least: 0,
-        most: 59,
-        names: &[],
-    },
-    FieldSpec {
-        name: "hour",
-        least: 0,
-        most: 23,
-        names: &[],
-    },
-    FieldSpec {
-        name: "day",
-        least: 1,
-        most: 31,
-        names: &[],
-    },
-    FieldSpec {
-        name: "month",
-        least: 1,
-        most: 12,
-        names: &MONTHS,
-    },
-    FieldSpec {
-        name: "weekday",
-        least: 0,
-        most: 7,
-        names: &DAYS,
-    },
-];
-
 /// A parsed schedule.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone)]
 pub enum Plan {
     /// At the local times that match these fields.
     Fields(Fields),
@@ -91,34 +41,6 @@ pub enum Plan {
     Every(Duration),
     /// Once, at this time.
     At(Wall),
-}
-
-/// The values that the fields match, each as bits: bit 5 of `minutes` is minute 5.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Fields {
-    /// 0 to 59.
-    pub seconds: u64,
-    /// 0 to 59.
-    pub minutes: u64,
-    /// 0 to 23.
-    pub hours: u64,
-    /// 1 to 31.
-    pub days: u64,
-    /// 1 to 12.
-    pub months: u64,
-    /// 0 to 6, Sunday is 0.
-    pub weekdays: u64,
-    /// Whether a day matches if only the day or only the weekday does. True if both fields are
-    /// given and neither begins with `*`: the rule of Vixie's cron, which nearly all others have
-    /// adopted.
-    pub is_either_day: bool,
-}
-
-impl Fields {
-    /// Whether every hour matches. Such a schedule follows elapsed time and not the local clock.
-    pub fn is_every_hour(&self) -> bool {
-        self.hours == bits(0, 23, 1)
-    }
 }
 
 /// Checks a schedule and returns its canonical form: single spaces, `@every` in canonical units,
@@ -151,53 +73,36 @@ pub fn read(text: &str) -> Result<Plan, Refusal> {
             "the schedule without it; the time zone is the field `timezone` (--tz Europe/Berlin)";
         return Err(Refusal::new("contains a time zone", allowed));
     }
-    match text.strip_prefix('@') {
-        Some(word) => read_word(text, word),
-        None => read_fields(text).map(Plan::Fields),
+    if let Some(word) = text.strip_prefix('@') {
+        return read_word(text, word);
+    }
+    match text.split_once('(') {
+        Some(("rate", rest)) => read_rate(arguments(rest)?).map(Plan::Every),
+        Some(("cron", rest)) => Fields::aws(arguments(rest)?).map(Plan::Fields),
+        Some(_) => Err(Refusal::new("is not a schedule", FORM)),
+        None => Fields::vixie(text).map(Plan::Fields),
     }
 }
 
-fn read_fields(text: &str) -> Result<Fields, Refusal> {
-    let fields: Vec<&str> = text.split_ascii_whitespace().collect();
-    let parts = match fields.len() {
-        6 => &FIELD_SPECS[..],
-        5 => &FIELD_SPECS[1..],
-        count => return Err(Refusal::new(format!("has {count} fields"), FORM)),
+fn arguments(rest: &str) -> Result<&str, Refusal> {
+    rest.strip_suffix(')')
+        .ok_or_else(|| Refusal::new("does not end with a closing parenthesis", FORM))
+}
+
+/// Parses the inside of EventBridge's `rate(5 minutes)`.
+fn read_rate(text: &str) -> Result<Duration, Refusal> {
+    let refuse = || {
+        let allowed = "a positive whole number of minutes, hours or days, such as rate(5 minutes)";
+        Refusal::new("is not a valid rate", allowed)
     };
-    // Five fields mean second 0.
-    let mut sets = [1; 6];
-    for (at, (part, field)) in parts.iter().zip(&fields).enumerate() {
-        sets[at + 6 - parts.len()] = part.parse(field)?;
-    }
-    let [seconds, minutes, hours, days, months, weekdays] = sets;
-    let is_star = |field: &str| field.starts_with(['*', '?']);
-    let is_either_day = fields
-        .iter()
-        .rev()
-        .step_by(2)
-        .take(2)
-        .all(|field| !is_star(field));
-    let exists = |month: &usize| days & bits(1, LAST_DAYS[*month], 1) != 0;
-    if !is_either_day
-        && !(0..12)
-            .filter(|month| months & (1 << (month + 1)) != 0)
-            .any(|month| exists(&month))
-    {
-        return Err(Refusal::new(
-            "has a day that does not exist in its months",
-            "a date that exists, such as 0 0 28 2 *",
-        ));
-    }
-    let weekdays = (weekdays | (weekdays >> 7)) & bits(0, 6, 1);
-    Ok(Fields {
-        seconds,
-        minutes,
-        hours,
-        days,
-        months,
-        weekdays,
-        is_either_day,
-    })
+    let (count, seconds) = match text.split_ascii_whitespace().collect::<Vec<_>>()[..] {
+        [count, "minute" | "minutes"] => (count, 60),
+        [count, "hour" | "hours"] => (count, 3_600),
+        [count, "day" | "days"] => (count, 86_400),
+        _ => return Err(refuse()),
+    };
+    let count: NonZeroU32 = count.parse().map_err(|_| refuse())?;
+    Ok(Duration::from_secs(seconds) * count.get())
 }
 
 fn read_word(text: &str, word: &str) -> Result<Plan, Refusal> {
@@ -223,96 +128,11 @@ fn read_word(text: &str, word: &str) -> Result<Plan, Refusal> {
     }
     let lower = text.to_ascii_lowercase();
     if let Some((_, fields)) = WORDS.iter().find(|(word, _)| *word == lower) {
-        return read_fields(fields).map(Plan::Fields);
+        return Fields::vixie(fields).map(Plan::Fields);
     }
     let near = suggest::nearest(&lower, WORDS.iter().map(|(word, _)| *word))
         .map_or_else(String::new, |near| format!("; did you mean {near}?"));
     Err(Refusal::new(format!("is not a schedule{near}"), FORM))
-}
-
-impl FieldSpec {
-    /// The values that a field matches, as bits.
-    fn parse(&self, field: &str) -> Result<u64, Refusal> {
-        let mut set = 0;
-        for item in field.split(',') {
-            set |= self.item(item).ok_or_else(|| self.refuse(item))?;
-        }
-        Ok(set)
-    }
-
-    /// `*`, `?` for a day, `n`, `a-b`, each with an optional `/step`; `n/step` continues to the
-    /// end. Ranges of weekdays and months may wrap around: `fri-mon`, `nov-feb`.
-    fn item(&self, item: &str) -> Option<u64> {
-        let (range, step) = match item.split_once('/') {
-            Some((range, step)) => (
-                range,
-                Some(number(step).filter(|step| (1..=self.most).contains(step))?),
-            ),
-            None => (item, None),
-        };
-        let is_day = self.name == "day" || self.name == "weekday";
-        let (first, last) = match range.split_once('-') {
-            _ if range == "*" || (range == "?" && is_day) => (self.least, self.most),
-            Some((first, last)) => (self.value(first)?, self.value(last)?),
-            None => {
-                let only = self.value(range)?;
-                (only, if step.is_some() { self.most } else { only })
-            }
-        };
-        let step = step.unwrap_or(1);
-        match self.names.len() as u64 {
-            0 if first > last => None,
-            count if first > last => {
-                let set = bits(first, last + count, step);
-                Some((set | (set >> count)) & bits(self.least, self.most, 1))
-            }
-            _ => Some(bits(first, last, step)),
-        }
-    }
-
-    fn value(&self, text: &str) -> Option<u64> {
-        let named = self
-            .names
-            .iter()
-            .position(|name| name.eq_ignore_ascii_case(text));
-        let value = match named {
-            Some(at) => self.least + u64::try_from(at).ok()?,
-            None => number(text)?,
-        };
-        (self.least..=self.most).contains(&value).then_some(value)
-    }
-
-    fn refuse(&self, item: &str) -> Refusal {
-        let item: String = item.chars().take(20).collect();
-        let names = match (self.names.first(), self.names.last()) {
-            (Some(first), Some(last)) => format!(" or {first} to {last}"),
-            _ => String::new(),
-        };
-        Refusal::new(
-            format!("has {item:?} as its {}", self.name),
-            format!(
-                "{} to {}{names}, *, ranges a-b, steps */n, lists a,b",
-                self.least, self.most
-            ),
-        )
-    }
-}
-
-/// A number of one or two digits.
-fn number(text: &str) -> Option<u64> {
-    let digits = (1..=2).contains(&text.len()) && text.bytes().all(|b| b.is_ascii_digit());
-    if digits { text.parse().ok() } else { None }
-}
-
-/// Every `step`th value of a range as bits; `last` is below 64.
-fn bits(first: u64, last: u64, step: u64) -> u64 {
-    let mut set = 0;
-    let mut value = first;
-    while value <= last {
-        set |= 1 << value;
-        value += step;
-    }
-    set
 }
 
 /// Checks the IANA name of a time zone against the compiled-in table and returns the table's
@@ -335,6 +155,7 @@ pub fn parse_zone(text: &str) -> Result<String, Refusal> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use jiff::ToSpan as _;
     use proptest::prelude::*;
 
     #[test]
@@ -348,6 +169,8 @@ mod tests {
             ("0 0 31 2 mon", "0 0 31 2 mon"),
             ("5/15 0-6/2 * * 7", "5/15 0-6/2 * * 7"),
             ("0 0 * nov-feb fri-sun", "0 0 * nov-feb fri-sun"),
+            ("rate(5  minutes)", "rate(5 minutes)"),
+            (" cron(0  8 ? JUL WED *)", "cron(0 8 ? JUL WED *)"),
             ("@every 1d", "@every 24h"),
             ("@Hourly", "@hourly"),
             ("@every 90s", "@every 1m30s"),
@@ -373,6 +196,26 @@ mod tests {
             ("*/0 * * * *", "minute"),
             ("? * * * *", "minute"),
             ("1,,2 * * * *", "minute"),
+            ("** * * * *", "minute"),
+            ("1, 2 * * *", "minute"),
+            ("1 -2 * * *", "hour"),
+            ("0 0 L * *", "L, W and # are not supported"),
+            ("cron(0 8 L * ? *)", "L, W and # are not supported"),
+            ("cron(0 8 3W * ? *)", "L, W and # are not supported"),
+            ("cron(0 8 ? * 6L *)", "L, W and # are not supported"),
+            ("cron(0 8 ? * 3#2 *)", "L, W and # are not supported"),
+            ("cron(0 8 ? * 0 *)", "as its weekday"),
+            ("cron(0 8 ? * 1 2101)", "year"),
+            ("cron(0 8 ? * 1 2031-2030)", "year"),
+            ("cron(0 8 1 * 2 *)", "exactly one"),
+            ("cron(0 8 ? * ? *)", "exactly one"),
+            ("cron(0 8 * * ?)", "5 fields"),
+            ("cron(0 8 29 2 ? 2027)", "does not exist"),
+            ("cron(0 8 * * ? *", "parenthesis"),
+            ("rate(0 minutes)", "rate"),
+            ("rate(1.5 hours)", "rate"),
+            ("rate(30 seconds)", "rate"),
+            ("at(2030-01-31T08:00:00)", "not a schedule"),
             ("0 0 31 2 *", "does not exist"),
             ("0 0 30 feb *", "does not exist"),
             ("0 0 31 4,6,9,11 *", "does not exist"),
@@ -397,7 +240,8 @@ mod tests {
             let Plan::Fields(fields) = read(text).expect(text) else {
                 panic!("{text} has no fields")
             };
-            (fields.months, fields.weekdays)
+            let days = jiff::civil::date(2027, 1, 1).series(1.day()).take(365);
+            Vec::from_iter(days.map(|day| fields.first_from(day.at(0, 0, 0, 0))))
         };
         for (wrapped, listed) in [
             ("0 0 * * fri-sun", "0 0 * * fri,sat,sun"),
@@ -424,7 +268,7 @@ mod tests {
     proptest! {
         #[test]
         fn no_text_makes_it_panic_and_its_result_is_stable(
-            text in "([0-9*?,/A-Z-]{1,6} ){4,5}[0-9*?]|@(every|at) [0-9:TZhms.+-]{0,12}|\\PC{0,30}",
+            text in "([0-9*?,/A-Z-]{1,6} ){4,5}[0-9*?]|cron\\(([0-9*,/-]{1,3} ){2}\\? \\* [0-9L#/-]{1,3} \\*\\)|rate\\([0-9]{1,11} days\\)|@(every|at) [0-9:TZhms.+-]{0,12}|\\PC{0,30}",
         ) {
             if let Ok(canonical) = parse(&text) {
                 prop_assert_eq!(parse(&canonical).ok(), Some(canonical));

@@ -133,6 +133,35 @@ fn weekdays_count_from_sunday_and_one_of_day_and_weekday_is_enough_if_neither_is
 }
 
 #[test]
+fn aws_expressions_have_aws_semantics() {
+    let first = |schedule: &str| -> Vec<Wall> {
+        let times = times(json!({"schedule": schedule, "timezone": "Europe/Berlin"}));
+        times
+            .following(wall("2026-11-27T23:30:00Z"))
+            .take(200)
+            .collect()
+    };
+    for (aws, equivalent) in [
+        ("cron(0 8 ? * 2-6 *)", "0 8 * * mon-fri"),
+        ("cron(0 8 ? * MON-FRI *)", "0 8 * * 1-5"),
+        ("cron(0 8 ? * 1 *)", "0 8 * * sun"),
+        ("cron(0 8 ? * 7-2 *)", "0 8 * * sat,sun,mon"),
+        ("cron(0 8 ? * 2/2 *)", "0 8 * * mon,wed,fri"),
+        ("cron(0 8 30-2 * ? *)", "0 8 30,31,1,2 * *"),
+        ("cron(0/30 20-2 * * ? *)", "0,30 0-2,20-23 * * *"),
+        ("rate(5 minutes)", "@every 5m"),
+        ("rate(1 hour)", "@every 1h"),
+        ("rate(7 days)", "@every 168h"),
+    ] {
+        assert_eq!(first(aws), first(equivalent), "{aws}");
+    }
+    assert_eq!(
+        first("cron(0 8 1 1 ? 2020,2028-2029)"),
+        ["2028-01-01T07:00:00Z", "2029-01-01T07:00:00Z"].map(wall)
+    );
+}
+
+#[test]
 fn what_never_comes_again_ends_the_search() {
     assert_eq!(
         times(json!({"schedule": "0 0 29 2 *"}))

@@ -100,7 +100,7 @@ struct Tcp {
 #[derive(Debug, clap::Args, Serialize)]
 #[command(next_help_heading = "Schedules")]
 struct Cron {
-    /// Schedule, such as '*/5 * * * *' or @daily
+    /// Schedule, such as '*/5 * * * *', @daily, or AWS's 'rate(5 minutes)' and 'cron(0 8 ? * 2-6 *)'
     #[arg(long = "cron", value_name = "EXPR")]
     schedule: Option<String>,
     /// Time zone [default: UTC]
