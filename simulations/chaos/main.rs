@@ -26,12 +26,13 @@ mod registry {
     pub mod disk;
     pub mod model;
 }
+mod scale;
 mod sim;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use clap::{Parser, Subcommand, ValueEnum};
+use clap::{Parser, Subcommand, ValueEnum, value_parser};
 use maelstrom::planted::Bug;
 
 use hunt::{Hunt, Nodes};
@@ -116,6 +117,18 @@ enum Command {
         #[arg(long, value_delimiter = ',')]
         only: Vec<Bug>,
     },
+    /// Measures traffic and memory per node in simulated clusters, idle and under request load.
+    Scale {
+        /// The cluster sizes.
+        #[arg(long, value_delimiter = ',', default_value = "10,100", value_parser = value_parser!(u16).range(2..))]
+        nodes: Vec<u16>,
+        /// Requests per second that arrive at each node.
+        #[arg(long, default_value_t = 10, value_parser = value_parser!(u64).range(1..=1_000))]
+        rate: u64,
+        /// Simulated seconds of each measurement.
+        #[arg(long, default_value_t = 10, value_parser = value_parser!(u64).range(1..=3_600))]
+        seconds: u64,
+    },
     /// Breaks real daemons with containers, queues and load for some minutes.
     #[cfg(feature = "daemon")]
     Real(real::Options),
@@ -189,6 +202,22 @@ fn run(command: Command) -> anyhow::Result<ExitCode> {
             maelstrom::planted::plant(mutant);
             Ok(ExitCode::from(hunt::replay(&read(&world, nodes)?, lines)))
         }
+        Command::Scale {
+            nodes,
+            rate,
+            seconds,
+        } => {
+            for nodes in nodes {
+                match scale::measure(nodes.into(), rate, seconds) {
+                    Ok(report) => println!("{report}"),
+                    Err((property, evidence)) => {
+                        eprintln!("{nodes} nodes: violated \"{property}\": {evidence}");
+                        return Ok(code::VIOLATION.into());
+                    }
+                }
+            }
+            Ok(ExitCode::SUCCESS)
+        }
         Command::Minimize { world, nodes, out } => {
             Ok(ExitCode::from(minimize::run(&read(&world, nodes)?, &out)?))
         }
@@ -235,7 +264,7 @@ fn read(world: &str, nodes: Nodes) -> anyhow::Result<Script> {
 fn check_node_count(nodes: usize) -> anyhow::Result<()> {
     anyhow::ensure!(
         nodes <= MAX_NODES,
-        "a world has at most {MAX_NODES} nodes; --scenario churn takes more"
+        "a world has at most {MAX_NODES} nodes; `scale` and --scenario churn take more"
     );
     Ok(())
 }

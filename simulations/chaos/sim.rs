@@ -13,6 +13,7 @@ pub mod rollout;
 pub mod schedule;
 pub mod script;
 pub mod seen;
+pub mod traffic;
 pub mod trial;
 pub mod turn;
 pub mod visit;

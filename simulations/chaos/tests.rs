@@ -5,6 +5,7 @@
 #![allow(dead_code, reason = "parts of a command, of which tests use some")]
 
 mod minimize;
+mod scale;
 mod sim;
 
 use sim::checks::play;
@@ -45,6 +46,28 @@ fn a_world_passes_and_is_the_same_each_time() {
             "seed {seed}: two runs differ"
         );
     }
+}
+
+#[test]
+fn a_cluster_under_load_answers_every_request_and_is_quiet_when_idle() {
+    let report = scale::measure(10, 10, 5).expect("no violation");
+    assert_eq!((report.requests, report.failed), (700, 0), "{report}");
+    let (idle, loaded) = (&report.idle, &report.loaded);
+    assert!(
+        (1..=2_000).contains(&(idle.total().bytes / 10 / 5)),
+        "{report}"
+    );
+    assert_eq!(
+        idle.status.messages + idle.forwarding.messages,
+        0,
+        "{report}"
+    );
+    // Four of five requests arrive at a node without an instance, and a hop takes two messages.
+    assert!((700..900).contains(&loaded.forwarding.messages), "{report}");
+    assert!(
+        (10_000..1_000_000).contains(&report.heap_per_node),
+        "{report}"
+    );
 }
 
 #[test]

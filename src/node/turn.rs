@@ -1,6 +1,7 @@
 //! One turn of the node: passes what each core has decided to the others, until none has anything
 //! more to do.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::status::sees_majority;
@@ -10,7 +11,7 @@ use super::{Node, Output, Pending, Request, status};
 use crate::activation::{Activation, Effect, Fact};
 use crate::crdt::Kind;
 use crate::crdt::PeerChange;
-use crate::gossip::{Event, Output as Gossip, State};
+use crate::gossip::{Event, Member, Output as Gossip, State};
 use crate::id::{ComponentName, NodeId};
 use crate::placement::assignments::{Assignments, Output as Assignment};
 use crate::placement::scheduler::{Definition, Output as Plan};
@@ -126,6 +127,16 @@ impl Node {
     }
 
     // ---- members ----
+
+    /// Starts with a converged member list. For simulations that are too large to play every join.
+    pub fn preload(&mut self, members: &[Arc<Member>], now: Now) {
+        self.membership.preload(members, now.mono);
+        self.update_members(now.mono);
+        self.changes.nodes = true;
+        for member in self.membership.live_members() {
+            self.status_sync.start(member.peer, now.mono);
+        }
+    }
 
     fn run_membership(&mut self, now: Now) -> bool {
         let mut has_worked = false;

@@ -34,6 +34,10 @@ impl Process {
 impl World {
     /// Runs a turn of a host. If its actions request another turn, that follows after this one.
     pub fn turn(&mut self, host: Host) {
+        if let Some(deferred) = &mut self.deferred_turns {
+            deferred.insert(host);
+            return;
+        }
         if self.machines[host].turning.0 {
             self.machines[host].turning.1 = true;
             return;

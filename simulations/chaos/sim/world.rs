@@ -32,6 +32,7 @@ use super::request::{End, Flight, Request};
 use super::schedule::RunningJob;
 use super::script::{Act, Air, Defect, Script};
 use super::seen::Seen;
+use super::traffic::Traffic;
 use super::visit::{Browser, WebSocket};
 use super::volume::Volume;
 use super::wire::Message;
@@ -209,6 +210,10 @@ pub struct World {
     pub erring: Option<String>,
     /// How many instances of each version have crashed or failed to start.
     pub crashes: BTreeMap<String, u32>,
+    /// Counts delivered messages if set.
+    pub traffic: Option<Traffic>,
+    /// If set, turns are not run but collected here, so that one turn handles many messages.
+    pub deferred_turns: Option<BTreeSet<Host>>,
 }
 
 /// Used in worlds that restore a disk. The value is so long that a missing member is waited for
@@ -221,7 +226,8 @@ pub fn host_name(host: Host) -> String {
 }
 
 pub fn address(host: Host, nth: u8) -> SocketAddr {
-    ([10, 0, nth, host as u8 + 1], 8374).into()
+    let [high, low] = (host as u16 + 1).to_be_bytes();
+    ([10, high, nth, low], 8374).into()
 }
 
 impl World {
@@ -230,7 +236,7 @@ impl World {
         let mut net = Net::new(root.child("net"), weather(script.mix.weather));
         let mut chance = root.child("world");
         let hosts = script.hosts;
-        for from in 0..hosts {
+        for from in (0..hosts).filter(|_| script.mix.zones_ms > 0) {
             for to in (0..hosts).filter(|to| (from + to) % 2 == 1) {
                 net.set_far(from, to, Duration::from_millis(script.mix.zones_ms));
             }
@@ -288,6 +294,8 @@ impl World {
             defects: BTreeMap::new(),
             erring: None,
             crashes: BTreeMap::new(),
+            traffic: None,
+            deferred_turns: None,
             script: script.clone(),
             chance: chance.child("chance"),
         };
@@ -372,18 +380,27 @@ impl World {
 
     /// Continues until the given time, or until a property fails.
     pub fn run_until(&mut self, end: Mono) {
+        // Above 130 nodes, a few calls between each pair exceed the fixed limit.
+        let waiting_max = WAITING_MAX.max(16 * self.machines.len().pow(2));
         while self.failure.is_none()
             && let Some(event) = self.net.next(end)
         {
             self.failure = self.failure.take().or_else(|| self.book.fault.take());
-            if self.net.waiting() > WAITING_MAX {
+            if self.net.waiting() > waiting_max {
                 self.fail(
                     "what waits stays within bounds",
                     format!("{} things wait", self.net.waiting()),
                 );
             }
             match event {
-                NetEvent::Deliver { to, message, .. } => self.deliver(to, message),
+                NetEvent::Deliver {
+                    to, mut message, ..
+                } => {
+                    if let Some(traffic) = &mut self.traffic {
+                        traffic.record(&mut message);
+                    }
+                    self.deliver(to, message);
+                }
                 NetEvent::Wake(host) => self.wake(host),
             }
         }
@@ -613,8 +630,11 @@ impl World {
             .collect();
         let turn = (now.0 / 1_000_000_000) as usize;
         let mut dial = None;
-        self.close_dead_lines(host);
-        self.keep_alive(host);
+        // These visit every connection, and only matter once a step breaks a link or moves a host.
+        if !self.script.steps.is_empty() {
+            self.close_dead_lines(host);
+            self.keep_alive(host);
+        }
         self.sweep_websockets(host);
         self.repair_moves(host);
         if let Some(process) = self.process(host) {

@@ -1,0 +1,265 @@
+//! Measures how traffic and memory per node grow with the size of a fault-free cluster.
+//!
+//! The workload per node is the same at every size: one instance on average, and a fixed rate of
+//! requests for uniformly random components.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use maelstrom::gossip::{Member, Peer, State};
+use maelstrom::model::component::Kind;
+
+use super::sim::faults::component;
+use super::sim::request::{Kind as RequestKind, PATIENCE};
+use super::sim::script::{Air, Mix, Script, Shape};
+use super::sim::traffic::{Counter, Traffic};
+use super::sim::world::{Todo, World};
+
+const REPLICAS: usize = 2;
+const SERVICE_TIME: Duration = Duration::from_millis(20);
+const SECOND: Duration = Duration::from_secs(1);
+
+/// During startup a node takes one turn for all messages of this interval, like a daemon that drains
+/// its queue. A turn per message would replan once per pair of nodes. Well below the probe timeout.
+const STARTUP_BATCH: Duration = Duration::from_millis(10);
+
+/// Startup takes about four seconds.
+const STARTUP_SECONDS_MAX: u32 = 60;
+
+/// Keeps the transition from idle to busy out of the measurement.
+const WARM_UP_SECONDS: u64 = 2;
+
+/// The violated property and the evidence.
+type Violation = (&'static str, String);
+
+/// The results for one cluster size. Displays as Markdown.
+#[derive(Debug)]
+pub struct Report {
+    nodes: usize,
+    rate: u64,
+    seconds: u64,
+    pub idle: Traffic,
+    pub loaded: Traffic,
+    /// Includes the warm-up, as does `failed`.
+    pub requests: u64,
+    pub failed: u64,
+    pub heap_per_node: u64,
+}
+
+/// Runs a cluster for `seconds` while idle, and as long with `rate` requests per node and second.
+pub fn measure(nodes: usize, rate: u64, seconds: u64) -> Result<Report, Violation> {
+    let mut world = boot(nodes);
+    converge(&mut world)?;
+    let idle = run(&mut world, 0, seconds)?;
+    run(&mut world, rate, WARM_UP_SECONDS)?;
+    let loaded = run(&mut world, rate, seconds)?;
+    let deadline = world.net.now().after(PATIENCE);
+    while !world.book.open.is_empty() && world.net.now() < deadline {
+        advance(&mut world, SERVICE_TIME)?;
+    }
+    let requests = nodes as u64 * rate * (WARM_UP_SECONDS + seconds);
+    let answered = world.book.seen.0.get("answered").copied().unwrap_or(0);
+    Ok(Report {
+        nodes,
+        rate,
+        seconds,
+        idle,
+        loaded,
+        requests,
+        failed: requests - answered,
+        heap_per_node: heap(world) / nodes as u64,
+    })
+}
+
+fn script(nodes: usize) -> Script {
+    let service = Shape {
+        kind: Kind::Service,
+        min: REPLICAS as u32,
+        max: 8,
+        slots: 10,
+        memory_mib: 16,
+        strict: false,
+        bad_starts: 0,
+        home: None,
+        rolls_back: false,
+    };
+    Script {
+        seed: 0,
+        hosts: nodes,
+        mix: Mix {
+            weather: Air::CALM,
+            zones_ms: 0,
+            skew_ms: 0,
+            drift_us: 0,
+            keep_deletes_ms: 3_600_000,
+            components: vec![service; nodes / REPLICAS],
+            schedules: Vec::new(),
+            queues: Vec::new(),
+            behind_routers: Vec::new(),
+        },
+        steps: Vec::new(),
+    }
+}
+
+/// Boots nodes that already have the registry, the member list and a full mesh of connections,
+/// because simulating every join takes cubic time.
+fn boot(nodes: usize) -> World {
+    let mut world = World::new(&script(nodes), false);
+    world.is_calm = true;
+    world.deferred_turns = Some(BTreeSet::new());
+    let ids: BTreeSet<_> = world.at.keys().copied().collect();
+    for machine in &mut world.machines {
+        machine.disk.known.voters.clone_from(&ids);
+        machine.heard = (0..nodes).map(|host| (host, 0)).collect();
+    }
+    world.boot(0);
+    for index in 0..world.script.mix.components.len() {
+        world.put(0, index, None);
+    }
+    for host in 1..nodes {
+        world.machines[host].disk.rows = world.machines[0].disk.rows.clone();
+        world.boot(host);
+    }
+    let processes = world.machines.iter().flat_map(|machine| &machine.process);
+    let mut peers: Vec<Peer> = processes
+        .map(|process| *process.node.membership().me())
+        .collect();
+    peers.sort_by_key(|peer| peer.node);
+    for host in 0..nodes {
+        let now = world.now(host);
+        let process = world.process(host).expect("a booted node");
+        let member = |&peer| {
+            Arc::new(Member {
+                peer,
+                state: State::Alive,
+                since: now.mono,
+            })
+        };
+        process
+            .node
+            .preload(&Vec::from_iter(peers.iter().map(member)), now);
+        for peer in peers.iter().filter(|peer| peer.node != process.id) {
+            process.met.insert(peer.node, peer.start);
+            process.node.set_rtt(peer.node, Duration::from_micros(500));
+        }
+    }
+    world
+}
+
+/// Runs until every node serves, all replicas run, and no status has changed for a second.
+fn converge(world: &mut World) -> Result<(), Violation> {
+    for _ in 0..STARTUP_SECONDS_MAX {
+        world.traffic = Some(Traffic::default());
+        let end = world.net.now().after(SECOND);
+        while world.net.now() < end {
+            world.deferred_turns.get_or_insert_default();
+            advance(world, STARTUP_BATCH)?;
+            for host in world.deferred_turns.take().unwrap_or_default() {
+                world.turn(host);
+            }
+        }
+        let is_quiet = world.traffic.take().unwrap_or_default().status.messages == 0;
+        let machines = &world.machines;
+        let instances: usize = machines.iter().map(|machine| machine.instances.len()).sum();
+        let mut processes = machines.iter().flat_map(|machine| &machine.process);
+        let is_ready = processes.all(|process| {
+            let status = process.node.view().status();
+            let serving = status.nodes.values().filter(|info| info.serves_sources);
+            serving.count() == machines.len()
+        });
+        if is_quiet && is_ready && instances == world.script.mix.components.len() * REPLICAS {
+            return Ok(());
+        }
+    }
+    Err((
+        "an idle cluster converges",
+        format!("not within {STARTUP_SECONDS_MAX} s"),
+    ))
+}
+
+/// Applies open-loop load and returns the traffic during that time.
+fn run(world: &mut World, rate: u64, seconds: u64) -> Result<Traffic, Violation> {
+    world.traffic = Some(Traffic::default());
+    let components = world.script.mix.components.len() as u64;
+    for _ in 0..seconds {
+        for host in 0..world.machines.len() {
+            for _ in 0..rate {
+                let name = component(world.chance.below(components) as usize);
+                let get = RequestKind::Client { once: false };
+                let request = world.new_request(host, name, SERVICE_TIME, get);
+                world.book.asked(&request);
+                let delay = Duration::from_micros(world.chance.below(1_000_000));
+                world.later(host, world.net.now().after(delay), Todo::Arrives(request));
+            }
+        }
+        advance(world, SECOND)?;
+    }
+    Ok(world
+        .traffic
+        .replace(Traffic::default())
+        .unwrap_or_default())
+}
+
+fn advance(world: &mut World, by: Duration) -> Result<(), Violation> {
+    world.run_until(world.net.now().after(by));
+    let violation = world.failure.take().or_else(|| world.book.fault.take());
+    violation.map_or(Ok(()), Err)
+}
+
+/// The bytes that dropping the nodes frees. Unlike RSS, this excludes the simulator's own state.
+fn heap(mut world: World) -> u64 {
+    let processes = world
+        .machines
+        .iter_mut()
+        .filter_map(|machine| machine.process.take());
+    let nodes: Vec<_> = processes
+        .map(|process| (process.node, process.writer))
+        .collect();
+    drop(world);
+    allocation_counter::measure(|| drop(nodes))
+        .bytes_current
+        .unsigned_abs()
+}
+
+impl fmt::Display for Report {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self {
+            nodes,
+            rate,
+            idle,
+            loaded,
+            ..
+        } = self;
+        let node_seconds = (*nodes as u64 * self.seconds) as f64;
+        let cells = |counter: Counter| {
+            let messages = counter.messages as f64 / node_seconds;
+            format!("{messages:.1} | {:.0}", counter.bytes as f64 / node_seconds)
+        };
+        let components = nodes / REPLICAS;
+        writeln!(
+            f,
+            "### {nodes} nodes, {components} components, {rate} requests/s per node\n"
+        )?;
+        writeln!(
+            f,
+            "| per node | idle, messages/s | idle, B/s | loaded, messages/s | loaded, B/s |"
+        )?;
+        writeln!(f, "| --- | ---: | ---: | ---: | ---: |")?;
+        for (name, idle, loaded) in [
+            ("membership", idle.membership, loaded.membership),
+            ("status", idle.status, loaded.status),
+            ("forwarding", idle.forwarding, loaded.forwarding),
+            ("other", idle.other, loaded.other),
+            ("total", idle.total(), loaded.total()),
+        ] {
+            writeln!(f, "| {name} | {} | {} |", cells(idle), cells(loaded))?;
+        }
+        let added = loaded.total().bytes.saturating_sub(idle.total().bytes);
+        let per_request = added as f64 / node_seconds / *rate as f64;
+        writeln!(f, "\n- Bytes per request above idle: {per_request:.0}")?;
+        writeln!(f, "- Failed requests: {} of {}", self.failed, self.requests)?;
+        writeln!(f, "- Heap per node: {} kB", self.heap_per_node / 1_000)
+    }
+}
