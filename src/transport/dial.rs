@@ -374,6 +374,7 @@ impl Inner {
         self: &Arc<Self>,
         incoming: quinn::Incoming,
     ) -> Result<Option<(Connection, PeerInfo, Kind)>, DialError> {
+        let began = (self.clock)();
         let connecting = incoming.accept().map_err(|error| DialError::of(&error))?;
         let connection = connecting.await.map_err(|error| DialError::of(&error))?;
         let handshake = connection
@@ -394,7 +395,7 @@ impl Inner {
         let is_banned = |node| self.table().banned.contains(&node);
         let own = self.hello();
         let is_asking = self.asking.load(Ordering::Relaxed) > 0;
-        let heard = hello::hear(&connection, &own, is_banned, is_asking, &*self.clock);
+        let heard = hello::hear(&connection, &own, is_banned, is_asking, began, &*self.clock);
         let (peer, reply) = heard.await?;
         if self.is_taken(&peer).await {
             return Err(hello::refuse_copy(&connection));

@@ -6,7 +6,6 @@
 use std::net::SocketAddr;
 use std::ops::Deref;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use quinn::{Connection, SendStream};
@@ -54,7 +53,7 @@ pub struct PeerInfo {
     pub hello: Hello,
     /// Where its packets come from; differs from the advertised address behind NAT.
     pub seen: SocketAddr,
-    /// How far its wall clock is ahead of this node's, in milliseconds.
+    /// How far its wall clock is ahead of this node's, in milliseconds: see [`clock_offset_ms`].
     pub clock_offset_ms: i64,
 }
 
@@ -65,13 +64,14 @@ impl Deref for PeerInfo {
     }
 }
 
-/// How far another clock is ahead of ours, in milliseconds. `sent` is the time on the other clock
-/// when a message left, `received` the time on ours when it arrived. Half of the round trip is
-/// assumed for the transit, so the error is at most the other half.
+/// How far another clock is provably ahead of ours, in milliseconds. It showed `sent` at some moment
+/// between `began` and `received` on our clock. Either process may have stalled in between, which
+/// the RTT of the connection does not show, so only the distance from that interval is skew.
 #[must_use]
-pub fn clock_offset_ms(sent: Wall, received: Wall, rtt: Duration) -> i64 {
-    let way = i128::try_from(rtt.as_millis() / 2).unwrap_or(0);
-    let offset = i128::from(sent.0) + way - i128::from(received.0);
+pub fn clock_offset_ms(sent: Wall, began: Wall, received: Wall) -> i64 {
+    // Not `clamp`, which panics if our clock was set back.
+    let nearest = sent.max(began).min(received);
+    let offset = i128::from(sent.0) - i128::from(nearest.0);
     i64::try_from(offset).unwrap_or(if offset < 0 { i64::MIN } else { i64::MAX })
 }
 
@@ -94,20 +94,22 @@ pub(super) async fn greet(
         .open_bi()
         .await
         .map_err(|error| DialError::of(&error))?;
-    write(connection, &mut send, own, clock()).await?;
+    let began = clock();
+    write(connection, &mut send, own, began).await?;
     let hello = read(connection, &mut receive).await?;
     check(connection, found, own, &hello)?;
-    Ok(info(connection, hello, clock()))
+    Ok(info(connection, hello, began, clock()))
 }
 
 /// Waits for the hello of a node that dialled. Returns also the stream for the answer
 /// ([`welcome`]). A banned node only gets the reason. `is_asking`: whether this node does not know
-/// yet if the others let it in.
+/// yet if the others let it in. `began`: the time before the TLS handshake.
 pub(super) async fn hear(
     connection: &Connection,
     own: &Hello,
     is_banned: impl FnOnce(NodeId) -> bool,
     is_asking: bool,
+    began: Wall,
     clock: &(dyn Fn() -> Wall + Send + Sync),
 ) -> Result<(PeerInfo, SendStream), DialError> {
     let found = certified(connection)?;
@@ -130,7 +132,7 @@ pub(super) async fn hear(
         return Err(DialError::Failed(why.to_owned()));
     }
     check(connection, found, own, &hello)?;
-    Ok((info(connection, hello, received), send))
+    Ok((info(connection, hello, began, received), send))
 }
 
 /// Answers the hello of a node that dialled, which lets it in.
@@ -203,8 +205,8 @@ fn check(
     Err(error)
 }
 
-fn info(connection: &Connection, hello: Hello, received: Wall) -> PeerInfo {
-    let clock_offset_ms = clock_offset_ms(hello.wall, received, connection.rtt());
+fn info(connection: &Connection, hello: Hello, began: Wall, received: Wall) -> PeerInfo {
+    let clock_offset_ms = clock_offset_ms(hello.wall, began, received);
     PeerInfo {
         clock_offset_ms,
         seen: seen(connection),
@@ -271,10 +273,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn half_of_the_round_trip_is_taken_off_the_clock_offset() {
-        let rtt = Duration::from_millis(20);
-        assert_eq!(clock_offset_ms(Wall(1_000), Wall(1_010), rtt), 0);
-        assert_eq!(clock_offset_ms(Wall(5_000), Wall(1_010), rtt), 4_000);
-        assert_eq!(clock_offset_ms(Wall(0), Wall(u64::MAX), rtt), i64::MIN);
+    fn only_the_offset_that_the_handshake_cannot_explain_is_skew() {
+        let offset = |sent| clock_offset_ms(Wall(sent), Wall(1_000), Wall(4_000));
+        assert_eq!([1_000, 2_500, 4_000].map(offset), [0; 3]);
+        assert_eq!([400, 9_000].map(offset), [-600, 5_000]);
+        let end = Wall(u64::MAX);
+        assert_eq!(clock_offset_ms(Wall(0), end, end), i64::MIN);
     }
 }

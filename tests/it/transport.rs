@@ -105,6 +105,8 @@ struct Plan {
     secret: u8,
     ended: Vec<u8>,
     clock_ahead: i64,
+    /// How long the node stalls each time that it has read its clock.
+    stall: Duration,
 }
 
 fn plan(id: u64) -> Plan {
@@ -119,12 +121,17 @@ fn plan(id: u64) -> Plan {
         secret: 1,
         ended: Vec::new(),
         clock_ahead: 0,
+        stall: Duration::ZERO,
     }
 }
 
 fn start(plan: Plan) -> Node {
     LazyLock::force(&LOG);
-    let clock = move || Wall(wall().0.saturating_add_signed(plan.clock_ahead));
+    let clock = move || {
+        let now = Wall(wall().0.saturating_add_signed(plan.clock_ahead));
+        std::thread::sleep(plan.stall);
+        now
+    };
     let secret = Secret::from_bytes([plan.secret; 32]);
     let trust = Trust::new(ClusterId(plan.cluster), &secret, NodeId(plan.id), clock());
     let ended = Vec::from_iter(
@@ -306,6 +313,21 @@ async fn a_peer_is_described_as_it_introduced_itself_with_the_offset_of_its_cloc
         "{}",
         peer.clock_offset_ms
     );
+}
+
+#[tokio::test]
+async fn a_slow_handshake_is_not_clock_skew() {
+    let [one, mut two] = [1, 2].map(|id| {
+        start(Plan {
+            stall: Duration::from_millis(100),
+            ..plan(id)
+        })
+    });
+    let dialled = one.transport.dial(two.at, SOON).await.expect("connected");
+    let Some(Incoming::Connected { peer: accepted }) = two.incoming.recv().await else {
+        panic!("the connection is reported first");
+    };
+    assert_eq!((dialled.clock_offset_ms, accepted.clock_offset_ms), (0, 0));
 }
 
 #[tokio::test]
