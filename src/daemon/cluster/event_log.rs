@@ -51,6 +51,34 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 /// is below the longest message.
 pub(crate) const PAST_MAX: usize = 4 << 20;
 
+/// How many nodes publish a membership event at once. One would do, unless it fails too.
+const REPORTERS: usize = 2;
+
+/// When peers get an entry.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Publish {
+    Now,
+    /// Together with the next entry that is published.
+    Deferred,
+}
+
+impl Publish {
+    /// For a membership event about `subject`. Every node records it, and if all published it, each
+    /// flap of an overloaded node would cost N² messages. So only the lowest IDs do.
+    pub(crate) fn membership(
+        me: NodeId,
+        subject: NodeId,
+        live: impl Iterator<Item = NodeId>,
+    ) -> Self {
+        let lower = live.filter(|node| *node < me && *node != subject);
+        if lower.take(REPORTERS).count() < REPORTERS {
+            Self::Now
+        } else {
+            Self::Deferred
+        }
+    }
+}
+
 /// The instances of one component that were lost with a node.
 #[derive(Debug)]
 struct Lost {
@@ -63,6 +91,8 @@ struct Lost {
 struct Contents {
     ring: Ring,
     timeline: Timeline,
+    /// Rows whose new entries are all [`Publish::Deferred`]; at most one per block of the ring.
+    deferred: BTreeMap<Key, Row>,
     lost: BTreeMap<ComponentName, Lost>,
 }
 
@@ -84,6 +114,7 @@ impl EventLog {
         let contents = Contents {
             ring: Ring::new(me.start, name),
             timeline: Timeline::default(),
+            deferred: BTreeMap::new(),
             lost: BTreeMap::new(),
         };
         Self {
@@ -105,8 +136,12 @@ impl EventLog {
         self.contents.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    fn write(&self, entry: Entry) {
+        self.record(entry, Publish::Now);
+    }
+
     /// Records an entry, and prepares the row that tells other nodes about it.
-    fn write(&self, mut entry: Entry) {
+    fn record(&self, mut entry: Entry, publish: Publish) {
         entry.by = AUTHOR.try_with(Clone::clone).ok();
         let mut contents = self.contents();
         let Contents { ring, timeline, .. } = &mut *contents;
@@ -122,7 +157,10 @@ impl EventLog {
         }
         // A number is a valid key.
         if let Ok(key) = Key::new(Kind::EVENTS, &place.to_string()) {
-            self.rows().insert(key, row);
+            contents.deferred.insert(key, row);
+        }
+        if publish == Publish::Now {
+            self.rows().append(&mut contents.deferred);
             self.has_rows.notify_one();
         }
     }
@@ -263,7 +301,14 @@ impl EventLog {
     }
 
     /// Records an event of a peer. All nodes see it, but it is shown once.
-    pub(crate) fn note_peer(&self, what: EventKind, peer: &Peer, name: &str, text: &str) {
+    pub(crate) fn note_peer(
+        &self,
+        what: EventKind,
+        peer: &Peer,
+        name: &str,
+        text: &str,
+        publish: Publish,
+    ) {
         let entry = Entry::new(
             Clock::wall(),
             what,
@@ -271,10 +316,8 @@ impl EventLog {
             None,
             text,
         );
-        self.write(entry.once(format!(
-            "{what}:{}:{}:{}",
-            peer.node, peer.start, peer.incarnation
-        )));
+        let key = format!("{what}:{}:{}:{}", peer.node, peer.start, peer.incarnation);
+        self.record(entry.once(key), publish);
     }
 
     /// Asks a peer for the entries of nodes that are gone, unless enough peers were asked since the
@@ -303,5 +346,18 @@ impl EventLog {
                 }
             }
         });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn two_nodes_other_than_its_subject_publish_a_membership_event() {
+        let publishes = |me: &u64| {
+            Publish::membership(NodeId(*me), NodeId(1), (1..=50).map(NodeId)) == Publish::Now
+        };
+        assert_eq!(Vec::from_iter((2..=50).filter(publishes)), [2, 3]);
     }
 }

@@ -10,6 +10,7 @@ use super::{Message, NodeContext, NodeTask};
 use crate::crdt::PeerChange;
 use crate::daemon::DaemonError;
 use crate::daemon::clock::Clock;
+use crate::daemon::cluster::event_log::Publish;
 use crate::daemon::cluster::peer_request::{PeerCall, PeerRequest};
 use crate::daemon::cluster::{Members, REMOVED};
 use crate::gossip::{Event, Evidence, Member, Peer, State};
@@ -235,6 +236,12 @@ impl NodeTask {
             let info = self.peers.get(&peer.node);
             info.map_or_else(|| peer.node.to_string(), |info| info.hello.name.to_string())
         };
+        let note = |what, peer: Peer, text| {
+            let live = self.node.membership().live_members();
+            let live = live.map(|member| member.peer.node);
+            let publish = Publish::membership(self.node.view().me(), peer.node, live);
+            log.note_peer(what, &peer, &name(&peer), text, publish);
+        };
         match event {
             Event::Up(peer) => {
                 tracing::info!(node = name(&peer), address = %peer.address, "node is up");
@@ -245,7 +252,7 @@ impl NodeTask {
                 // The published members are still those before this event.
                 if cluster.members.load().all.iter().any(is_shown_as_down) {
                     let text = "back, after it was considered down";
-                    log.note_peer(EventKind::Up, &peer, &name(&peer), text);
+                    note(EventKind::Up, peer, text);
                 }
                 log.ask_for_past(&cluster.transport, peer);
             }
@@ -256,7 +263,7 @@ impl NodeTask {
             Event::Down(peer) => {
                 tracing::warn!(node = name(&peer), address = %peer.address, "node is down");
                 let text = "no node can reach it";
-                log.note_peer(EventKind::Down, &peer, &name(&peer), text);
+                note(EventKind::Down, peer, text);
                 // A broken connection retries at ever longer intervals. A new one works as soon as
                 // the network does.
                 cluster.transport.close(peer.node);
@@ -264,7 +271,7 @@ impl NodeTask {
             }
             Event::Left(peer) => {
                 tracing::info!(node = name(&peer), "node has left");
-                log.note_peer(EventKind::Left, &peer, &name(&peer), "stopped");
+                note(EventKind::Left, peer, "stopped");
             }
             Event::Renewed(peer) => tracing::warn!(
                 incarnation = peer.incarnation,
