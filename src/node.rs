@@ -15,6 +15,7 @@ pub mod instances;
 mod known;
 pub mod status;
 mod status_sync;
+mod timers;
 mod turn;
 mod view;
 
@@ -85,8 +86,8 @@ pub struct Start {
 pub enum Request {
     /// Delivers changes of the sender's status.
     StatusDelta(StatusDelta),
-    /// Asks for the whole status again, because the sender has dropped it.
-    ResendStatus,
+    /// Asks for a delta, even an empty one, because the sender had declared the receiver down.
+    RefreshStatus,
     /// Asks for votes for strict singletons.
     LeaseVotes(LeaseRequest),
 }
@@ -95,8 +96,8 @@ pub enum Request {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum Answer {
     Delta(DeltaAck),
-    /// Whether the status is sent again.
-    Resend(bool),
+    /// Whether a delta will follow.
+    Refresh(bool),
     /// Has the state of the voter too, because a joining node asks all its peers for votes anyway.
     Votes(LeaseResponse, JoinState),
 }
@@ -147,7 +148,7 @@ pub enum Output {
 #[derive(Debug)]
 enum Pending {
     Delta,
-    Resend,
+    Refresh,
     /// The number of the request for votes.
     Votes(u64),
 }
@@ -381,7 +382,8 @@ impl Node {
         self.membership.leave(now.mono);
     }
 
-    /// Answers a request of another node. `None` if it is invalid.
+    /// Answers a request of another node. `None` if it is invalid, or the status of a node that is
+    /// not a live member.
     pub fn answer(&mut self, from: NodeId, request: Request, now: Now) -> Option<Answer> {
         let peer = {
             let mut live = self.membership.live_members();
@@ -389,7 +391,7 @@ impl Node {
             member.map(|member| member.peer)
         };
         Some(match (request, peer) {
-            (Request::StatusDelta(_), None) => Answer::Delta(DeltaAck::NeedSnapshot),
+            (Request::StatusDelta(_), None) => return None,
             // It was sent by an earlier process of that node, and delayed.
             (Request::StatusDelta(delta), Some(peer)) if delta.epoch < peer.start => {
                 Answer::Delta(DeltaAck::NeedSnapshot)
@@ -399,10 +401,10 @@ impl Node {
                 self.apply_status(from, &changed);
                 Answer::Delta(ack)
             }
-            (Request::ResendStatus, peer) => {
+            (Request::RefreshStatus, peer) => {
                 peer.into_iter()
-                    .for_each(|peer| self.status_sync.start(peer, now.mono));
-                Answer::Resend(peer.is_some())
+                    .for_each(|peer| self.status_sync.resume(peer, now.mono));
+                Answer::Refresh(peer.is_some())
             }
             (Request::LeaseVotes(request), _) => {
                 let state = if self.known.is_joining {
@@ -428,9 +430,10 @@ impl Node {
                 };
                 self.status_sync.handle_ack(from, number, ack, now.mono);
             }
-            Pending::Resend => {
-                let is_granted = matches!(answer, Some(Answer::Resend(true)));
-                self.status_sync.handle_resend(from, is_granted, now.mono);
+            Pending::Refresh => {
+                let is_granted = matches!(answer, Some(Answer::Refresh(true)));
+                self.status_sync
+                    .handle_refresh(from, number, is_granted, now.mono);
             }
             Pending::Votes(number) => {
                 if let Some(Answer::Votes(votes, state)) = answer {

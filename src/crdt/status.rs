@@ -170,11 +170,14 @@ impl StatusReplica {
 
     /// Raises the epoch if peers know a later `start` of this node than its own: its disk was
     /// restored from an older state, and its counter of starts with it. Otherwise they would ignore
-    /// its status as that of an earlier start. `incarnation` grows each time this happens.
-    pub fn raise_epoch(&mut self, start: u64, incarnation: u64) {
-        if start > self.epoch {
+    /// its status as that of an earlier start. `incarnation` grows each time this happens. Returns
+    /// whether the epoch has changed.
+    pub fn raise_epoch(&mut self, start: u64, incarnation: u64) -> bool {
+        let is_behind = start > self.epoch;
+        if is_behind {
             self.epoch = start.saturating_add(incarnation);
         }
+        is_behind
     }
 
     /// The last write of this node.
@@ -272,7 +275,9 @@ impl StatusReplica {
         keys
     }
 
-    fn keys_of(&self, owner: NodeId) -> Vec<Key> {
+    /// The keys of another node's rows.
+    #[must_use]
+    pub fn keys_of(&self, owner: NodeId) -> Vec<Key> {
         self.peers.of(owner).map(|(key, _)| key.clone()).collect()
     }
 

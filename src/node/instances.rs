@@ -4,11 +4,11 @@
 //! one by one, and [`Instances::poll_timeout`] says when to call again.
 
 mod steps;
-mod timers;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
+use super::timers::Timers;
 use crate::activation::{Activation, Effect, Fact, Room, START_SHARE};
 use crate::endpoints::EndpointSets;
 use crate::id::{ComponentName, InstanceId};
@@ -16,7 +16,6 @@ use crate::model::Component;
 use crate::rng::Rng;
 use crate::time::{Mono, Now};
 use steps::Step;
-use timers::Timers;
 
 /// The sum over all instances of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -65,7 +64,7 @@ pub struct Instances {
     /// Components whose next start waits for memory.
     short_of_memory: BTreeSet<ComponentName>,
     activations: BTreeMap<ComponentName, Activation>,
-    timers: Timers,
+    timers: Timers<ComponentName>,
     effects: VecDeque<(ComponentName, Effect)>,
     scratch: Vec<Effect>,
     /// Components whose instances changed since the last [`Instances::take_changed`].

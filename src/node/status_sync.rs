@@ -2,10 +2,14 @@
 //!
 //! Each peer first gets all of the status and then the changes, one delta at a time. Decides when
 //! to send; [`crate::crdt::status`] decides what.
+//!
+//! Cursors and rows outlive timeouts and a peer's being declared down. Both are symptoms of overload,
+//! which snapshots would make worse, so only a peer that lacks earlier writes gets one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use super::timers::Timers;
 use crate::crdt::status::{Cursor, DeltaAck, DeltaError, StatusDelta, StatusReplica};
 use crate::crdt::{Key, Row};
 use crate::gossip::Peer;
@@ -20,47 +24,54 @@ const BATCH_TIME: Duration = Duration::from_millis(10);
 /// The pauses after requests that failed.
 const RETRY: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(2));
 
-/// How often a node is asked for its whole status before this is given up: some twenty seconds. It
-/// is asked again if it goes down and comes back once more.
-const REQUESTS_MAX: u32 = 14;
-
 /// The replicated status of all nodes, and how much of its own this node has sent to each peer.
 #[derive(Debug)]
 pub(super) struct StatusSync {
     replica: StatusReplica,
-    peers: BTreeMap<NodeId, PeerCursor>,
-    /// Nodes that went down, and whose status was dropped.
-    dropped: BTreeSet<NodeId>,
-    /// Nodes that are asked for their whole status, because this node has dropped it.
-    wanted: BTreeMap<NodeId, Attempts>,
+    /// The live peers.
+    peers: BTreeMap<NodeId, PeerState>,
+    /// The cursors of the peers that are down.
+    suspended: BTreeMap<NodeId, (Peer, Cursor)>,
+    /// Nodes that have sent no delta since they went down. Their rows are hidden.
+    stale: BTreeSet<NodeId>,
+    /// Whether a row for all peers has changed since the last poll.
+    has_broadcast: bool,
+    deltas: Timers<NodeId>,
+    refreshes: Timers<NodeId>,
     rng: Rng,
 }
 
 /// How much of this node's status a peer has received.
 #[derive(Debug)]
-struct PeerCursor {
+struct PeerState {
     peer: Peer,
     cursor: Cursor,
-    /// When to send the next delta. `None` while the answer to one is pending, or nothing is new.
-    due: Option<Mono>,
-    /// The number of the pending request, and the cursor once it is acknowledged.
+    /// The number of the pending delta, and the cursor once it is acknowledged.
     pending: Option<(u64, Cursor)>,
+    /// Another delta must follow the pending one.
+    is_dirty: bool,
     failures: u32,
+    /// The number of the pending [`StatusRequest::Refresh`].
+    pending_refresh: Option<u64>,
+    refresh_failures: u32,
 }
 
-#[derive(Debug)]
-struct Attempts {
-    peer: Peer,
-    /// `None` while an answer is pending.
-    due: Option<Mono>,
-    failures: u32,
+impl PeerState {
+    /// Schedules a delta, without shortening a backoff.
+    fn notify(&mut self, deltas: &mut Timers<NodeId>, now: Mono) {
+        if self.pending.is_some() {
+            self.is_dirty = true;
+        } else if !deltas.contains(&self.peer.node) {
+            deltas.set(&self.peer.node, Some(now.after(BATCH_TIME)));
+        }
+    }
 }
 
 /// What to send to a peer.
 #[derive(Debug)]
 pub(super) enum StatusRequest {
     Delta(StatusDelta),
-    Resend,
+    Refresh,
 }
 
 impl StatusSync {
@@ -68,20 +79,24 @@ impl StatusSync {
         Self {
             replica: StatusReplica::new(epoch),
             peers: BTreeMap::new(),
-            dropped: BTreeSet::new(),
-            wanted: BTreeMap::new(),
+            suspended: BTreeMap::new(),
+            stale: BTreeSet::new(),
+            has_broadcast: false,
+            deltas: Timers::default(),
+            refreshes: Timers::default(),
             rng,
         }
     }
 
     /// Sets a row of this node, or removes it.
     pub(super) fn set(&mut self, key: Key, row: Option<Row>) {
-        self.replica.set(key, row);
+        self.has_broadcast |= self.replica.set(key, row);
     }
 
     /// A row of another node.
     pub(super) fn get(&self, owner: NodeId, key: &Key) -> Option<&Row> {
-        self.replica.get(owner, key)
+        let row = self.replica.get(owner, key);
+        row.filter(|_| !self.stale.contains(&owner))
     }
 
     /// Applies a delta of a peer, and returns the keys that changed.
@@ -90,66 +105,99 @@ impl StatusSync {
         owner: NodeId,
         delta: StatusDelta,
     ) -> Result<(DeltaAck, Vec<Key>), DeltaError> {
-        self.replica.apply(owner, delta)
+        if delta.from == 0 && self.stale.contains(&owner) {
+            // A node whose disk was restored may reuse the versions of the retained rows.
+            self.replica.drop_owner(owner);
+        }
+        let (ack, changed) = self.replica.apply(owner, delta)?;
+        if ack == DeltaAck::Applied && self.stale.remove(&owner) {
+            return Ok((ack, self.replica.keys_of(owner)));
+        }
+        Ok((ack, changed))
     }
 
-    /// Takes over the incarnation under which the peers know this node now. Afterwards, call
-    /// [`Self::start`] for each of them.
-    pub(super) fn raise_epoch(&mut self, me: Peer) {
-        self.replica
-            .raise_epoch(me.start, u64::from(me.incarnation));
+    /// This node has a new identity. Peers that had declared it down ask for a refresh, so nothing is
+    /// sent unless the epoch changes.
+    pub(super) fn handle_renewed(&mut self, me: Peer, now: Mono) {
+        if self
+            .replica
+            .raise_epoch(me.start, u64::from(me.incarnation))
+        {
+            for (node, state) in &mut self.peers {
+                (state.cursor, state.pending) = (Cursor::default(), None);
+                self.deltas.set(node, Some(now));
+            }
+        }
     }
 
-    /// Begins to send all of this node's status to a peer that is up, or up again.
-    pub(super) fn start(&mut self, peer: Peer, now: Mono) {
-        let cursor = PeerCursor {
-            peer,
-            cursor: Cursor::default(),
-            due: Some(now),
-            pending: None,
-            failures: 0,
-        };
-        self.peers.insert(peer.node, cursor);
-        // It may have sent its status just before this node heard that it was down and dropped the
-        // status, so it would not send it again.
-        if self.dropped.remove(&peer.node) {
-            let attempts = Attempts {
+    /// Sends a delta to a peer that is up, or has asked for one. Even an empty delta confirms the rows
+    /// that the peer has retained, or shows that it has lost them.
+    pub(super) fn resume(&mut self, peer: Peer, now: Mono) {
+        let state = self.peers.entry(peer.node).or_insert_with(|| {
+            // The peer may not know that it was declared down, and then has no reason to send.
+            if self.stale.contains(&peer.node) {
+                self.refreshes.set(&peer.node, Some(now));
+            }
+            let suspended = self.suspended.remove(&peer.node);
+            let (peer, cursor) = suspended.unwrap_or_else(|| (peer, Cursor::default()));
+            PeerState {
                 peer,
-                due: Some(now),
+                cursor,
+                pending: None,
+                is_dirty: false,
                 failures: 0,
-            };
-            self.wanted.insert(peer.node, attempts);
+                pending_refresh: None,
+                refresh_failures: 0,
+            }
+        });
+        if state.peer.start != peer.start {
+            (state.cursor, state.failures) = (Cursor::default(), 0);
         }
+        // A pending delta may be on a connection that the peer has closed.
+        (state.peer, state.pending) = (peer, None);
+        self.deltas.set(&peer.node, Some(now));
     }
 
-    /// Drops the status of a node that is gone, and returns its keys.
-    pub(super) fn remove(&mut self, node: NodeId) -> Vec<Key> {
-        self.peers.remove(&node);
-        self.wanted.remove(&node);
-        self.dropped.insert(node);
-        self.replica.drop_owner(node)
+    /// Stops sending to a node that is gone, hides its rows, and returns their keys.
+    pub(super) fn suspend(&mut self, node: NodeId) -> Vec<Key> {
+        if let Some(state) = self.peers.remove(&node) {
+            self.suspended.insert(node, (state.peer, state.cursor));
+        }
+        self.deltas.set(&node, None);
+        self.refreshes.set(&node, None);
+        self.stale.insert(node);
+        self.replica.keys_of(node)
     }
 
-    /// The next request that is due. `number` is its number, for [`Self::handle_ack`].
+    /// Frees the rows of the suspended nodes whose process cannot return.
+    pub(super) fn prune(&mut self, may_return: impl Fn(NodeId) -> bool) {
+        self.suspended.retain(|node, _| {
+            let is_kept = may_return(*node) || !self.stale.contains(node);
+            if !is_kept {
+                self.replica.drop_owner(*node);
+            }
+            is_kept
+        });
+    }
+
+    /// The next request that is due. `number` identifies its answer.
     pub(super) fn poll_request(&mut self, now: Mono, number: u64) -> Option<(Peer, StatusRequest)> {
-        let is_due = |due: Option<Mono>| due.is_some_and(|due| due <= now);
-        if let Some(attempts) = self.wanted.values_mut().find(|one| is_due(one.due)) {
-            attempts.due = None;
-            return Some((attempts.peer, StatusRequest::Resend));
-        }
-        let head = self.replica.head();
-        for state in self.peers.values_mut() {
-            if state.pending.is_some() || state.cursor.is_all(head) {
-                continue;
-            }
-            let due = *state.due.get_or_insert_with(|| now.after(BATCH_TIME));
-            if due <= now {
-                let (delta, cursor) = self.replica.delta(state.cursor);
-                (state.due, state.pending) = (None, Some((number, cursor)));
-                return Some((state.peer, StatusRequest::Delta(delta)));
+        if std::mem::take(&mut self.has_broadcast) {
+            for state in self.peers.values_mut() {
+                state.notify(&mut self.deltas, now);
             }
         }
-        None
+        if let Some(node) = self.refreshes.pop_due(now) {
+            let state = self.peers.get_mut(&node)?;
+            state.pending_refresh = Some(number);
+            return Some((state.peer, StatusRequest::Refresh));
+        }
+        let node = self.deltas.pop_due(now)?;
+        let state = self.peers.get_mut(&node)?;
+        let (delta, cursor) = self.replica.delta(state.cursor);
+        state.pending = Some((number, cursor));
+        state.is_dirty = !cursor.is_all(self.replica.head());
+        Some((state.peer, StatusRequest::Delta(delta)))
     }
 
     /// Processes the answer to the delta with this number. `None` if there was none.
@@ -167,37 +215,50 @@ impl StatusSync {
             return;
         };
         match ack {
-            Some(DeltaAck::Applied) => (state.cursor, state.failures) = (cursor, 0),
-            Some(DeltaAck::NeedSnapshot) if state.cursor != Cursor::default() => {
-                (state.cursor, state.due) = (Cursor::default(), Some(now));
+            Some(DeltaAck::Applied) => {
+                (state.cursor, state.failures) = (cursor, 0);
+                if state.is_dirty {
+                    state.notify(&mut self.deltas, now);
+                }
             }
-            // The peer cannot be reached, or does not know this node as a member yet.
+            Some(DeltaAck::NeedSnapshot) if state.cursor != Cursor::default() => {
+                state.cursor = Cursor::default();
+                self.deltas.set(&node, Some(now));
+            }
+            // The peer is unreachable or busy, or does not count this node as alive. Deltas are
+            // idempotent, so the cursor stays valid.
             Some(DeltaAck::NeedSnapshot) | None => {
-                state.failures += 1;
+                state.failures = state.failures.saturating_add(1);
                 let pause = RETRY.pause(state.failures, self.rng.next_u64());
-                (state.cursor, state.due) = (Cursor::default(), Some(now.after(pause)));
+                self.deltas.set(&node, Some(now.after(pause)));
             }
         }
     }
 
-    /// Processes the answer to a request for the whole status of a node.
-    pub(super) fn handle_resend(&mut self, node: NodeId, is_granted: bool, now: Mono) {
-        let Some(attempts) = self.wanted.get_mut(&node).filter(|one| one.due.is_none()) else {
-            return;
-        };
-        attempts.failures += 1;
-        if is_granted || attempts.failures == REQUESTS_MAX {
-            self.wanted.remove(&node);
-            return;
+    /// Processes the answer to the [`StatusRequest::Refresh`] with this number.
+    pub(super) fn handle_refresh(
+        &mut self,
+        node: NodeId,
+        number: u64,
+        is_granted: bool,
+        now: Mono,
+    ) {
+        if let Some(state) = self.peers.get_mut(&node)
+            && state
+                .pending_refresh
+                .take_if(|pending| *pending == number)
+                .is_some()
+            && !is_granted
+        {
+            state.refresh_failures = state.refresh_failures.saturating_add(1);
+            let pause = RETRY.pause(state.refresh_failures, self.rng.next_u64());
+            self.refreshes.set(&node, Some(now.after(pause)));
         }
-        let pause = RETRY.pause(attempts.failures, self.rng.next_u64());
-        attempts.due = Some(now.after(pause));
     }
 
     /// When to call [`Self::poll_request`] again.
     pub(super) fn poll_timeout(&self) -> Option<Mono> {
-        let deltas = self.peers.values().filter_map(|state| state.due);
-        let requests = self.wanted.values().filter_map(|attempts| attempts.due);
-        deltas.chain(requests).min()
+        let next = [&self.deltas, &self.refreshes].map(Timers::first);
+        next.into_iter().flatten().map(|(due, _)| *due).min()
     }
 }

@@ -134,7 +134,7 @@ impl Node {
         self.update_members(now.mono);
         self.changes.nodes = true;
         for member in self.membership.live_members() {
-            self.status_sync.start(member.peer, now.mono);
+            self.status_sync.resume(member.peer, now.mono);
         }
     }
 
@@ -156,20 +156,14 @@ impl Node {
             Event::Up(peer) => {
                 self.update_members(now.mono);
                 self.tell_registry(PeerChange::Connected(peer.node));
-                self.status_sync.start(peer, now.mono);
+                self.status_sync.resume(peer, now.mono);
             }
             Event::Down(peer) | Event::Left(peer) => {
                 self.drop_status(peer.node);
                 self.update_members(now.mono);
                 self.tell_registry(PeerChange::Unreachable(peer.node));
             }
-            Event::Renewed(me) => {
-                self.status_sync.raise_epoch(me);
-                // Nodes that took this one for dead have dropped its status.
-                for member in self.membership.live_members() {
-                    self.status_sync.start(member.peer, now.mono);
-                }
-            }
+            Event::Renewed(me) => self.status_sync.handle_renewed(me, now.mono),
             Event::Suspect(_) | Event::Trusted(_) | Event::Usurped { .. } | Event::Frozen(_) => {}
         }
         self.outputs.push_back(Output::Member(event));
@@ -184,6 +178,10 @@ impl Node {
     /// has lost.
     pub(super) fn update_members(&mut self, now: Mono) {
         self.update_known(now);
+        self.status_sync.prune(|node| {
+            let state = self.membership.state(node);
+            state.is_some_and(|state| state != State::Left) && !self.membership.is_banned(node)
+        });
         let members = self.membership.members().map(|member| member.peer.node);
         let known = members.chain(self.known.others.iter().copied()).collect();
         let alive = self.membership.live_members();
@@ -200,11 +198,11 @@ impl Node {
         }
     }
 
-    /// Drops the status of a node that is gone.
+    /// Removes the status of a node that is gone from the view.
     fn drop_status(&mut self, node: NodeId) {
         let name = self.view.status().node_name(node);
         let instances = self.view.status().instance_counts(node);
-        let keys = self.status_sync.remove(node);
+        let keys = self.status_sync.suspend(node);
         self.apply_status(node, &keys);
         self.outputs.push_back(Output::Gone {
             node,
@@ -428,7 +426,7 @@ impl Node {
         {
             let (pending, request) = match request {
                 StatusRequest::Delta(delta) => (Pending::Delta, Request::StatusDelta(delta)),
-                StatusRequest::Resend => (Pending::Resend, Request::ResendStatus),
+                StatusRequest::Refresh => (Pending::Refresh, Request::RefreshStatus),
             };
             self.call(peer, pending, request, STATUS_TIMEOUT);
         }

@@ -450,7 +450,7 @@ impl World {
             Ask::Node(request) => {
                 let epoch = match &request {
                     NodeRequest::StatusDelta(delta) => delta.epoch,
-                    NodeRequest::ResendStatus | NodeRequest::LeaseVotes(_) => 0,
+                    NodeRequest::RefreshStatus | NodeRequest::LeaseVotes(_) => 0,
                 };
                 let last = process.epochs.get(&from).copied().unwrap_or_default();
                 let before = (0 < epoch && epoch < last).then(|| process.status_of(from));
