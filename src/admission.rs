@@ -15,6 +15,7 @@ use crate::failure::Failure;
 use crate::id::{ComponentName, InstanceId, NodeId};
 use crate::model::Component;
 pub use crate::placement::forwarding::Destination;
+pub use crate::placement::routes::Outstanding;
 use crate::time::Mono;
 
 /// An event that wants a permit.
@@ -85,6 +86,12 @@ pub trait Admission: fmt::Debug + Send + Sync + 'static {
     ) -> Destination {
         let _ = (component, avoid, is_sent);
         Destination::Local
+    }
+
+    /// Counts a request as load of the peer to which it is forwarded.
+    fn begin_hop(&self, component: &ComponentName, node: NodeId) -> Option<Outstanding> {
+        let _ = (component, node);
+        None
     }
 
     /// The node that has this instance, unless it is ending.
@@ -254,6 +261,12 @@ impl Permit {
             self.admission.freed(&self.endpoints.component);
         }
         true
+    }
+
+    /// The component's other events in flight and waiting on this node.
+    pub fn other_events(&self) -> u32 {
+        let own = u32::from(!self.is_connection);
+        self.endpoints.events().saturating_sub(own)
     }
 
     /// The instance that the permit is for.

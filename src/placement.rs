@@ -19,6 +19,7 @@ pub mod forwarding;
 pub mod lease;
 pub mod planner;
 pub mod rendezvous;
+pub mod routes;
 #[cfg(test)]
 mod samples;
 pub mod scale;

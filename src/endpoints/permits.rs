@@ -417,6 +417,13 @@ impl EndpointSet {
         self.waiting.load(Ordering::SeqCst)
     }
 
+    /// How many events wait, or are in flight on live instances.
+    pub fn events(&self) -> u32 {
+        let live = self.live.load();
+        let in_flight = live.iter().map(|endpoint| endpoint.in_flight());
+        in_flight.fold(self.waiting(), u32::saturating_add)
+    }
+
     /// Acquires a permit on the warm path: from the less loaded of two instances drawn with
     /// `random`, else from any that has one free. `None` if all are full or closed, if none is
     /// live, or if other events already wait.

@@ -25,6 +25,7 @@ use crate::model::node_target::NodeTarget;
 use crate::model::trial::{Stage, TrialReport};
 use crate::placement::assignments::PartitionClaim;
 use crate::placement::forwarding::{Destination, PeerLoad, choose};
+use crate::placement::routes::Routes;
 use crate::placement::scheduler::{Definition, DesiredCount, Observed, Running, needs};
 use crate::placement::{Engine, Node, PlacementSnapshot, Presence, Targets, active};
 use crate::rollout::{self, Evidence, InstanceReport};
@@ -287,6 +288,8 @@ pub struct StatusView {
     pub loads: BTreeMap<ComponentName, BTreeMap<NodeId, ComponentLoad>>,
     pub desired: BTreeMap<ComponentName, BTreeMap<NodeId, DesiredCount>>,
     pub partitions: BTreeMap<SourceName, BTreeMap<NodeId, PartitionClaim>>,
+    /// What forwarded requests have shown of the load of peers.
+    pub routes: Routes,
     /// How many events of a job each node is to have at the same time, according to the plan.
     job_targets: BTreeMap<ComponentName, Targets>,
 }
@@ -508,12 +511,18 @@ impl StatusView {
             if node == me {
                 local = load.ready + load.starting;
             } else if !avoid.contains(&node) {
+                let mut estimate = self.routes.load(&component.name, node);
+                if is_sent {
+                    // The scheduler knows where events wait, and an older estimate must not send
+                    // back what it has forwarded.
+                    estimate = estimate.min(load.permits);
+                }
                 let peer = PeerLoad {
                     node,
                     ready: load.ready,
                     starting: load.starting,
                     permits: load.permits,
-                    load: load.events,
+                    load: load.events.max(estimate),
                 };
                 if placement.takes_work(node) {
                     peers.push(peer);

@@ -115,6 +115,7 @@ impl Node {
         if is_due(self.next_voter_check) {
             self.update_known(now.mono);
         }
+        self.view.status().routes.expire(now.mono);
         if is_due(self.next_load_check) {
             self.next_load_check = None;
             for name in self.published.clone() {

@@ -13,6 +13,7 @@ use maelstrom::id::{ComponentName, InstanceId, NodeId, SourceName};
 use maelstrom::model::component::Kind as ComponentKind;
 use maelstrom::node::ComponentDefinitions as _;
 use maelstrom::placement::dispatch::{Dispatch, NotTaken, Scope, Step, may_go_elsewhere};
+use maelstrom::placement::routes::Outstanding;
 use maelstrom::schedule::ledger::Run;
 use maelstrom::time::Mono;
 
@@ -123,6 +124,7 @@ pub struct ForwardedRequest {
     pub to: NodeId,
     /// Whether its body was sent, after which some requests must not be repeated.
     is_sent: bool,
+    outstanding: Outstanding,
 }
 
 /// A request that an instance handles, or for which a permit is held.
@@ -257,12 +259,14 @@ impl World {
         }
         self.count += 1;
         request.hop = self.count;
-        let away = ForwardedRequest {
-            request: request.clone(),
-            to: node,
-            is_sent: false,
-        };
         if let Some(process) = self.process(host) {
+            let status = process.node.view().status();
+            let away = ForwardedRequest {
+                request: request.clone(),
+                to: node,
+                is_sent: false,
+                outstanding: status.routes.begin(&request.component, node),
+            };
             process.away.insert(request.hop, away);
         }
         self.seen.note("hop");
@@ -469,14 +473,25 @@ impl World {
             self.finish(request, end);
         } else {
             let node = self.machines[request.entrance.0].id;
-            self.stream(host, node, Message::Done(request.hop, Ok(end)));
+            let process = self
+                .process(host)
+                .filter(|_| matches!(end, End::Answered { .. }));
+            let load = process.map(|one| one.endpoint_sets.get(&request.component).events());
+            self.stream(host, node, Message::Done(request.hop, Ok(end), load));
         }
         self.turn(host);
     }
 
     /// The node that received the request learns how it ended on another node, or that the other
     /// node did not take it.
-    pub fn done(&mut self, host: Host, from: NodeId, id: u64, end: Result<End, NotTaken>) {
+    pub fn done(
+        &mut self,
+        host: Host,
+        from: NodeId,
+        id: u64,
+        end: Result<End, NotTaken>,
+        load: Option<u32>,
+    ) {
         let Some(process) = self.process(host) else {
             return;
         };
@@ -486,6 +501,10 @@ impl World {
         let Some(mut away) = process.away.remove(&id) else {
             return;
         };
+        match load {
+            Some(load) => away.outstanding.complete(load),
+            None => drop(away.outstanding),
+        }
         match end {
             Ok(end) => self.finish(away.request, end),
             Err(why) => {
@@ -649,7 +668,7 @@ impl World {
         self.stream(
             host,
             node,
-            Message::Done(request.hop, Err(NotTaken::Elsewhere)),
+            Message::Done(request.hop, Err(NotTaken::Elsewhere), None),
         );
         let ended = Todo::Fact(request.component, Fact::ForwardEnded);
         self.later(host, now.after(PAUSE), ended);
@@ -682,7 +701,7 @@ impl World {
         let end = (!may_go_elsewhere(&failure)).then_some(End::Refused);
         let end = end.ok_or_else(|| NotTaken::of(&failure));
         let entrance = self.machines[entrance].id;
-        self.stream(by, entrance, Message::Done(request.hop, end));
+        self.stream(by, entrance, Message::Done(request.hop, end, None));
     }
 
     /// Fails the world if a request is given up only because there is no memory for it now, or a call

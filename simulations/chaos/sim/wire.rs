@@ -47,7 +47,8 @@ pub enum Message {
     Body(u64),
     /// The entrance has given the request up and reset its stream. Contains the id of the flight.
     Reset(u64),
-    Done(u64, Result<End, NotTaken>),
+    /// The result of a hop, with the piggybacked load if there is a response.
+    Done(u64, Result<End, NotTaken>, Option<u32>),
     /// A task for the process with this start, or for the host itself.
     Todo(Option<u64>, Box<Todo>),
 }
@@ -408,7 +409,7 @@ impl World {
             Message::Go(id, flight) => self.go(host, from, id, flight),
             Message::Body(id) => self.run(host, id),
             Message::Reset(id) => self.no_body(host, id),
-            Message::Done(id, end) => self.done(host, from, id, end),
+            Message::Done(id, end, load) => self.done(host, from, id, end, load),
             // `meet` has handled the greeting. The others never come on a stream.
             Message::Hello
             | Message::Datagram(..)

@@ -15,7 +15,7 @@ use tokio::sync::{mpsc, oneshot};
 use super::task::{MESSAGES, Message};
 use crate::activation::Fact;
 use crate::activation::queue::Waiter;
-use crate::admission::{Admission, Destination, PermitRequest, WaitResult};
+use crate::admission::{Admission, Destination, Outstanding, PermitRequest, WaitResult};
 use crate::daemon::clock::Clock;
 use crate::daemon::registry::catalog::Catalog;
 use crate::failure::Failure;
@@ -218,6 +218,10 @@ impl Admission for AdmissionHandle {
         };
         self.view
             .destination(&definition, avoid, is_sent, self.random())
+    }
+
+    fn begin_hop(&self, component: &ComponentName, node: NodeId) -> Option<Outstanding> {
+        Some(self.view.status().routes.begin(component, node))
     }
 
     fn host_of(&self, instance: &InstanceId) -> Option<NodeId> {

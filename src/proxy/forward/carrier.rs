@@ -232,8 +232,14 @@ impl Carrier for HttpCarrier<'_> {
             is_upgrade: self.is_upgrade,
             may_repeat: self.retries.may_repeat(),
         };
+        let outstanding = self.forwarder.admission.begin_hop(component, node);
         Ok(match hop.send(request).await {
-            Outcome::Answer(head, rest) => Attempt::Answered(Delivered::Remote(head, rest)),
+            Outcome::Answer(head, rest) => {
+                if let Some(outstanding) = outstanding {
+                    outstanding.complete(head.load);
+                }
+                Attempt::Answered(Delivered::Remote(head, rest))
+            }
             Outcome::Failed(failure) => return Err(failure),
             Outcome::Deadline => return Err(delivery.deadline_passed(Phase::Handler)),
             Outcome::Back {

@@ -130,6 +130,7 @@ impl Forwarder {
         let response = ResponseHead {
             status: StatusCode::SWITCHING_PROTOCOLS,
             headers: HeaderMap::new(),
+            load: permit.other_events(),
             timing: Timing {
                 wait: Duration::ZERO,
                 connect: Duration::ZERO,

@@ -64,6 +64,7 @@ impl Forwarder {
             status,
             headers,
             timing,
+            ..
         } = head;
         let (mut parts, ()) = Response::new(()).into_parts();
         (parts.status, parts.headers) = (status, headers);

@@ -141,6 +141,7 @@ impl Forwarder {
                     status,
                     headers,
                     timing,
+                    load: permit.other_events(),
                 }
                 .put(&mut buf);
                 if let Some(instance) = instance {

@@ -218,6 +218,8 @@ pub(crate) struct ResponseHead {
     pub(crate) status: StatusCode,
     pub(crate) headers: HeaderMap,
     pub(crate) timing: Timing,
+    /// The component's other events in flight and waiting on the serving node.
+    pub(crate) load: u32,
 }
 
 impl RequestHead {
@@ -296,6 +298,7 @@ impl ResponseHead {
             buf.put_u8(VERSION);
             buf.put_u8(0);
             buf.put_u16(self.status.as_u16());
+            buf.put_u32(self.load);
             let timing = &self.timing;
             put_bytes(buf, timing.instance.as_str().as_bytes());
             buf.put_u32(timing.tries);
@@ -340,6 +343,7 @@ pub(crate) fn put_failure(buf: &mut BytesMut, failure: &Failure) {
 
 fn get_response_head(buf: &mut Bytes) -> Option<ResponseHead> {
     let status = StatusCode::from_u16(get_u16(buf)?).ok()?;
+    let load = get_u32(buf)?;
     let timing = Timing {
         instance: std::str::from_utf8(&get_bytes(buf)?).ok()?.parse().ok()?,
         tries: get_u32(buf)?,
@@ -350,6 +354,7 @@ fn get_response_head(buf: &mut Bytes) -> Option<ResponseHead> {
     Some(ResponseHead {
         status,
         timing,
+        load,
         headers: get_headers(buf)?,
     })
 }
@@ -437,6 +442,7 @@ mod tests {
     fn response_head() -> ResponseHead {
         ResponseHead {
             status: StatusCode::IM_A_TEAPOT,
+            load: 7,
             headers: request_head().headers,
             timing: Timing {
                 instance: "api-abcdefgh".parse().expect("an id"),

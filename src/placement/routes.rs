@@ -1,0 +1,126 @@
+//! The load of the peers to which this node forwards requests, learned without any message of its own:
+//! from the requests that are outstanding there, and from the load that is piggybacked on responses.
+//!
+//! The data plane writes it, and the node expires it. Does not choose a peer.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use crate::id::{ComponentName, NodeId};
+use crate::time::Mono;
+
+/// A piggybacked load expires after one to two such intervals, because a peer that is avoided sends no
+/// newer one. By then a peer that is still saturated has broadcast it.
+const EXPIRY_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The components and peers to which requests were forwarded recently.
+#[derive(Debug, Default)]
+pub struct Routes(Mutex<Table>);
+
+#[derive(Debug, Default)]
+struct Table {
+    routes: BTreeMap<ComponentName, BTreeMap<NodeId, Arc<Route>>>,
+    next_expiry: Mono,
+}
+
+#[derive(Debug, Default)]
+struct Route {
+    /// The requests of this node that wait for a response.
+    outstanding: AtomicU32,
+    /// The rest of the last piggybacked load.
+    others: AtomicU32,
+    /// A response has come since the last expiry.
+    is_fresh: AtomicBool,
+}
+
+/// Counts a forwarded request as load of its peer, until dropped.
+#[derive(Debug)]
+pub struct Outstanding(Arc<Route>);
+
+impl Routes {
+    /// A request is forwarded to `node`.
+    pub fn begin(&self, component: &ComponentName, node: NodeId) -> Outstanding {
+        let mut table = self.table();
+        let by_node = table.routes.entry(component.clone()).or_default();
+        let route = by_node.entry(node).or_default();
+        route.outstanding.fetch_add(1, Relaxed);
+        Outstanding(Arc::clone(route))
+    }
+
+    /// Estimates the events in flight and waiting on `node`; 0 if nothing was forwarded there recently.
+    pub fn load(&self, component: &ComponentName, node: NodeId) -> u32 {
+        let table = self.table();
+        let route = table
+            .routes
+            .get(component)
+            .and_then(|by_node| by_node.get(&node));
+        route.map_or(0, |route| {
+            let others = route.others.load(Relaxed);
+            others.saturating_add(route.outstanding.load(Relaxed))
+        })
+    }
+
+    /// Forgets old loads and unused routes. To be called in every turn of the node.
+    pub fn expire(&self, now: Mono) {
+        let mut table = self.table();
+        if now < table.next_expiry {
+            return;
+        }
+        table.next_expiry = now.after(EXPIRY_INTERVAL);
+        table.routes.retain(|_, by_node| {
+            by_node.retain(|_, route| {
+                let is_fresh = route.is_fresh.swap(false, Relaxed);
+                if !is_fresh {
+                    route.others.store(0, Relaxed);
+                }
+                is_fresh || route.outstanding.load(Relaxed) > 0
+            });
+            !by_node.is_empty()
+        });
+    }
+
+    fn table(&self) -> MutexGuard<'_, Table> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Outstanding {
+    /// The response has come. `load`: the events in flight and waiting on the peer, without this one.
+    pub fn complete(self, load: u32) {
+        let own = self.0.outstanding.load(Relaxed).saturating_sub(1);
+        self.0.others.store(load.saturating_sub(own), Relaxed);
+        self.0.is_fresh.store(true, Relaxed);
+    }
+}
+
+impl Drop for Outstanding {
+    fn drop(&mut self) {
+        self.0.outstanding.fetch_sub(1, Relaxed);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::placement::samples::name;
+
+    #[test]
+    fn own_requests_count_once_and_a_piggybacked_load_expires() {
+        let (routes, api, peer) = (Routes::default(), name(1), NodeId(2));
+        let [answered, cancelled, slow] = [(); 3].map(|()| routes.begin(&api, peer));
+        assert_eq!(routes.load(&api, peer), 3);
+        answered.complete(7);
+        assert_eq!(routes.load(&api, peer), 7);
+        drop(cancelled);
+        let after = |intervals: u32| {
+            routes.expire(Mono(0).after(EXPIRY_INTERVAL * intervals));
+            routes.load(&api, peer)
+        };
+        assert_eq!([0, 0, 1].map(after), [6, 6, 1]);
+        drop(slow);
+        assert_eq!(after(2), 0);
+        assert!(routes.table().routes.is_empty());
+    }
+}
