@@ -13,6 +13,7 @@ mod bootstrap;
 pub mod home;
 pub mod instances;
 mod known;
+mod load;
 pub mod status;
 mod status_sync;
 mod timers;
@@ -46,7 +47,7 @@ use crate::time::{Mono, Now};
 
 use bootstrap::Bootstrap;
 use instances::Instances;
-use status::{ComponentLoad, NodeInfo};
+use status::NodeInfo;
 use status_sync::StatusSync;
 
 pub use bootstrap::JoinState;
@@ -197,7 +198,7 @@ pub struct Node {
     /// no other node can run.
     must_empty: bool,
     /// The components whose load is published, and when to compare it again.
-    published: BTreeSet<ComponentName>,
+    reported: BTreeMap<ComponentName, load::Reported>,
     next_load_check: Option<Mono>,
     leases: SingletonLeases,
     bootstrap: Bootstrap,
@@ -261,7 +262,7 @@ impl Node {
             keeps_instances: false,
             mode: Default::default(),
             must_empty: false,
-            published: BTreeSet::new(),
+            reported: BTreeMap::new(),
             next_load_check: None,
             leases,
             bootstrap: Bootstrap::default(),
@@ -690,35 +691,20 @@ impl Node {
         }
     }
 
-    /// Publishes the load of a component if it has changed enough.
-    fn publish_load(&mut self, name: &ComponentName, now: Mono) {
-        let activation = self.instances.get(name);
-        let load = activation.and_then(|activation| ComponentLoad::of(activation, now));
-        if !status::must_publish(self.view.status().load(name, self.me), load.as_ref()) {
-            return;
-        }
-        match load.is_some() {
-            true => drop(self.published.insert(name.clone())),
-            false => drop(self.published.remove(name)),
-        }
-        let row = load.as_ref().and_then(status::row);
-        self.publish(Kind::LOAD, name.as_str(), row);
-        self.view.status_mut().set_load(name, self.me, load);
-        self.changes.components.insert(name.clone());
-    }
-
     /// Applies rows that another node has changed, or that were dropped.
     fn apply_status(&mut self, owner: NodeId, keys: &[Key]) {
         let mut events = Vec::new();
+        // One lock for all rows: readers must not see a load without its counters.
+        let mut view = self.view.status_mut();
         for key in keys {
             let row = self.status_sync.get(owner, key);
             // A row that cannot be read is of a later release, and counts as removed.
-            let _ = self.view.status_mut().apply(owner, key, row);
+            let _ = view.apply(owner, key, row);
             match key.kind() {
                 Kind::NODE_INFO => self.changes.nodes = true,
                 Kind::PARTITIONS => self.changes.claims = true,
-                Kind::LOAD | Kind::DESIRED_COUNT => {
-                    self.changes.components.extend(key.name().parse().ok())
+                Kind::LOAD | Kind::DEMAND | Kind::DESIRED_COUNT => {
+                    self.changes.components.extend(status::component_of(key))
                 }
                 Kind::EVENTS => events.extend(row.cloned()),
                 _ => {}

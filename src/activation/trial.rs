@@ -72,7 +72,7 @@ impl Trial {
 }
 
 impl Activation {
-    /// What the other nodes must know of the trial. `None` before the first answer.
+    /// What the owner must know of the trial. `None` before the first answer.
     pub fn trial_report(&self) -> Option<TrialReport> {
         let Trial { meter, stage, .. } = &self.trial;
         let tally = meter.tally();

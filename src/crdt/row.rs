@@ -78,6 +78,10 @@ impl Kind {
     pub const TLS_KEY: Self = Self(21);
     /// The secrets of the cluster.
     pub const KEYRING: Self = Self(22);
+    /// A node's events in flight and waiting for one component, reported to one peer.
+    pub const DEMAND: Self = Self(40);
+    /// A node's trial counters for one component, reported to the component's owner.
+    pub const TRIAL: Self = Self(41);
 }
 
 impl fmt::Display for Kind {
@@ -103,6 +107,8 @@ impl fmt::Display for Kind {
             Self::CERTIFICATE => f.pad("certificate"),
             Self::TLS_KEY => f.pad("TLS key"),
             Self::KEYRING => f.pad("keyring"),
+            Self::DEMAND => f.pad("demand"),
+            Self::TRIAL => f.pad("trial"),
             Self(other) => write!(f, "kind-{other}"),
         }
     }

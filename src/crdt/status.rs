@@ -7,6 +7,8 @@
 //! restarted node sends all its rows again. Does no IO; the caller decides when to send what to
 //! whom.
 //!
+//! A row is for all peers, or for one reader. Both kinds share one sequence, so they stay consistent.
+//!
 //! Invariant: the rows held for an owner are its rows at one point in time, never a mixture of two.
 
 use std::collections::BTreeMap;
@@ -95,8 +97,8 @@ pub struct StatusReplica {
     epoch: u64,
     seq: u64,
     own: BTreeMap<Key, OwnedRow>,
-    /// The keys of `own` by write, which is the order of sending.
-    order: BTreeMap<u64, Key>,
+    /// The keys of `own` by write, which is the order of sending, each with its reader if it has only one.
+    order: BTreeMap<u64, (Key, Option<NodeId>)>,
     /// How many rows of `own` are tombstones.
     tombstones: usize,
     /// The latest write whose tombstone was dropped. A peer that lacks it needs a snapshot.
@@ -124,6 +126,15 @@ impl StatusReplica {
 
     /// Sets a row of this node, or removes it with `None`. Returns whether that changed anything.
     pub fn set(&mut self, key: Key, row: Option<Row>) -> bool {
+        self.write(key, row, None)
+    }
+
+    /// Like [`Self::set`], for a row that only `reader` gets. A key must always have the same reader.
+    pub fn set_for(&mut self, reader: NodeId, key: Key, row: Option<Row>) -> bool {
+        self.write(key, row, Some(reader))
+    }
+
+    fn write(&mut self, key: Key, row: Option<Row>, reader: Option<NodeId>) -> bool {
         let old = self.own.get(&key);
         if old.and_then(|old| old.row.as_ref()) == row.as_ref() {
             return false;
@@ -134,7 +145,7 @@ impl StatusReplica {
         }
         self.seq += 1;
         self.tombstones += usize::from(row.is_none());
-        self.order.insert(self.seq, key.clone());
+        self.order.insert(self.seq, (key.clone(), reader));
         self.own.insert(
             key,
             OwnedRow {
@@ -152,7 +163,7 @@ impl StatusReplica {
     }
 
     fn drop_oldest_tombstone(&mut self) {
-        let gone = |(seq, key): (&u64, &Key)| {
+        let gone = |(seq, (key, _)): (&u64, &(Key, _))| {
             self.own
                 .get(key)?
                 .row
@@ -188,7 +199,7 @@ impl StatusReplica {
 
     /// The next delta for a peer, and the peer's cursor once it has applied that delta.
     #[must_use]
-    pub fn delta(&self, cursor: Cursor) -> (StatusDelta, Cursor) {
+    pub fn delta(&self, peer: NodeId, cursor: Cursor) -> (StatusDelta, Cursor) {
         let is_known =
             cursor.upto > 0 && cursor.upto <= self.seq && cursor.removals_upto >= self.floor;
         let (from, removals_upto) = if is_known {
@@ -203,7 +214,10 @@ impl StatusReplica {
             rows: Vec::new(),
         };
         let mut bytes = 0;
-        for (seq, key) in self.order.range(from + 1..) {
+        for (seq, (key, reader)) in self.order.range(from + 1..) {
+            if reader.is_some_and(|reader| reader != peer) {
+                continue;
+            }
             let Some(row) = self.own.get(key).map(|owned| &owned.row) else {
                 continue;
             };
@@ -212,8 +226,7 @@ impl StatusReplica {
             }
             bytes += key.name().len() + row.as_ref().map_or(0, |row| row.bytes.len()) + 32;
             if bytes > DELTA_MAX && !delta.rows.is_empty() {
-                // The next delta begins with this row. Only tombstones lie between the two, and a
-                // snapshot does not need them.
+                // The next delta begins with this row. The peer needs none of those that were skipped.
                 delta.upto = seq - 1;
                 break;
             }
@@ -320,17 +333,21 @@ mod tests {
     use crate::crdt::row::Kind;
 
     const OWNER: NodeId = NodeId(7);
+    const READER: NodeId = NodeId(8);
 
     fn all(owner: &StatusReplica) -> StatusDelta {
-        owner.delta(Cursor::default()).0
+        owner.delta(READER, Cursor::default()).0
     }
 
     fn after(owner: &StatusReplica, upto: u64) -> StatusDelta {
         owner
-            .delta(Cursor {
-                upto,
-                removals_upto: upto,
-            })
+            .delta(
+                READER,
+                Cursor {
+                    upto,
+                    removals_upto: upto,
+                },
+            )
             .0
     }
 
@@ -467,7 +484,7 @@ mod tests {
         let mut cursor = Cursor::default();
         let mut deltas = 0;
         while !cursor.is_all(owner.head()) {
-            let (delta, after) = owner.delta(cursor);
+            let (delta, after) = owner.delta(READER, cursor);
             cursor = after;
             assert_eq!(
                 reader.apply(OWNER, delta).map(|(ack, _)| ack),
@@ -535,7 +552,7 @@ mod tests {
         ) {
             let (mut owner, mut reader, mut cursor) = (StatusReplica::new(1), StatusReplica::new(1), Cursor::default());
             let send = |owner: &StatusReplica, reader: &mut StatusReplica, cursor: &mut Cursor, is_lost: bool| {
-                let (delta, after) = owner.delta(*cursor);
+                let (delta, after) = owner.delta(READER, *cursor);
                 match reader.apply(OWNER, delta) {
                     // The delta arrived, but the answer was lost.
                     Ok(_) if is_lost => {}

@@ -98,7 +98,7 @@ pub struct TrialReport {
 }
 
 impl TrialReport {
-    /// Whether peers that know `self` must be told of `now`: the first failures count one by one, and then
+    /// Whether an owner that knows `self` must be told of `now`: the first failures count one by one, and then
     /// changes of more than an eighth.
     pub fn differs(&self, now: &Self) -> bool {
         let counts =

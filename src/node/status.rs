@@ -128,7 +128,8 @@ pub struct InstanceStatus {
     pub started: u64,
 }
 
-/// The instances and events of one component on one node.
+/// The instances and the saturation of one component on one node. All nodes get it, so nothing in it may
+/// change with each request.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct ComponentLoad {
     pub ready: u32,
@@ -136,8 +137,9 @@ pub struct ComponentLoad {
     pub starting: u32,
     /// The permits of all ready instances that take new clients.
     pub permits: u32,
-    /// Events in flight and waiting.
-    pub events: u32,
+    /// A lower bound of the events in flight and waiting: `permits` if none is free, one more if events
+    /// wait, else 0. For a job it is their number. [`StatusView::events`] may know more.
+    pub min_events: u32,
     /// How many of the ready instances have WebSockets or event streams open.
     #[serde(default)]
     pub connected: u32,
@@ -151,9 +153,9 @@ pub struct ComponentLoad {
     /// The last failed start, unless one has succeeded since.
     #[serde(default)]
     pub failure: Option<StartFailure>,
-    /// The answers of the current revision, from the first one on.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub trial: Option<TrialReport>,
+    /// The current revision has answered, so the node sends the owner a [`TrialReport`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_trial: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -171,10 +173,27 @@ pub struct StartFailure {
     pub at: u64,
 }
 
-impl ComponentLoad {
+/// The counters of a component on one node, which it gives to any node that asks.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Counters {
+    /// Events in flight and waiting.
+    pub events: u32,
+    /// The answers of the current revision, from the first one on.
+    pub trial: Option<TrialReport>,
+}
+
+/// A component on this node at one moment.
+pub(super) struct LoadSample {
+    /// Without its saturation.
+    pub(super) load: ComponentLoad,
+    pub(super) events: u32,
+    pub(super) trial: Option<TrialReport>,
+}
+
+impl LoadSample {
     /// The load of a component, from its instances and its waiting events. `None` if there is
     /// nothing to report.
-    pub fn of(activation: &Activation, now: Mono) -> Option<Self> {
+    pub(super) fn of(activation: &Activation, now: Mono) -> Option<Self> {
         let (waiting, waits_for) = (activation.waiting(), activation.waits_for(now));
         let trial = activation.trial_report();
         // The instance of a job is gone as soon as it has failed.
@@ -187,12 +206,12 @@ impl ComponentLoad {
         if activation.instance_count() == 0 && waiting == 0 && is_quiet {
             return None;
         }
-        let mut load = Self {
-            events: waiting,
+        let mut events = waiting;
+        let mut load = ComponentLoad {
             used_memory: activation.used_memory(),
             waits_for,
-            trial,
-            ..Self::default()
+            has_trial: trial.is_some(),
+            ..ComponentLoad::default()
         };
         for instance in activation.instances() {
             match instance.state {
@@ -206,7 +225,7 @@ impl ComponentLoad {
                 }
                 InstanceState::Draining | InstanceState::Stopping => {}
             }
-            load.events = load.events.saturating_add(instance.in_flight);
+            events = events.saturating_add(instance.in_flight);
             if load.instances.len() < LISTED_MAX {
                 load.instances.push(InstanceStatus {
                     id: instance.id.to_string(),
@@ -225,43 +244,33 @@ impl ComponentLoad {
             problem: problem.with_output(),
             at: problem.at.0,
         });
-        Some(load)
+        Some(Self {
+            load,
+            events,
+            trial,
+        })
     }
+}
 
-    /// Whether peers that know `self` must be told of `now`.
-    ///
-    /// They are told of each change of the instances, but of the number of events only if it
-    /// changed by more than an eighth, became or was zero, free permits ran out or came back, or
-    /// events began or ceased to wait: the node that computes the desired count starts instances
-    /// even for a single event that waits.
-    fn differs(&self, now: &Self) -> bool {
-        let difference = self.events.abs_diff(now.events);
-        let has_free_permits = |load: &Self| load.events < load.permits;
-        let has_waiting = |load: &Self| load.events > load.permits;
-        let is_idle = |load: &Self| load.events == 0;
+impl ComponentLoad {
+    /// Whether peers that know `self` must be told of `now` at once. Saturation and connections are
+    /// debounced instead.
+    pub(super) fn differs(&self, now: &Self) -> bool {
         (self.ready, self.starting, self.permits) != (now.ready, now.starting, now.permits)
-            || self.connected != now.connected
             || self.instances != now.instances
             || self.waits_for.is_some() != now.waits_for.is_some()
             || self.failure != now.failure
-            || match (&self.trial, &now.trial) {
-                (Some(known), Some(now)) => known.differs(now),
-                (known, now) => known != now,
-            }
-            || has_free_permits(self) != has_free_permits(now)
-            || has_waiting(self) != has_waiting(now)
-            || is_idle(self) != is_idle(now)
-            || difference > self.events / 8
+            || self.has_trial != now.has_trial
             || self.used_memory.abs_diff(now.used_memory) > self.used_memory / 8
     }
 
-    fn running(&self, fingerprint: &str) -> Running {
+    fn running(&self, fingerprint: &str, events: u32) -> Running {
         let is_current = |instance: &&InstanceStatus| {
             instance.state == InstanceState::Ready && instance.version == fingerprint
         };
         let current = self.instances.iter().filter(is_current).count();
         Running {
-            events: self.events,
+            events,
             permits: self.permits,
             ready: self.ready,
             starting: self.starting,
@@ -272,13 +281,14 @@ impl ComponentLoad {
     }
 }
 
-/// Whether a node must publish its load for a component, given the load that it published last.
-pub fn must_publish(published: Option<&ComponentLoad>, now: Option<&ComponentLoad>) -> bool {
-    match (published, now) {
-        (None, None) => false,
-        (Some(published), Some(now)) => published.differs(now),
-        (None, Some(_)) | (Some(_), None) => true,
-    }
+/// The key of a row about a component that only `reader` gets.
+pub(super) fn unicast_key(kind: Kind, component: &ComponentName, reader: NodeId) -> Option<Key> {
+    Key::new(kind, &format!("{component}@{reader}")).ok()
+}
+
+/// The component that a row is about.
+pub(super) fn component_of(key: &Key) -> Option<ComponentName> {
+    key.name().split('@').next()?.parse().ok()
 }
 
 /// The status of all live nodes, including this one.
@@ -288,6 +298,9 @@ pub struct StatusView {
     pub loads: BTreeMap<ComponentName, BTreeMap<NodeId, ComponentLoad>>,
     pub desired: BTreeMap<ComponentName, BTreeMap<NodeId, DesiredCount>>,
     pub partitions: BTreeMap<SourceName, BTreeMap<NodeId, PartitionClaim>>,
+    /// Event counts and trial counters: those of this node, and those that were sent to it.
+    demand: BTreeMap<ComponentName, BTreeMap<NodeId, u32>>,
+    trials: BTreeMap<ComponentName, BTreeMap<NodeId, TrialReport>>,
     /// What forwarded requests have shown of the load of peers.
     pub routes: Routes,
     /// How many events of a job each node is to have at the same time, according to the plan.
@@ -316,6 +329,16 @@ impl StatusView {
                     self.set_load(&component, owner, value(row, &mut result));
                 }
             }
+            Kind::DEMAND => {
+                if let Some(component) = component_of(key) {
+                    put(&mut self.demand, &component, owner, value(row, &mut result));
+                }
+            }
+            Kind::TRIAL => {
+                if let Some(component) = component_of(key) {
+                    put(&mut self.trials, &component, owner, value(row, &mut result));
+                }
+            }
             Kind::DESIRED_COUNT => {
                 if let Ok(component) = key.name().parse() {
                     self.set_desired(&component, owner, value(row, &mut result));
@@ -334,6 +357,22 @@ impl StatusView {
 
     pub fn set_load(&mut self, component: &ComponentName, of: NodeId, load: Option<ComponentLoad>) {
         put(&mut self.loads, component, of, load);
+    }
+
+    pub(super) fn set_counters(
+        &mut self,
+        component: &ComponentName,
+        of: NodeId,
+        events: u32,
+        trial: Option<TrialReport>,
+    ) {
+        put(
+            &mut self.demand,
+            component,
+            of,
+            (events > 0).then_some(events),
+        );
+        put(&mut self.trials, component, of, trial);
     }
 
     pub fn set_job_targets(&mut self, component: &ComponentName, targets: Targets) {
@@ -364,6 +403,35 @@ impl StatusView {
     /// What a node has reported of a component.
     pub fn load(&self, component: &ComponentName, node: NodeId) -> Option<&ComponentLoad> {
         self.loads.get(component)?.get(&node)
+    }
+
+    /// The nodes that report a load for a component.
+    pub fn hosts<'a>(
+        &'a self,
+        component: &ComponentName,
+    ) -> impl Iterator<Item = NodeId> + use<'a> {
+        let loads = self.loads.get(component).into_iter();
+        loads.flat_map(BTreeMap::keys).copied()
+    }
+
+    /// The events in flight and waiting on a node. Only that node and the component's owner know their
+    /// number; for the others this is a lower bound.
+    pub fn events(&self, component: &ComponentName, node: NodeId) -> u32 {
+        let sent = self.demand.get(component).and_then(|all| all.get(&node));
+        let least = self.load(component, node).map_or(0, |load| load.min_events);
+        least.max(sent.copied().unwrap_or(0))
+    }
+
+    pub(super) fn trial(&self, component: &ComponentName, node: NodeId) -> Option<&TrialReport> {
+        self.trials.get(component)?.get(&node)
+    }
+
+    /// What this node knows of the counters of a node.
+    pub fn counters(&self, component: &ComponentName, node: NodeId) -> Counters {
+        Counters {
+            events: self.events(component, node),
+            trial: self.trial(component, node).cloned(),
+        }
     }
 
     /// The name of a node for people, with its ID if another node has the same name. If the node is
@@ -464,7 +532,7 @@ impl StatusView {
         Observed {
             definition,
             running: running
-                .map(|(node, load)| (*node, load.running(&current)))
+                .map(|(node, load)| (*node, load.running(&current, self.events(component, *node))))
                 .collect(),
             wanted: desired
                 .filter(|(node, _)| **node != me)
@@ -522,7 +590,7 @@ impl StatusView {
                     ready: load.ready,
                     starting: load.starting,
                     permits: load.permits,
-                    load: load.events.max(estimate),
+                    load: self.events(&component.name, node).max(estimate),
                 };
                 if placement.takes_work(node) {
                     peers.push(peer);
@@ -536,10 +604,7 @@ impl StatusView {
             peers.extend(last);
         }
         // An instance of a job starts for each event, so there is room where the plan has some.
-        let events = |node| {
-            let load = self.load(&component.name, node);
-            load.map_or(0, |load| load.events)
-        };
+        let events = |node| self.events(&component.name, node);
         let targets = self.job_targets.get(&component.name).into_iter().flatten();
         for (&node, &permits) in targets.filter(|(node, _)| !avoid.contains(node)) {
             if node == me && events(me) < permits {
@@ -606,21 +671,14 @@ impl StatusView {
         })
     }
 
-    /// The trials that the nodes report of a component.
-    pub fn trials<'a>(
-        &'a self,
-        name: &ComponentName,
-    ) -> impl Iterator<Item = &'a TrialReport> + use<'a> {
-        let loads = self.loads.get(name).into_iter().flat_map(BTreeMap::values);
-        loads.filter_map(|load| load.trial.as_ref())
-    }
-
-    /// What all nodes report of the answers of the definition with this fingerprint.
+    /// What all nodes report of the answers of the definition with this fingerprint. Empty unless all
+    /// reports are here: a new owner must not judge a revision by the first ones that arrive.
     pub fn evidence(&self, name: &ComponentName, fingerprint: &str) -> Evidence {
-        Evidence::of(
-            self.trials(name)
-                .filter(|trial| trial.version == fingerprint),
-        )
+        let loads = self.loads.get(name).into_iter().flatten();
+        let on_trial = loads.filter(|(_, load)| load.has_trial);
+        let trials: Option<Vec<_>> = on_trial.map(|(node, _)| self.trial(name, *node)).collect();
+        let trials = trials.into_iter().flatten();
+        Evidence::of(trials.filter(|trial| trial.version == fingerprint))
     }
 
     /// Whether instances of the definition with this fingerprint serve.
@@ -767,20 +825,25 @@ mod tests {
     use crate::gossip::Peer;
 
     #[test]
-    fn others_hear_of_the_first_event_that_waits_and_not_of_each_that_comes() {
-        let load = |events| ComponentLoad {
-            ready: 8,
-            permits: 80,
-            events,
-            ..ComponentLoad::default()
-        };
-        assert!(load(80).differs(&load(81)), "one waits");
-        assert!(load(81).differs(&load(80)), "none waits any more");
-        assert!(
-            !load(81).differs(&load(85)) && !load(70).differs(&load(74)),
-            "less than an eighth"
-        );
-        assert!(load(70).differs(&load(80)) && load(1).differs(&load(0)));
+    fn a_revision_is_not_judged_before_the_reports_of_all_nodes_are_here() {
+        let (mut status, name) = (status(1..=2), "api".parse().expect("a name"));
+        let nodes = [NodeId(1), NodeId(2)];
+        for node in nodes {
+            let load = ComponentLoad {
+                has_trial: true,
+                ..ComponentLoad::default()
+            };
+            status.set_load(&name, node, Some(load));
+        }
+        let is_decisive = nodes.map(|node| {
+            let passed = TrialReport {
+                stage: Stage::Over,
+                ..TrialReport::default()
+            };
+            status.set_counters(&name, node, 0, Some(passed));
+            status.evidence(&name, "").is_decisive()
+        });
+        assert_eq!(is_decisive, [false, true]);
     }
 
     fn members(states: &[State]) -> Vec<Member> {
@@ -924,7 +987,7 @@ mod tests {
         let load = |events| ComponentLoad {
             ready: events,
             permits: events,
-            events,
+            min_events: events,
             ..ComponentLoad::default()
         };
         status.set_load(&name, NodeId(2), Some(load(1)));

@@ -93,6 +93,15 @@ impl StatusSync {
         self.has_broadcast |= self.replica.set(key, row);
     }
 
+    /// Sets or removes a row that only `reader` gets.
+    pub(super) fn set_for(&mut self, reader: NodeId, key: Key, row: Option<Row>, now: Mono) {
+        if self.replica.set_for(reader, key, row)
+            && let Some(state) = self.peers.get_mut(&reader)
+        {
+            state.notify(&mut self.deltas, now);
+        }
+    }
+
     /// A row of another node.
     pub(super) fn get(&self, owner: NodeId, key: &Key) -> Option<&Row> {
         let row = self.replica.get(owner, key);
@@ -194,7 +203,7 @@ impl StatusSync {
         }
         let node = self.deltas.pop_due(now)?;
         let state = self.peers.get_mut(&node)?;
-        let (delta, cursor) = self.replica.delta(state.cursor);
+        let (delta, cursor) = self.replica.delta(node, state.cursor);
         state.pending = Some((number, cursor));
         state.is_dirty = !cursor.is_all(self.replica.head());
         Some((state.peer, StatusRequest::Delta(delta)))

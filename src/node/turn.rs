@@ -118,11 +118,11 @@ impl Node {
         self.view.status().routes.expire(now.mono);
         if is_due(self.next_load_check) {
             self.next_load_check = None;
-            for name in self.published.clone() {
+            for name in Vec::from_iter(self.reported.keys().cloned()) {
                 self.publish_load(&name, now.mono);
             }
         }
-        if self.next_load_check.is_none() && !self.published.is_empty() {
+        if self.next_load_check.is_none() && !self.reported.is_empty() {
             self.next_load_check = Some(now.mono.after(LOAD_CHECK));
         }
     }

@@ -150,7 +150,7 @@ fn constraints(component: &Component) -> Cow<'_, [Constraint]> {
 /// What a node reports of its instances of one component.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Running {
-    /// Events in flight and waiting.
+    /// Events in flight and waiting. Of other nodes only the owner knows more than a lower bound.
     pub events: u32,
     /// How many events the ready instances can handle at once.
     pub permits: u32,

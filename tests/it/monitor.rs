@@ -89,6 +89,29 @@ fn a_release_that_answers_500_goes_back_and_the_old_instance_answers_its_visitor
 }
 
 #[test]
+fn every_node_shows_the_counters_that_only_the_owner_is_sent() {
+    let cluster = start("trial-shown", 3, json!({"max": 1}));
+    let first = &cluster.nodes[0];
+    until_replaced(first, 1);
+    put(first, 500, json!({"max": 1}));
+    until_replaced(first, 2);
+    assert_eq!(ask(first, "POST", "/release", 1), 500);
+    let mut open = TcpStream::connect(first.http).expect("connected");
+    let head = b"GET /sleep?ms=600000 HTTP/1.1\r\nHost: api.localhost\r\n\r\n";
+    std::io::Write::write_all(&mut open, head).expect("sent");
+    for node in &cluster.nodes {
+        cluster.until("the failure is shown", || {
+            rollout(node)["trial"]["failed"] == 1
+        });
+        cluster.until("the request in flight is shown", || {
+            let plan = node.get_json("/v1/components/api/plan");
+            let mut nodes = plan["nodes"].as_array().into_iter().flatten();
+            nodes.any(|node| node["events"] == 1)
+        });
+    }
+}
+
+#[test]
 fn a_release_without_a_standby_goes_back_when_several_clients_get_errors() {
     let cluster = start("trial-alone", 1, json!({"max": 1}));
     let node = &cluster.nodes[0];

@@ -394,6 +394,19 @@ impl World {
                         status.desired.remove(&busy);
                     }
                 }
+                for name in sent.loads.keys() {
+                    let [own, mut heard] =
+                        [other, process].map(|one| one.node.view().status().counters(name, *id));
+                    if process.node.owner(name) != Some(process.id) {
+                        // Only the owner gets the trial. At rest no node may count events.
+                        heard.trial.clone_from(&own.trial);
+                    }
+                    if own != heard {
+                        return Err(format!(
+                            "host {host} has {heard:?} of {name} on {id}, not {own:?}"
+                        ));
+                    }
+                }
                 if sent != received {
                     return Err(format!(
                         "host {host} has heard of {id} {received:?}, and not {sent:?}"

@@ -1,6 +1,6 @@
 //! What nodes ask each other for the admin API and for the cluster, and how this one answers.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,7 +13,8 @@ use super::{ApiContext, PEER_TIMEOUT};
 use crate::daemon::clock::Clock;
 use crate::daemon::cluster::peer_request::{GRANTED, PeerCall, PeerRequest};
 use crate::daemon::node::cron_store::WARM;
-use crate::id::NodeId;
+use crate::id::{ComponentName, NodeId};
+use crate::node::status::Counters;
 use crate::telemetry;
 
 /// How long another node may take to read its history, or to list its volumes: a container engine that was busy with a hundred
@@ -66,6 +67,10 @@ impl ApiContext {
             PeerRequest::Instances(component) => {
                 json(&self.instance_views(&self.statuses(component).await.unwrap_or_default()))
             }
+            PeerRequest::Counters(component) => {
+                let counters = self.view.status().counters(&component, self.node);
+                json(&[(self.node, counters)])
+            }
             PeerRequest::Past => self.event_log.past(from),
             PeerRequest::Runs(source) => {
                 let ledger = self.catalog.read().ledger(&source);
@@ -116,6 +121,21 @@ impl ApiContext {
         let transport = &self.cluster.transport;
         let answer = transport.call(node, address, request.encode(), time_limit(request));
         answer.await.ok()
+    }
+
+    /// Fetches the counters of a component from the nodes that have it, because only its owner is kept
+    /// informed. For a node that does not answer, they are what this one knows.
+    pub(super) async fn counters(&self, component: &ComponentName) -> BTreeMap<NodeId, Counters> {
+        let hosts: BTreeSet<NodeId> = self.view.status().hosts(component).collect();
+        let request = PeerRequest::Counters(component.clone());
+        let fetched: Vec<(NodeId, Counters)> = self.ask_nodes(&hosts, &request).await;
+        let status = self.view.status();
+        let known = hosts
+            .into_iter()
+            .map(|node| (node, status.counters(component, node)));
+        let mut counters: BTreeMap<_, _> = known.collect();
+        counters.extend(fetched);
+        counters
     }
 
     /// Whether another node answers a request with yes.

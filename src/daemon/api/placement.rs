@@ -30,7 +30,11 @@ pub(super) async fn get_plan(
     sent.map_err(|_| stopping())?;
     let plan = answer.await.map_err(|_| stopping())?;
     let Plan { explanation, owner } = plan.ok_or_else(|| context.unknown_component(&component))?;
-    let connections = context.connections(&component).await?;
+    let (connections, counters) = tokio::join!(
+        context.connections(&component),
+        context.counters(&component)
+    );
+    let connections = connections?;
     let counted_by = owner.map(|owner| context.view.status().node_name(owner));
     let why = match context.catalog.read().orders.of(&component).is_stopped {
         true => format!("it is stopped; `maelctl start {component}` starts it"),
@@ -53,7 +57,7 @@ pub(super) async fn get_plan(
             planned: verdict.instances,
             ready: load.ready,
             coming: load.starting,
-            events: load.events,
+            events: counters.get(&verdict.node).map_or(0, |one| one.events),
             refused: verdict.refusal.map(|refusal| refusal.to_string()),
             waits_for: load.waits_for,
         }

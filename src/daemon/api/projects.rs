@@ -357,9 +357,9 @@ impl ApiContext {
             .component(name)
             .map(|one| Arc::clone(&one.value));
         drop(definitions);
-        let Some((component, view)) =
-            component.zip(rollout_view::status(&self.catalog, &self.view, name))
-        else {
+        // Only the instances are shown, which need no counters.
+        let view = rollout_view::status(&self.catalog, &self.view, name, &Default::default());
+        let Some((component, view)) = component.zip(view) else {
             return "removed".to_owned();
         };
         let (ready, coming, old) = (view.ready, view.coming, view.old);

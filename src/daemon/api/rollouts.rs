@@ -23,7 +23,7 @@ pub(super) async fn get_rollout(
     Name(name): Name<ComponentName>,
     _: Query<()>,
 ) -> Answer<RolloutView> {
-    context.rollout(&name)
+    context.rollout(&name).await
 }
 
 /// Starts an instance of a component if there is none, and does not wait until it is ready.
@@ -37,7 +37,7 @@ pub(super) async fn start_component(
     Name(name): Name<ComponentName>,
     _: Query<()>,
 ) -> Answer<RolloutView> {
-    let view = context.rollout(&name)?;
+    let view = context.rollout(&name).await?;
     let cron_store = Arc::clone(&context.cron_store);
     crate::telemetry::spawn("requested start", async move {
         if let Err(problem) = cron_store.warm(&name, WARM).await {
@@ -87,8 +87,9 @@ pub(super) async fn undo_component(
 }
 
 impl ApiContext {
-    fn rollout(&self, name: &ComponentName) -> Answer<RolloutView> {
-        let view = rollout_view::status(&self.catalog, &self.view, name);
+    async fn rollout(&self, name: &ComponentName) -> Answer<RolloutView> {
+        let counters = self.counters(name).await;
+        let view = rollout_view::status(&self.catalog, &self.view, name, &counters);
         view.map(Json).ok_or_else(|| self.unknown_component(name))
     }
 }

@@ -114,6 +114,8 @@ pub(crate) enum PeerRequest {
     /// Asks whether foreign containers keep a component from writing to these volumes. The answer is a
     /// list of messages as JSON.
     VolumeConflicts(ComponentName, Vec<String>),
+    /// Asks for the node's counters of a component. The answer is a list of its ID and `Counters` as JSON.
+    Counters(ComponentName),
 }
 
 impl PeerRequest {

@@ -3,22 +3,25 @@
 //!
 //! Decides nothing: `rollout` does.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::catalog::Catalog;
 use super::rows::{Definitions, revisions};
 use crate::admin::api::{RevisionView, RolloutNode, RolloutView, TrialView, rfc3339};
 use crate::daemon::clock::Clock;
-use crate::id::ComponentName;
+use crate::id::{ComponentName, NodeId};
 use crate::model::Component;
 use crate::node::ClusterView;
-use crate::rollout::{ChangeReason, NodeProgress, Outcome, Revision, State, progress};
+use crate::node::status::Counters;
+use crate::rollout::{ChangeReason, Evidence, NodeProgress, Outcome, Revision, State, progress};
 
 /// The state of the rollout of a component. `None` if there is no such component.
 pub(crate) fn status(
     catalog: &Catalog,
     cluster: &ClusterView,
     name: &ComponentName,
+    counters: &BTreeMap<NodeId, Counters>,
 ) -> Option<RolloutView> {
     let definitions = catalog.read();
     let revision = revisions::in_force(&definitions, name)?;
@@ -30,7 +33,12 @@ pub(crate) fn status(
         .is_on_trial(revision.number, age);
     drop(definitions);
     let view = cluster.status();
-    let evidence = view.evidence(name, &revision.fingerprint);
+    let trials = counters.values().filter_map(|one| one.trial.as_ref());
+    let evidence = Evidence::of(trials.filter(|trial| trial.version == revision.fingerprint));
+    // A node that does not answer must not make a failed revision look recovered.
+    let is_partial = counters.iter().any(|(node, one)| {
+        one.trial.is_none() && view.load(name, *node).is_some_and(|load| load.has_trial)
+    });
     let (mut state, nodes) = progress(
         &revision,
         (!component.orders.is_stopped).then_some(min),
@@ -66,7 +74,7 @@ pub(crate) fn status(
         sum(|node| node.old),
     );
     let problem = problem(&revision, &shown);
-    if revision.has_errors() && evidence.is_bad() && state != State::Stopped {
+    if revision.has_errors() && (evidence.is_bad() || is_partial) && state != State::Stopped {
         state = State::Failed;
     }
     Some(RolloutView {

@@ -1,0 +1,233 @@
+//! Decides which nodes hear what of this node's load, so that the cost of a request does not grow with
+//! the cluster.
+//!
+//! - All nodes: instances, and sustained saturation ([`ComponentLoad`]).
+//! - The component's owner, which scales it and judges its rollout: event counts and trial counters.
+//! - The other nodes that have the component, and forward their overflow: whether events wait.
+//!
+//! Nodes that forward requests also learn the load from responses ([`crate::placement::routes`]).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use serde::Serialize;
+
+use super::Node;
+use super::status::{self, ComponentLoad, LoadSample};
+use super::status_sync::StatusSync;
+use crate::crdt::Kind;
+use crate::id::{ComponentName, NodeId};
+use crate::model::component::Kind as ComponentKind;
+use crate::model::trial::TrialReport;
+use crate::time::Mono;
+
+/// How long saturation or a connection must last before all nodes are told: five load checks. Every
+/// single request saturates a function, and most take less. The end is broadcast at once, so this
+/// delay costs a hop at worst, and never keeps events from a free instance.
+const DEBOUNCE: Duration = Duration::from_millis(500);
+
+/// What was reported of one component.
+#[derive(Debug, Default)]
+pub(super) struct Reported {
+    /// Since when saturation or connections have been above what was broadcast.
+    rising_since: Option<Mono>,
+    events: Unicast<u32>,
+    trial: Unicast<TrialReport>,
+}
+
+impl Reported {
+    /// Holds back increases in `load` until they have lasted. Returns whether to broadcast it.
+    fn debounce(&mut self, known: &ComponentLoad, load: &mut ComponentLoad, now: Mono) -> bool {
+        let since = self.rising_since.take().unwrap_or(now);
+        if known.differs(load) {
+            return true;
+        }
+        let rises = load.min_events > known.min_events || load.connected > known.connected;
+        // Events that have no instance here may depend on another node to start one.
+        if rises && load.ready > 0 && now.since(since) < DEBOUNCE {
+            self.rising_since = Some(since);
+            load.min_events = load.min_events.min(known.min_events);
+            load.connected = load.connected.min(known.connected);
+        }
+        (load.min_events, load.connected) != (known.min_events, known.connected)
+    }
+}
+
+/// The value of one kind of row for each of its readers.
+#[derive(Debug, Default)]
+struct Unicast<T>(BTreeMap<NodeId, T>);
+
+impl<T: PartialEq + Serialize> Unicast<T> {
+    /// Writes the rows that have changed, and removes those of former readers.
+    fn update(
+        &mut self,
+        sync: &mut StatusSync,
+        (kind, name): (Kind, &ComponentName),
+        values: BTreeMap<NodeId, T>,
+        now: Mono,
+    ) {
+        let former = self.0.keys().filter(|node| !values.contains_key(node));
+        for reader in values.keys().chain(former) {
+            let value = values.get(reader);
+            if value != self.0.get(reader)
+                && let Some(key) = status::unicast_key(kind, name, *reader)
+            {
+                sync.set_for(*reader, key, value.and_then(status::row), now);
+            }
+        }
+        self.0 = values;
+    }
+}
+
+impl Node {
+    /// Samples the load of a component, and reports what has changed enough.
+    pub(super) fn publish_load(&mut self, name: &ComponentName, now: Mono) {
+        let activation = self.instances.get(name);
+        let is_job = activation.is_some_and(|one| one.component().kind == ComponentKind::Job);
+        let sample = activation.and_then(|activation| LoadSample::of(activation, now));
+        let Some(LoadSample {
+            mut load,
+            events,
+            trial,
+        }) = sample
+        else {
+            if self.reported.contains_key(name) {
+                self.view.status_mut().set_counters(name, self.me, 0, None);
+                self.broadcast_load(name, None);
+                self.unicast_load(name, now);
+                self.reported.remove(name);
+            }
+            return;
+        };
+        let status = self.view.status();
+        let known = status.load(name, self.me);
+        let has_new_events = known.is_none_or(|known| known.differs(&load))
+            || events_differ(status.events(name, self.me), events, load.permits);
+        let has_new_trial = match (status.trial(name, self.me), &trial) {
+            (Some(known), Some(trial)) => known.differs(trial),
+            (known, trial) => known != trial.as_ref(),
+        };
+        let is_broadcast = {
+            let reported = self.reported.entry(name.clone()).or_default();
+            if is_job {
+                // Each event starts an instance, of which all nodes hear anyway.
+                load.min_events = events;
+                has_new_events
+            } else {
+                let has_alternative = status.hosts(name).any(|node| node != self.me);
+                load.min_events = saturation(events, load.permits, has_alternative);
+                known.is_none_or(|known| reported.debounce(known, &mut load, now))
+            }
+        };
+        drop(status);
+        if has_new_events || has_new_trial {
+            self.view
+                .status_mut()
+                .set_counters(name, self.me, events, trial);
+            self.changes.components.insert(name.clone());
+        }
+        if is_broadcast {
+            self.broadcast_load(name, Some(load));
+        }
+        // Even without a change, because the readers may be others now.
+        self.unicast_load(name, now);
+    }
+
+    fn broadcast_load(&mut self, name: &ComponentName, load: Option<ComponentLoad>) {
+        let row = load.as_ref().and_then(status::row);
+        self.publish(Kind::LOAD, name.as_str(), row);
+        self.view.status_mut().set_load(name, self.me, load);
+        self.changes.components.insert(name.clone());
+    }
+
+    fn unicast_load(&mut self, name: &ComponentName, now: Mono) {
+        let Some(reported) = self.reported.get_mut(name) else {
+            return;
+        };
+        let status = self.view.status();
+        let is_peer = |node: &NodeId| *node != self.me;
+        // While nodes disagree on the members, whoever publishes a desired count acts as an owner.
+        let acting = status
+            .desired
+            .get(name)
+            .into_iter()
+            .flat_map(BTreeMap::keys);
+        let owners = acting.copied().chain(self.scheduler.owner(name));
+        let owners: BTreeSet<NodeId> = owners.filter(is_peer).collect();
+
+        let events = status.events(name, self.me);
+        let permits = status.load(name, self.me).map_or(0, |load| load.permits);
+        let mut counts = BTreeMap::new();
+        if events > permits {
+            // Not debounced, or two nodes with queues would forward them to each other.
+            let hosts = status.hosts(name).filter(is_peer);
+            counts.extend(hosts.map(|host| (host, permits + 1)));
+        }
+        if events > 0 {
+            counts.extend(owners.iter().map(|owner| (*owner, events)));
+        }
+        let trial = status.trial(name, self.me);
+        let trials = owners
+            .iter()
+            .filter_map(|owner| Some((*owner, trial?.clone())))
+            .collect();
+
+        let sync = &mut self.status_sync;
+        reported
+            .events
+            .update(sync, (Kind::DEMAND, name), counts, now);
+        reported
+            .trial
+            .update(sync, (Kind::TRIAL, name), trials, now);
+    }
+}
+
+/// [`ComponentLoad::min_events`] for this many events. That no permit is free matters only if events
+/// have another node to go to.
+fn saturation(events: u32, permits: u32, has_alternative: bool) -> u32 {
+    if events > permits {
+        permits + 1
+    } else if events == permits && has_alternative {
+        permits
+    } else {
+        0
+    }
+}
+
+/// Whether the owner must be told of a new number of events: if it changed by more than an eighth,
+/// free permits ran out or came back, or events began or ceased to wait. The owner starts instances
+/// even for a single event that waits.
+fn events_differ(known: u32, now: u32, permits: u32) -> bool {
+    known.cmp(&permits) != now.cmp(&permits) || known.abs_diff(now) > known / 8
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_owner_hears_of_the_first_event_that_waits_and_not_of_each_that_comes() {
+        let differ = |known, now| events_differ(known, now, 80);
+        assert!(differ(80, 81), "one waits");
+        assert!(differ(81, 80), "none waits any more");
+        assert!(!differ(81, 85) && !differ(70, 74), "less than an eighth");
+        assert!(differ(70, 80) && differ(1, 0) && differ(0, 1));
+    }
+
+    #[test]
+    fn a_connection_is_broadcast_once_it_has_lasted_and_its_end_at_once() {
+        let mut reported = Reported::default();
+        let load = |connected| ComponentLoad {
+            ready: 1,
+            connected,
+            ..ComponentLoad::default()
+        };
+        let mut is_broadcast = |known, connected, periods: u32| {
+            let now = Mono(0).after(DEBOUNCE * periods);
+            reported.debounce(&load(known), &mut load(connected), now)
+        };
+        assert!(!is_broadcast(0, 1, 0) && !is_broadcast(0, 0, 1));
+        assert!(!is_broadcast(0, 1, 2) && is_broadcast(0, 1, 3));
+        assert!(is_broadcast(1, 0, 3));
+    }
+}
