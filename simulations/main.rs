@@ -21,6 +21,7 @@ mod net;
 mod projects;
 mod registry;
 mod slow_images;
+mod status;
 mod worlds;
 
 #[test]

@@ -1,0 +1,372 @@
+//! What node status costs, and who hears what: whole nodes in virtual time, with every call between
+//! them counted. Requests are permits that the test holds; `chaos` plays their whole path.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use maelstrom::activation::queue::Waiter;
+use maelstrom::activation::{Effect, Fact};
+use maelstrom::crdt::{Key, Kind, Row};
+use maelstrom::endpoints::{Endpoint, EndpointSets};
+use maelstrom::gossip::Peer;
+use maelstrom::id::{ComponentName, NodeId};
+use maelstrom::model::Component;
+use maelstrom::node::status::NodeInfo;
+use maelstrom::node::{Answer, ComponentDefinitions, KnownNodes, Node, Output, Request, Start};
+use maelstrom::placement::forwarding::Destination;
+use maelstrom::rng::Rng;
+use maelstrom::time::{Mono, Now, Wall};
+use maelstrom::wire;
+
+use crate::net::{Host, Net, NetEvent, Weather};
+
+/// The size of each node's event log, which only a snapshot sends again.
+const LOG_BYTES: usize = 50_000;
+
+#[derive(Debug)]
+struct Definitions(Arc<Component>);
+
+impl ComponentDefinitions for Definitions {
+    fn component(&self, _: &ComponentName) -> Option<(Arc<Component>, String)> {
+        Some((Arc::clone(&self.0), "v1".to_owned()))
+    }
+
+    fn has_minimum(&self, _: &ComponentName) -> bool {
+        true
+    }
+}
+
+#[derive(Debug, Clone)]
+enum Message {
+    Packet(Bytes),
+    Call(u64, Request),
+    Answer(u64, Option<Answer>),
+}
+
+struct World {
+    net: Net<Message>,
+    nodes: Vec<Node>,
+    endpoints: Vec<Arc<EndpointSets>>,
+    wakes: BTreeSet<(Host, Mono)>,
+    component: Arc<Component>,
+    /// The sizes of the calls to each host.
+    calls: BTreeMap<Host, Vec<usize>>,
+    /// A host that answers probes, but no calls.
+    busy: Option<Host>,
+}
+
+fn id(host: Host) -> NodeId {
+    NodeId(host as u64)
+}
+
+fn peer(host: Host) -> Peer {
+    Peer {
+        node: id(host),
+        address: ([10, 0, 0, host as u8], 1).into(),
+        start: 1,
+        incarnation: 0,
+    }
+}
+
+fn api() -> ComponentName {
+    "api".parse().expect("a name")
+}
+
+impl World {
+    /// A settled cluster in which hosts 0 and 1 have one instance each, and another one is the owner.
+    fn new(size: usize, concurrency: u32) -> Self {
+        let doc = serde_json::json!({
+            "command": "api", "min": 2, "max": 2, "concurrency": concurrency, "constraints": ["runs=true"],
+        });
+        let mut world = Self {
+            net: Net::new(Rng::from_seed(1), Weather::CALM),
+            nodes: Vec::new(),
+            endpoints: Vec::new(),
+            wakes: BTreeSet::new(),
+            component: Arc::new(Component::parse(&api(), &doc).expect("a component")),
+            calls: BTreeMap::new(),
+            busy: None,
+        };
+        (0..size).for_each(|host| world.join(host));
+        world.run(5_000);
+        let now = world.now();
+        for node in &mut world.nodes {
+            node.handle_changed([api()], now);
+        }
+        world.run(2_000);
+        // All nodes hear of the first answer of a revision.
+        world.serve(1);
+        assert!(world.owner() > 1);
+        world.calls.clear();
+        world
+    }
+
+    fn join(&mut self, host: Host) {
+        self.endpoints.push(Arc::default());
+        let info = NodeInfo {
+            name: format!("n{host}"),
+            runtime: "process".to_owned(),
+            // Owners are elected by weight.
+            memory: if host < 2 { 1 << 30 } else { 1 << 40 },
+            labels: [("runs".to_owned(), (host < 2).to_string())].into(),
+            ..NodeInfo::default()
+        };
+        let start = Start {
+            me: peer(host),
+            info,
+            starts_max: 2,
+            known: KnownNodes::default(),
+            has_peers: host > 0,
+            is_newcomer: false,
+            definitions: Arc::new(Definitions(Arc::clone(&self.component))),
+            endpoint_sets: Arc::clone(&self.endpoints[host]),
+            rng: Rng::from_seed(host as u64),
+        };
+        let mut node = Node::new(start, self.now());
+        let log = Row {
+            format: 1,
+            bytes: vec![0; LOG_BYTES].into(),
+        };
+        node.publish_row(Key::new(Kind::EVENTS, "0").expect("a key"), log);
+        if host > 0 {
+            node.handle_connected(peer(0), self.now());
+        }
+        self.nodes.push(node);
+        self.run(50);
+    }
+
+    fn now(&self) -> Now {
+        let mono = self.net.now();
+        Now {
+            mono,
+            wall: Wall(0).after(mono.since(Mono(0))),
+        }
+    }
+
+    fn run(&mut self, millis: u64) {
+        (0..self.nodes.len()).for_each(|host| self.turn(host));
+        let end = self.net.now().after(Duration::from_millis(millis));
+        while let Some(event) = self.net.next(end) {
+            match event {
+                NetEvent::Wake(host) => self.turn(host),
+                NetEvent::Deliver { from, to, message } => self.deliver(from, to, message),
+            }
+        }
+    }
+
+    fn deliver(&mut self, from: Host, to: Host, message: Message) {
+        let (now, node) = (self.now(), &mut self.nodes[to]);
+        match message {
+            Message::Packet(bytes) => _ = node.handle_packet(id(from), &bytes, now),
+            Message::Call(number, request) => {
+                let answer = (self.busy != Some(to)).then(|| node.answer(id(from), request, now));
+                self.net
+                    .send_stream(to, from, Message::Answer(number, answer.flatten()));
+            }
+            Message::Answer(number, answer) => node.handle_answer(number, answer, now),
+        }
+        self.turn(to);
+    }
+
+    fn turn(&mut self, host: Host) {
+        let (now, node) = (self.now(), &mut self.nodes[host]);
+        node.settle(now);
+        while let Some(output) = node.poll_output() {
+            if let Output::Packet { to, bytes } = output {
+                self.net
+                    .send(host, to.node.0 as Host, Message::Packet(bytes));
+            } else if let Output::Call {
+                to,
+                number,
+                request,
+                timeout,
+            } = output
+            {
+                let (to, size) = (
+                    to.node.0 as Host,
+                    wire::encode(&request).expect("bytes").len(),
+                );
+                self.calls.entry(to).or_default().push(size);
+                self.net
+                    .send_stream(host, to, Message::Call(number, request));
+                self.net
+                    .later(host, now.mono.after(timeout), Message::Answer(number, None));
+            } else if let Output::Component(name, Effect::Start(instance, ..)) = output {
+                let started = Fact::Started(instance.clone(), peer(host).address, "1".into());
+                node.handle_fact(&name, started, now);
+                node.handle_fact(&name, Fact::Ready(instance), now);
+                node.settle(now);
+            }
+        }
+        let soon = now.mono.after(Duration::from_micros(1));
+        if let Some(due) = node.poll_timeout().map(|due| due.max(soon))
+            && self.wakes.insert((host, due))
+        {
+            self.net.wake(host, due);
+        }
+    }
+
+    fn acquire(&self, host: Host) -> Arc<Endpoint> {
+        let endpoints = self.endpoints[host].get(&api());
+        endpoints.try_acquire(0).expect("a free permit")
+    }
+
+    /// Host 0 serves requests one by one, each long enough to be sampled.
+    fn serve(&mut self, requests: u32) {
+        for _ in 0..requests {
+            let endpoint = self.acquire(0);
+            self.run(150);
+            endpoint.meter.tally_good();
+            endpoint.release(self.net.now());
+            self.run(150);
+        }
+    }
+
+    fn isolate(&mut self, host: Host) {
+        for other in (0..self.nodes.len()).filter(|other| *other != host) {
+            self.net.cut(host, other);
+            self.net.cut(other, host);
+        }
+    }
+
+    fn rename(&mut self, host: Host) {
+        self.nodes[host].update_info(|info| info.name = format!("renamed{host}"));
+    }
+
+    fn owner(&self) -> Host {
+        self.nodes[0].owner(&api()).expect("an owner").0 as Host
+    }
+
+    /// A host that is not the owner and has no instance.
+    fn bystander(&self) -> Host {
+        if self.owner() == 2 { 3 } else { 2 }
+    }
+
+    /// The events on host 0, as `observer` knows them.
+    fn events(&self, observer: Host) -> u32 {
+        let observed = self.nodes[observer]
+            .view()
+            .status()
+            .observe(id(observer), &api(), None);
+        observed.running[&id(0)].events
+    }
+
+    fn bytes(&self) -> usize {
+        self.calls.values().flatten().sum()
+    }
+}
+
+#[test]
+fn requests_cost_only_the_owner_whatever_the_size_of_the_cluster() {
+    // With a concurrency of 1, each request saturates its instance.
+    for concurrency in [1, 80] {
+        let [small, large] = [3, 30].map(|size| {
+            let mut world = World::new(size, concurrency);
+            world.serve(20);
+            assert_eq!(Vec::from_iter(world.calls.keys()), [&world.owner()]);
+            world.bytes()
+        });
+        assert!(large <= small + small / 10, "{small} and {large} bytes");
+    }
+}
+
+#[test]
+fn a_new_owner_gets_the_counters_although_they_do_not_change() {
+    let mut world = World::new(6, 80);
+    let _held = [(); 3].map(|()| world.acquire(0));
+    let counters = |world: &World, host: Host| {
+        let evidence = world.nodes[host].view().status().evidence(&api(), "v1");
+        (world.events(host), evidence.all.good)
+    };
+    world.run(200);
+    let first = world.owner();
+    assert_eq!(counters(&world, first), (3, 1));
+    world.isolate(first);
+    world.run(5_000);
+    let second = world.owner();
+    assert_ne!(first, second);
+    assert_eq!(counters(&world, second), (3, 1));
+    world.net.heal();
+    world.run(10_000);
+    assert_eq!(counters(&world, first), (3, 1));
+    assert_eq!(counters(&world, second), (0, 0));
+}
+
+#[test]
+fn other_hosts_hear_of_a_queue_at_once_and_all_nodes_if_it_lasts() {
+    let mut world = World::new(5, 1);
+    let (held, now) = (world.acquire(0), world.now());
+    for ticket in 0..4 {
+        let waiter = Waiter {
+            ticket,
+            since: now.mono,
+            deadline: now.mono.after(Duration::from_secs(60)),
+            bytes: 1,
+            must_not_forward: true,
+            waits_for_memory: false,
+            is_internal: false,
+            client: None,
+            instance: None,
+        };
+        world.nodes[0].handle_fact(&api(), Fact::Wait(waiter), now);
+    }
+    let observers = [world.owner(), 1, world.bystander()];
+    world.run(20);
+    assert_eq!(observers.map(|host| world.events(host)), [5, 2, 0]);
+    world.run(700);
+    assert_eq!(observers.map(|host| world.events(host)), [5, 2, 2]);
+    let now = world.now();
+    (0..4).for_each(|ticket| world.nodes[0].handle_fact(&api(), Fact::Cancel(ticket), now));
+    held.release(now.mono);
+    world.run(120);
+    assert_eq!(observers.map(|host| world.events(host)), [0; 3]);
+}
+
+#[test]
+fn a_forwarding_node_avoids_a_peer_until_its_piggybacked_load_expires() {
+    let mut world = World::new(4, 80);
+    let view = Arc::clone(world.nodes[world.bystander()].view());
+    let component = Arc::clone(&world.component);
+    let choices = || [0, 1].map(|random| view.destination(&component, &[], false, random));
+    view.status().routes.begin(&api(), id(0)).complete(30);
+    assert_eq!(choices(), [Destination::Node(id(1)); 2]);
+    world.run(2_000);
+    assert!(choices().contains(&Destination::Node(id(0))));
+}
+
+#[test]
+fn a_node_that_was_declared_down_catches_up_without_snapshots() {
+    let mut world = World::new(10, 80);
+    let absent = world.bystander();
+    world.isolate(absent);
+    world.rename(0);
+    world.run(20_000);
+    world.rename(absent);
+    assert_eq!(world.nodes[0].view().status().nodes.len(), 9);
+    world.net.heal();
+    world.run(20_000);
+    for node in &world.nodes {
+        let status = node.view().status();
+        assert_eq!((status.nodes.len(), status.loads[&api()].len()), (10, 2));
+        for host in [0, absent] {
+            assert_eq!(status.node_name(id(host)), format!("renamed{host}"));
+        }
+    }
+    assert!(world.bytes() < LOG_BYTES, "{} bytes", world.bytes());
+}
+
+#[test]
+fn retries_to_a_busy_node_back_off_and_send_only_what_it_missed() {
+    let mut world = World::new(3, 80);
+    world.busy = Some(2);
+    world.rename(0);
+    // Changes keep coming for 12 s, and must not shorten the backoff.
+    world.serve(40);
+    assert!(world.calls[&2].len() <= 20, "{:?}", world.calls);
+    world.busy = None;
+    world.run(2_100);
+    assert_eq!(world.nodes[2].view().status().node_name(id(0)), "renamed0");
+    assert!(world.bytes() < LOG_BYTES, "{} bytes", world.bytes());
+}
