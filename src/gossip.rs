@@ -22,7 +22,6 @@ mod sync;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -378,11 +377,11 @@ impl Membership {
     }
 
     /// Adds members without events or packets, for simulations too large to join node by node.
-    pub fn preload(&mut self, members: &[Arc<Member>], now: Mono) {
+    pub fn preload(&mut self, members: &[Member], now: Mono) {
         let me = self.me().node;
         self.now = now;
         for member in members.iter().filter(|member| member.peer.node != me) {
-            self.members.insert(**member);
+            self.members.insert(*member);
             self.apply(swim::entry(member.peer, member.state), Scope::Local);
         }
     }

@@ -5,7 +5,6 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
-use std::sync::Arc;
 use std::time::Duration;
 
 use maelstrom::gossip::{Member, Peer, State};
@@ -130,12 +129,10 @@ fn boot(nodes: usize) -> World {
     for host in 0..nodes {
         let now = world.now(host);
         let process = world.process(host).expect("a booted node");
-        let member = |&peer| {
-            Arc::new(Member {
-                peer,
-                state: State::Alive,
-                since: now.mono,
-            })
+        let member = |&peer| Member {
+            peer,
+            state: State::Alive,
+            since: now.mono,
         };
         process
             .node

@@ -6,7 +6,6 @@
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -145,14 +144,12 @@ impl World {
                 incarnation: 0,
             })
             .collect();
-        let mut members: Vec<Arc<Member>> = peers
+        let mut members: Vec<Member> = peers
             .iter()
-            .map(|peer| {
-                Arc::new(Member {
-                    peer: *peer,
-                    state: State::Alive,
-                    since: now,
-                })
+            .map(|peer| Member {
+                peer: *peer,
+                state: State::Alive,
+                since: now,
             })
             .collect();
         members.sort_by_key(|member| member.peer.node);

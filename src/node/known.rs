@@ -98,7 +98,6 @@ impl KnownNodes {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
 
     use super::*;
     use crate::gossip::Peer;
@@ -115,12 +114,10 @@ mod tests {
 
     fn membership(states: &[(u64, State)]) -> Membership {
         let mut membership = Membership::new(peer(1), Rng::from_seed(1), Mono(1));
-        let member = |(node, state): &(u64, State)| {
-            Arc::new(Member {
-                peer: peer(*node),
-                state: *state,
-                since: Mono(1),
-            })
+        let member = |(node, state): &(u64, State)| Member {
+            peer: peer(*node),
+            state: *state,
+            since: Mono(1),
         };
         let members: Vec<_> = states.iter().map(member).collect();
         membership.preload(&members, Mono(1));

@@ -1,7 +1,6 @@
 //! One turn of the node: passes what each core has decided to the others, until none has anything
 //! more to do.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use super::status::sees_majority;
@@ -130,7 +129,7 @@ impl Node {
     // ---- members ----
 
     /// Starts with a converged member list. For simulations that are too large to play every join.
-    pub fn preload(&mut self, members: &[Arc<Member>], now: Now) {
+    pub fn preload(&mut self, members: &[Member], now: Now) {
         self.membership.preload(members, now.mono);
         self.update_members(now.mono);
         self.changes.nodes = true;
