@@ -180,12 +180,22 @@ pub struct Found {
 
 /// What a node has under the name of a volume. Ordered by how much that proves.
 #[derive(
-    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize,
+    Debug,
+    Default,
+    Clone,
+    Copy,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    serde::Serialize,
+    serde::Deserialize,
 )]
 #[serde(rename_all = "snake_case")]
 pub enum VolumeState {
     Absent,
     /// A volume that another program created.
+    #[default]
     Unmarked,
     /// A volume that Maelstrom created or took over. The marker does not survive its removal.
     Marked,

@@ -40,8 +40,7 @@ pub(crate) const ADDRESS: &str = "address";
 /// The note in the store with the nodes that belong to the cluster.
 pub(crate) const KNOWN: &str = "known";
 
-/// The note in the store with [`KnownNodes::met`] and [`KnownNodes::grants_after`]. Other releases
-/// could not read [`KNOWN`] if it had further fields.
+/// The note in the store with [`KnownNodes::met`] and [`KnownNodes::grants_after`].
 pub(crate) const KNOWN_MORE: &str = "known-more";
 
 /// The note in the store with [`Members::names`].

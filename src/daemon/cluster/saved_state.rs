@@ -48,6 +48,15 @@ pub(crate) struct SavedState {
     pub(crate) is_newcomer: bool,
 }
 
+/// Also reads the format without `is_joining`: a node that forgot its voters would be a majority alone.
+fn read_known(store: &mut Store) -> Result<KnownNodes, StoreError> {
+    let mut known: KnownNodes = identity::read(store, KNOWN)?;
+    if known == KnownNodes::default() {
+        (known.others, known.voters, known.is_newcomer) = identity::read(store, KNOWN)?;
+    }
+    Ok(known)
+}
+
 impl SavedState {
     /// Opens the data directory, whose lock guarantees that no other daemon uses it. If the registry is
     /// damaged and other nodes have it too, the file is put aside, and the node joins them again. So
@@ -156,7 +165,7 @@ impl SavedState {
             known: KnownNodes {
                 met,
                 grants_after,
-                ..identity::read(&mut store, KNOWN)?
+                ..read_known(&mut store)?
             },
             names: identity::read(&mut store, NAMES)?,
             last_own: identity::read(&mut store, ADDRESS)?,

@@ -24,6 +24,7 @@ pub(crate) struct Claim {
     is_orphaned: bool,
     /// A lesser state means that the data is lost. `Absent` after the operator has accepted the volume
     /// as it is, until its node marks it.
+    #[serde(default)]
     expected: VolumeState,
 }
 
