@@ -182,6 +182,30 @@ fn traffic_returns_to_one_ping_and_ack_per_period_after_loss_and_relaying() {
 }
 
 #[test]
+fn overloaded_nodes_send_less_than_idle_ones_and_recover_their_detection_time() {
+    check(4, |seed| {
+        let mut world = World::joined(seed, 16, Weather::CALM);
+        // Queueing inside the nodes, which the transport's RTT does not show.
+        world.set_weather(Weather {
+            fastest: Duration::from_millis(100),
+            slowest: Duration::from_millis(250),
+            ..Weather::CALM
+        });
+        world.run(SECOND * 10);
+        let before = world.count.packets;
+        world.run(SECOND * 20);
+        let rate = (world.count.packets - before) / (16 * 20);
+        assert!(rate < 8, "seed {seed}: {rate} packets per node and second");
+        assert_eq!(downs(&world), 0, "seed {seed}");
+        world.set_weather(Weather::CALM);
+        world.run(SECOND * 8);
+        world.lose_host(3);
+        assert!(world.wait(SECOND * 3, |world| world.all_see(3, State::Down)));
+        world
+    });
+}
+
+#[test]
 fn a_restarted_node_is_seen_with_its_new_start_by_all_members() {
     for pause in [0, 300, 5000] {
         check(4, |seed| {

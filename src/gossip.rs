@@ -6,11 +6,13 @@
 //!
 //! - `detector`: retransmission, evidence from the transport, and the local health awareness and
 //!   buddy system of Lifeguard (Dadgar, Phillips and Currey, 2018).
+//! - `congestion`: backoff while nodes are overloaded.
 //! - `sync`: push-pull anti-entropy, because foca's `Feed` holds only one packet of members.
 //! - `relay`: delivery through a third member, for nodes behind NAT.
 //!
 //! Time and randomness are arguments, so a seed reproduces a run.
 
+mod congestion;
 mod detector;
 mod mass_failure;
 mod member_list;

@@ -2,7 +2,7 @@
 //!
 //! A silent host is detected after about 1.1 s: 0.15 s until some member probes it, 0.25 s for the
 //! probe and 0.7 s of suspicion. Timeouts are counted in rounds of [`RETRY_INTERVAL`] plus the
-//! member's round-trip time, so they stretch when the network or this node is slow.
+//! member's round-trip time and the congestion backoff, so they stretch when networks or nodes are slow.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,6 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use foca::{ProbeNumber, Timer, TimerToken};
 
+use super::congestion::Congestion;
 use super::packet::{Packet, SyncKind};
 use super::swim::{self, Entry, Scope};
 use super::{Event, Member, Membership, Peer, State};
@@ -76,6 +77,7 @@ struct Suspicion {
 #[derive(Debug, Default)]
 pub(super) struct Detector {
     pub(super) rtt: BTreeMap<NodeId, Duration>,
+    pub(super) congestion: Congestion,
     token: TimerToken,
     /// When foca evaluates its probe and starts the next. Deferred while `probe` is pending.
     next_probe: Option<Mono>,
@@ -114,9 +116,13 @@ impl Detector {
     }
 
     fn round(&self, node: NodeId) -> Duration {
+        RETRY_INTERVAL + self.rtt(node) + self.congestion.backoff()
+    }
+
+    pub(super) fn rtt(&self, node: NodeId) -> Duration {
         // Without a connection there is no measurement, so assume the worst known.
         let rtt = self.rtt.get(&node).or_else(|| self.rtt.values().max());
-        RETRY_INTERVAL + rtt.copied().unwrap_or_default().min(RTT_MAX)
+        rtt.copied().unwrap_or_default().min(RTT_MAX)
     }
 }
 
@@ -125,7 +131,8 @@ impl Membership {
     pub(super) fn schedule(&mut self, timer: Timer<Peer>, delay: Duration) {
         if let Timer::ProbeRandomMember(token) = timer {
             self.detector.token = token;
-            self.detector.next_probe = Some(self.now.after(delay));
+            let backoff = 2 * self.detector.congestion.backoff();
+            self.detector.next_probe = Some(self.now.after(delay + backoff));
         } else if let Timer::ChangeSuspectToDown {
             member_id,
             incarnation,
@@ -139,6 +146,7 @@ impl Membership {
     }
 
     pub(super) fn start_probe(&mut self, target: Peer, number: ProbeNumber, ping: Bytes) {
+        self.detector.congestion.record_sent(number, self.now);
         self.detector.probe = Some(Probe {
             target,
             number,
@@ -194,6 +202,7 @@ impl Membership {
                 &Packet::Swim { digest, message },
                 probe.retries,
             );
+            self.detector.congestion.record_sent(probe.number, self.now);
             probe.retries += 1;
             probe.due = self.now.after(self.detector.round(probe.target.node));
             self.detector.probe = Some(probe);

@@ -121,6 +121,10 @@ impl Membership {
         }
         self.try_drive(|foca, runtime| foca.handle_data(message, runtime))
             .map_err(|error| BadPacket::Swim(error.to_string()))?;
+        if let Message::Ack(number) = header.message {
+            let rtt = self.detector.rtt(from);
+            self.detector.congestion.record_ack(number, rtt, self.now);
+        }
         if let Message::Ack(probe_number) | Message::ForwardedAck { probe_number, .. } =
             header.message
             && self.members.live(from).is_some()
@@ -144,14 +148,18 @@ impl Membership {
     pub(super) fn disseminate(&mut self, has_changed: bool) {
         if has_changed {
             self.sync.last_change = self.now;
-            if self.swim.has_updates() && self.take_tokens(self.me().node, BURST_COST) {
+            let is_congested = self.detector.congestion.backoff() > GOSSIP_INTERVAL;
+            if self.swim.has_updates()
+                && !is_congested
+                && self.take_tokens(self.me().node, BURST_COST)
+            {
                 (0..BURST_ROUNDS).for_each(|_| self.gossip());
             }
         }
         // Unlike foca's periodic gossip, this does not wake an idle node.
-        if self.swim.has_updates() {
-            let due = self.now.after(GOSSIP_INTERVAL);
-            self.swim.next_gossip.get_or_insert(due);
+        if self.swim.has_updates() && self.swim.next_gossip.is_none() {
+            let interval = GOSSIP_INTERVAL + 2 * self.detector.congestion.backoff();
+            self.swim.next_gossip = Some(self.now.after(interval));
         }
     }
 

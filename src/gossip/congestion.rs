@@ -1,0 +1,48 @@
+//! Estimates the queueing delay of probes, so that the protocol backs off when nodes are overloaded.
+//! Retransmissions, suspicions and their gossip would otherwise keep a starved cluster overloaded.
+//!
+//! Lifeguard backs off on missed acks, which also delays detection under mere packet loss. Measuring
+//! from a probe's last transmission to its last ack tells the two apart.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use foca::ProbeNumber;
+
+use crate::time::Mono;
+
+/// For how many probes late acks are still measured.
+const HISTORY: usize = 16;
+
+/// The estimate is the median of this many answered probes, so one stalled peer does not affect it.
+const WINDOW: usize = 5;
+
+const DELAY_MAX: Duration = Duration::from_millis(500);
+
+#[derive(Debug, Default)]
+pub(super) struct Congestion {
+    /// Recent probes, newest first: when each was last sent, and its delay once it is answered.
+    probes: VecDeque<(ProbeNumber, Mono, Option<Duration>)>,
+}
+
+impl Congestion {
+    pub(super) fn record_sent(&mut self, number: ProbeNumber, now: Mono) {
+        self.probes.retain(|(other, ..)| *other != number);
+        self.probes.push_front((number, now, None));
+        self.probes.truncate(HISTORY);
+    }
+
+    pub(super) fn record_ack(&mut self, number: ProbeNumber, rtt: Duration, now: Mono) {
+        if let Some((_, sent, delay)) = self.probes.iter_mut().find(|probe| probe.0 == number) {
+            *delay = Some(now.since(*sent).saturating_sub(rtt).min(DELAY_MAX));
+        }
+    }
+
+    /// The time to add to each interval of the protocol: twice the delay, to cover its variance.
+    pub(super) fn backoff(&self) -> Duration {
+        let mut answered = self.probes.iter().filter_map(|(.., delay)| *delay);
+        let mut delays = [(); WINDOW].map(|()| answered.next().unwrap_or_default());
+        delays.sort_unstable();
+        2 * delays[WINDOW / 2]
+    }
+}
