@@ -206,6 +206,21 @@ fn overloaded_nodes_send_less_than_idle_ones_and_recover_their_detection_time() 
 }
 
 #[test]
+fn a_slow_relay_does_not_collapse_under_retransmissions() {
+    for rate in [500, 250] {
+        check(2, |seed| {
+            let mut world = World::joined(seed, 16, Weather::CALM);
+            world.isolate_behind(0);
+            world.run(SECOND * 10);
+            world.throttle(0, rate, SECOND / 2);
+            world.run(SECOND * 30);
+            assert_eq!(downs(&world), 0, "{rate} per second, seed {seed}");
+            world
+        });
+    }
+}
+
+#[test]
 fn a_restarted_node_is_seen_with_its_new_start_by_all_members() {
     for pause in [0, 300, 5000] {
         check(4, |seed| {

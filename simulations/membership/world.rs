@@ -19,6 +19,8 @@ use crate::net::{Host, Net, NetEvent, Weather};
 #[derive(Debug, Clone)]
 pub enum Message {
     Datagram(Bytes),
+    /// A datagram from this host has passed the queue of a slow receiver.
+    Dequeued(Host, Bytes),
     /// The transport found the port of this host closed.
     Refused(Host),
 }
@@ -47,6 +49,8 @@ struct HostState {
     is_dark: bool,
     stalled: Option<Mono>,
     inbox: Vec<(Host, Message)>,
+    /// The CPU time per received datagram, and when the queue is empty.
+    service: Option<(Duration, Mono)>,
     wake: Option<Mono>,
     /// Since when the host has been undisturbed. `None` while a fault affects it.
     well: Option<Mono>,
@@ -107,6 +111,7 @@ impl World {
             is_dark: false,
             stalled: None,
             inbox: Vec::new(),
+            service: None,
             wake: None,
             well: None,
         };
@@ -306,6 +311,12 @@ impl World {
         self.kill(host);
     }
 
+    /// Limits a host to this many datagrams per second, and keeps it busy for a moment.
+    pub fn throttle(&mut self, host: Host, rate: u32, busy: Duration) {
+        let cost = Duration::from_secs(1) / rate;
+        self.host_states[host].service = Some((cost, self.now().after(busy)));
+    }
+
     /// Pauses the process for a while.
     pub fn stall(&mut self, host: Host, time: Duration) {
         if self.is_running(host) {
@@ -403,6 +414,17 @@ impl World {
             }
             return;
         }
+        if let (Some((cost, idle_at)), Message::Datagram(bytes)) =
+            (&mut host_state.service, &message)
+        {
+            let now = self.net.now();
+            if idle_at.since(now) < *cost * INBOX as u32 {
+                *idle_at = now.max(*idle_at).after(*cost);
+                self.net
+                    .later(to, *idle_at, Message::Dequeued(from, bytes.clone()));
+            }
+            return;
+        }
         self.hand(from, to, message);
         self.plan(to);
     }
@@ -422,6 +444,7 @@ impl World {
                 // node.
                 let _ = core.handle_datagram(proven, &bytes, now);
             }
+            Message::Dequeued(from, bytes) => self.hand(from, to, Message::Datagram(bytes)),
             Message::Refused(host) => core.handle_evidence(node(host), Evidence::Refused, now),
         }
     }

@@ -40,9 +40,9 @@ impl Congestion {
 
     /// The time to add to each interval of the protocol: twice the delay, to cover its variance.
     pub(super) fn backoff(&self) -> Duration {
-        let mut answered = self.probes.iter().filter_map(|(.., delay)| *delay);
-        let mut delays = [(); WINDOW].map(|()| answered.next().unwrap_or_default());
+        let answered = self.probes.iter().filter_map(|(.., delay)| *delay);
+        let mut delays: Vec<Duration> = answered.take(WINDOW).collect();
         delays.sort_unstable();
-        2 * delays[WINDOW / 2]
+        2 * delays.get(delays.len() / 2).copied().unwrap_or_default()
     }
 }

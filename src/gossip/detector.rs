@@ -38,6 +38,9 @@ const PORT_CLOSED_ROUNDS: u32 = 2;
 /// The same while this node's own connectivity is in doubt. Six is Lifeguard's multiplier.
 const ISOLATED_ROUNDS: u32 = 6 * SUSPICION_ROUNDS;
 
+/// An isolated node has many suspects, so it notifies each only once in this many rounds.
+const ISOLATED_NOTICE_ROUNDS: u32 = 8;
+
 /// The consecutive failed probes after which this node considers itself isolated. One dead member
 /// causes at most two, around a reshuffle of the probe order.
 const ISOLATION_THRESHOLD: u32 = 3;
@@ -156,17 +159,17 @@ impl Membership {
         });
     }
 
-    /// Only acks count towards local health: a node that cannot send still receives other packets.
+    /// Only timely acks prove local health: a node that cannot send still receives other packets.
     pub(super) fn handle_ack(&mut self, number: ProbeNumber) {
         let detector = &mut self.detector;
         if detector.is_isolated() {
             detector.restart();
         }
-        detector.consecutive_failures = 0;
-        for suspicion in detector.suspicions.values_mut() {
-            suspicion.has_connectivity = true;
-        }
         if let Some(probe) = detector.probe.take_if(|probe| probe.number == number) {
+            detector.consecutive_failures = 0;
+            for suspicion in detector.suspicions.values_mut() {
+                suspicion.has_connectivity = true;
+            }
             // Sends nothing now, but foca requires this timer in every probe cycle.
             self.probe_indirectly(probe.target);
         }
@@ -180,6 +183,10 @@ impl Membership {
         let detector = &mut self.detector;
         if detector.probe.is_none() && detector.next_probe.take_if(|due| *due <= now).is_some() {
             self.fire(Timer::ProbeRandomMember(self.detector.token));
+            if self.detector.is_isolated() {
+                // Its suspicions are most likely wrong, and gossiping them adds to any congestion.
+                self.swim.discard_updates();
+            }
         }
         let suspicions = &mut self.detector.suspicions;
         let due = suspicions.extract_if(.., |_, suspicion| suspicion.due <= now);
@@ -194,8 +201,15 @@ impl Membership {
             *failures = failures.saturating_add(1);
             return;
         }
-        self.probe_indirectly(probe.target);
-        if self.members.live(probe.target.node) == Some(probe.target) {
+        let is_live = self.members.live(probe.target.node) == Some(probe.target);
+        // Behind NAT, all twelve packets of an indirect probe would pass through the same relay.
+        if !is_live
+            || !self.routes.is_relayed(probe.target.node)
+            || probe.retries + 1 == PROBE_RETRIES
+        {
+            self.probe_indirectly(probe.target);
+        }
+        if is_live {
             let (digest, message) = (self.digest(), probe.ping.clone());
             self.retransmit(
                 probe.target,
@@ -255,10 +269,10 @@ impl Membership {
         if suspicion.rounds < rounds {
             // Lifeguard's buddy system: the suspect need not wait for gossip to refute.
             let packet = self.sync_packet(SyncKind::Push, vec![suspicion.entry.clone()]);
-            if suspicion.rounds < SUSPICION_ROUNDS {
+            if suspicion.rounds < SUSPICION_ROUNDS && !self.detector.is_isolated() {
                 self.retransmit(peer, &packet, suspicion.rounds);
-            } else if suspicion.rounds.is_multiple_of(4) {
-                self.retransmit(peer, &packet, suspicion.rounds / 4);
+            } else if suspicion.rounds.is_multiple_of(ISOLATED_NOTICE_ROUNDS) {
+                self.retransmit(peer, &packet, suspicion.rounds / ISOLATED_NOTICE_ROUNDS);
             }
             suspicion.rounds += 1;
             suspicion.due = self.now.after(self.detector.round(peer.node));

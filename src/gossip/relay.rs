@@ -32,6 +32,10 @@ impl Routes {
         self.relays.retain(|node, _| keep(node));
     }
 
+    pub(super) fn is_relayed(&self, node: NodeId) -> bool {
+        self.relays.contains_key(&node)
+    }
+
     fn record_direct(&mut self, from: NodeId, now: Mono) {
         self.relays.remove(&from);
         self.recent

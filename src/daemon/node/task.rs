@@ -260,7 +260,7 @@ impl NodeTask {
         tokio::select! {
             message = context.messages.recv() => return self.handle_batch(message),
             incoming = context.incoming.recv() => match incoming {
-                Some(incoming) => self.receive(incoming),
+                Some(incoming) => self.receive_batch(incoming),
                 None => return false,
             },
             () = context.catalog.has_changed() => {}
@@ -278,6 +278,27 @@ impl NodeTask {
             () = timer => {}
         }
         true
+    }
+
+    /// Handles a run of datagrams in one turn. That is cheaper, and acks that are already queued are
+    /// read before their probes time out.
+    fn receive_batch(&mut self, first: Incoming) {
+        let is_datagram = |incoming: &Incoming| matches!(incoming, Incoming::Datagram { .. });
+        let mut incoming = first;
+        for _ in 1..BATCH_MAX {
+            if !is_datagram(&incoming) {
+                break;
+            }
+            let Ok(next) = self.context.incoming.try_recv() else {
+                break;
+            };
+            self.receive(std::mem::replace(&mut incoming, next));
+            if !is_datagram(&incoming) {
+                // It may depend on membership changes that the datagrams brought.
+                self.settle();
+            }
+        }
+        self.receive(incoming);
     }
 
     /// Handles a message and those that wait behind it. Returns false at the end.
