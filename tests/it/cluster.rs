@@ -283,6 +283,23 @@ fn the_first_signal_to_a_node_that_ends_because_it_was_removed_does_not_cut_off_
 }
 
 #[test]
+fn a_dead_node_keeps_its_name_on_a_node_that_restarts() {
+    let mut cluster = Cluster::start("dead-name", 3);
+    cluster.until("the name is stored", || {
+        let bytes = std::fs::read(cluster.nodes[0].dir.join("registry.redb")).unwrap_or_default();
+        bytes.windows(3).any(|part| part == b"\x02n2")
+    });
+    // An acknowledged put makes earlier writes durable.
+    put(&cluster.nodes[0], "later");
+    cluster.kill_9(2);
+    cluster.until("it is down", || count(&cluster.nodes[1], "down") == 1);
+    let first = cluster.kill_9(0);
+    cluster.start_again(0, first);
+    cluster.until("it has rejoined", || count(&cluster.nodes[0], "alive") == 2);
+    assert!(states(&cluster.nodes[0]).contains(&("n2".to_owned(), "down".to_owned())));
+}
+
+#[test]
 fn nodes_that_are_not_found_after_a_start_are_listed_as_down_and_logged_as_a_warning() {
     let mut cluster = Cluster::start("missing", 3);
     cluster.until("its disk has their names", || {

@@ -363,7 +363,10 @@ impl ApiContext {
             version: info
                 .map(|info| info.hello.version.clone())
                 .unwrap_or_default(),
-            ..silent(info.map_or_else(|| peer.node.to_string(), |info| info.hello.name.to_string()))
+            ..silent(info.map_or_else(
+                || self.cluster.name(peer.node),
+                |info| info.hello.name.to_string(),
+            ))
         });
         NodeView {
             id: peer.node.to_string(),

@@ -262,7 +262,7 @@ impl NodeTask {
             Event::Trusted(peer) => tracing::info!(node = name(&peer), "node is alive after all"),
             Event::Down(peer) => {
                 tracing::warn!(node = name(&peer), address = %peer.address, "node is down");
-                let text = "no node can reach it";
+                let text = "it does not answer probes";
                 note(EventKind::Down, peer, text);
                 // A broken connection retries at ever longer intervals. A new one works as soon as
                 // the network does.
