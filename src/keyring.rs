@@ -4,12 +4,14 @@
 //! until all nodes have the new one, or until a deadline. Ended secrets are kept, because they decrypt what was
 //! stored in their time. All are in one row of the registry, whose copies merge in any order.
 
+use std::collections::BTreeSet;
 use std::fmt;
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::time::Wall;
+use crate::time::{Mono, Wall};
 
 /// The name of the row.
 pub const ROW: &str = "keyring";
@@ -145,6 +147,69 @@ pub fn must_stop(reached: usize, others: usize) -> bool {
     !is_majority
 }
 
+/// How long a rejected node waits for a majority. Covers a peer that is restarting.
+const MAJORITY_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Applies [`must_stop`] to a running node whose secret peers reject as expired.
+///
+/// A peer repeats its rejection at every reconnect, but is evaluated only once. Otherwise the restart of one node
+/// of the majority would stop the others.
+#[derive(Debug, Default)]
+pub struct Lockout {
+    rejected_by: BTreeSet<SocketAddr>,
+    /// The earliest rejection without a verdict.
+    pending: Option<(SocketAddr, Mono)>,
+}
+
+/// The result of a rejection by the peer at this address.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LockoutVerdict {
+    /// This node missed a rotation.
+    Stop(SocketAddr),
+    /// The peer rotated the secret in a minority partition.
+    Continue(SocketAddr),
+}
+
+impl Lockout {
+    /// Records that the peer at `by` rejected this node's secret.
+    pub fn handle_rejected(&mut self, by: SocketAddr, now: Mono) {
+        if self.rejected_by.insert(by) {
+            self.pending.get_or_insert((by, now));
+        }
+    }
+
+    /// Records that the peer at `by` accepts this node again, so its next rejection is a new one.
+    pub fn handle_accepted(&mut self, by: SocketAddr) {
+        self.rejected_by.remove(&by);
+    }
+
+    /// Whether a rejection awaits its verdict.
+    pub fn is_pending(&self) -> bool {
+        self.pending.is_some()
+    }
+
+    /// Returns each verdict once. Of the `others` known nodes, membership lists those at `alive` as alive.
+    pub fn poll(
+        &mut self,
+        alive: &[SocketAddr],
+        others: usize,
+        now: Mono,
+    ) -> Option<LockoutVerdict> {
+        let (by, since) = self.pending?;
+        let accepting = alive.iter().filter(|peer| !self.rejected_by.contains(peer));
+        let may_accept = others.saturating_sub(self.rejected_by.len());
+        let verdict = if !must_stop(accepting.count(), others) {
+            LockoutVerdict::Continue(by)
+        } else if must_stop(may_accept, others) || now.since(since) >= MAJORITY_TIMEOUT {
+            LockoutVerdict::Stop(by)
+        } else {
+            return None;
+        };
+        self.pending = None;
+        Some(verdict)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -168,6 +233,35 @@ mod tests {
         );
         let done = keyring.completed(&[Some(keyring.newest().id())], Wall(501));
         assert_eq!(done.as_ref().map(live), Some(vec![2]));
+    }
+
+    #[test]
+    fn a_repeated_rejection_does_not_stop_a_majority_node_while_another_restarts() {
+        let [first, second] = [1, 2].map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
+        let (start, late) = (Mono(0), Mono(0).after(MAJORITY_TIMEOUT));
+        let mut lockout = Lockout::default();
+        lockout.handle_rejected(first, start);
+        assert_eq!(lockout.poll(&[], 2, start), None);
+        assert_eq!(
+            lockout.poll(&[second], 2, start),
+            Some(LockoutVerdict::Continue(first))
+        );
+        lockout.handle_rejected(first, start);
+        assert_eq!(lockout.poll(&[], 2, late), None);
+        lockout.handle_rejected(second, late);
+        assert_eq!(
+            lockout.poll(&[second], 2, late),
+            Some(LockoutVerdict::Stop(second))
+        );
+    }
+
+    #[test]
+    fn a_rejected_node_stops_if_it_finds_no_majority_in_time() {
+        let peer = SocketAddr::from(([127, 0, 0, 1], 1));
+        let mut lockout = Lockout::default();
+        lockout.handle_rejected(peer, Mono(0));
+        let late = Mono(0).after(MAJORITY_TIMEOUT);
+        assert_eq!(lockout.poll(&[], 2, late), Some(LockoutVerdict::Stop(peer)));
     }
 
     #[test]

@@ -179,6 +179,9 @@ fn a_node_that_has_rotated_alone_stops_none_of_the_majority_and_keeps_none_from_
         cluster.nodes[..2].iter().all(is_told)
     });
     let second = cluster.kill_9(1);
+    cluster.until("the first node is alone", || {
+        count(&cluster.nodes[0], "alive") == 1
+    });
     cluster.start_again(1, second);
     cluster.until("the majority is together", || {
         cluster.nodes[..2]

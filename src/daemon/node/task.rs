@@ -6,7 +6,6 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
-use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -31,6 +30,7 @@ use crate::daemon::registry::catalog::Catalog;
 use crate::daemon::registry::rows::nodes::NodeModes;
 use crate::daemon::registry::writer::RegistryWriter;
 use crate::id::{ComponentName, InstanceId, NodeId};
+use crate::keyring::Lockout;
 use crate::model::event_kind::EventKind;
 use crate::node::instances::Totals;
 use crate::node::status::NodeInfo;
@@ -203,8 +203,7 @@ pub(crate) struct NodeTask {
     registry_changes: VecDeque<PeerChange>,
     notes: watch::Sender<Notes>,
     maintained: peers::Maintained,
-    /// A node that has said that the secret of this one has ended, until that has been acted upon.
-    refused_by: Option<SocketAddr>,
+    lockout: Lockout,
     /// When to look for changed event sources.
     sources_due: Option<Mono>,
     /// Answered when the first plan is made.
@@ -232,7 +231,7 @@ impl NodeTask {
             peers: BTreeMap::new(),
             registry_changes: VecDeque::new(),
             maintained: peers::Maintained::new(&context),
-            refused_by: None,
+            lockout: Lockout::default(),
             sources_due: Some(context.clock.mono()),
             planned: Some(planned),
             context,

@@ -15,11 +15,12 @@ use crate::daemon::cluster::peer_request::{PeerCall, PeerRequest};
 use crate::daemon::cluster::{Members, REMOVED};
 use crate::gossip::{Event, Evidence, Member, Peer, State};
 use crate::id::NodeId;
+use crate::keyring::LockoutVerdict;
 use crate::model::event_kind::EventKind;
 use crate::node::{Answer, Output, Request};
 use crate::time::{Mono, Now, Wall};
 use crate::transport::{Ending, Incoming};
-use crate::{keyring, telemetry, wire};
+use crate::{telemetry, wire};
 
 /// How long a leaving node waits for its goodbye to arrive. One round trip is enough; the rest is
 /// for slow peers.
@@ -107,10 +108,11 @@ impl NodeTask {
                 );
                 self.context.fatal.send_replace(Some(reason));
             }
-            Incoming::SecretEnded { by } => self.refused_by = Some(by),
+            Incoming::SecretEnded { by } => self.lockout.handle_rejected(by, now.mono),
             Incoming::PushFailed { node } => self.push_change(PeerChange::Unreachable(node)),
             Incoming::Connected { peer } => {
                 tracing::debug!(node = %peer.hello.node, address = %peer.hello.address, "connected");
+                self.lockout.handle_accepted(peer.hello.address);
                 if peer.clock_offset_ms.unsigned_abs() > OFFSET_MAX {
                     tracing::warn!(
                         node = %peer.hello.name, offset_ms = peer.clock_offset_ms,
@@ -295,23 +297,30 @@ impl NodeTask {
         }
     }
 
-    /// Stops this node if a peer has said that its secret has ended, and [`keyring::must_stop`] says so. After a start or a
-    /// standstill that waits until the node knows which others it reaches, unless it has never met any.
+    /// Stops this node if it missed a rotation. After a start or a stall this waits for a current cluster view, unless
+    /// the node has never met a peer.
     pub(super) fn stop_if_locked_out(&mut self, now: Now) {
-        let knows = self.node.view().current_since(now).is_some() || self.node.is_newcomer();
-        let Some(by) = self.refused_by.take_if(|_| knows) else {
+        if !self.lockout.is_pending()
+            || self.node.view().current_since(now).is_none() && !self.node.is_newcomer()
+        {
             return;
-        };
-        let reached = self.node.membership().alive_count();
-        if keyring::must_stop(reached, self.node.known().others.len()) {
-            let reason = DaemonError::SecretEnded { by }.to_string();
-            self.context.fatal.send_replace(Some(reason));
-        } else {
-            tracing::warn!(
+        }
+        let alive = self.node.membership().live_members();
+        let alive = Vec::from_iter(alive.map(|member| member.peer.address));
+        match self
+            .lockout
+            .poll(&alive, self.node.known().others.len(), now.mono)
+        {
+            Some(LockoutVerdict::Stop(by)) => {
+                let reason = DaemonError::SecretEnded { by }.to_string();
+                self.context.fatal.send_replace(Some(reason));
+            }
+            Some(LockoutVerdict::Continue(by)) => tracing::warn!(
                 peer = %by,
                 "this peer has rotated the secret without the others; a majority of the nodes accepts this one, so it \
                  goes on. To be one cluster again, run `maelstromd join` here with a token of that peer"
-            );
+            ),
+            None => {}
         }
     }
 
