@@ -6,12 +6,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use maelstrom::alerts::{Ledger, Mark, Notifier, Problem, SEND_TIMEOUT, Undelivered};
+use maelstrom::base::id::NodeId;
+use maelstrom::base::rng::Rng;
+use maelstrom::base::time::{Mono, Now, Wall};
 use maelstrom::crdt::{Expect, Hlc, Key, Kind, Registry, Row, Write};
-use maelstrom::id::NodeId;
 use maelstrom::model::alert::{Alert, AlertFormat, ProblemKind};
-use maelstrom::rng::Rng;
-use maelstrom::time::{Mono, Now, Wall};
+use maelstrom::observe::alerts::{Ledger, Mark, Notifier, Problem, SEND_TIMEOUT, Undelivered};
 
 /// Faults and problems come in the first ticks. The others are enough for the longest pauses.
 const FAULTY_TICKS: u64 = 600;

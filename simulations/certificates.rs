@@ -7,11 +7,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-use maelstrom::certificates::{self, Certificate, Fault, Outcome, Record, Step};
+use maelstrom::base::id::NodeId;
+use maelstrom::base::rng::Rng;
+use maelstrom::base::time::Wall;
 use maelstrom::crdt::{Expect, Hlc, Key, Kind, Registry, Row, Write};
-use maelstrom::id::NodeId;
-use maelstrom::rng::Rng;
-use maelstrom::time::Wall;
+use maelstrom::pki::certificates::{self, Certificate, Fault, Outcome, Record, Step};
 
 /// Faults come in the first ticks. The others are enough for the longest pause.
 const FAULTY_TICKS: u64 = 1500;

@@ -6,11 +6,11 @@
 use std::ops::Range;
 use std::time::Duration;
 
+use maelstrom::base::id::NodeId;
+use maelstrom::base::rng::Rng;
+use maelstrom::base::time::Wall;
 use maelstrom::crdt::{Expect, Hlc, Key, Kind, Registry, Row, Write};
-use maelstrom::id::NodeId;
-use maelstrom::keyring::{Generation, Keyring, ROW, must_stop};
-use maelstrom::rng::Rng;
-use maelstrom::time::Wall;
+use maelstrom::pki::keyring::{Generation, Keyring, ROW, must_stop};
 
 /// Rotations and faults begin in the first ticks. A short fault ends well before the deadline of any rotation.
 const FAULTY_TICKS: u64 = 60;

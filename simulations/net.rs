@@ -9,9 +9,9 @@ use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 use std::time::Duration;
 
-use maelstrom::hash::Hash64;
-use maelstrom::rng::Rng;
-use maelstrom::time::Mono;
+use maelstrom::base::hash::Hash64;
+use maelstrom::base::rng::Rng;
+use maelstrom::base::time::Mono;
 
 /// A simulated machine, counted from 0.
 pub type Host = usize;

@@ -6,13 +6,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use maelstrom::base::id::{ComponentName, NodeId};
+use maelstrom::base::rng::Rng;
+use maelstrom::base::time::{Mono, Wall};
 use maelstrom::crdt::{Expect, Hlc, Key, Kind, Registry, Row, Write};
-use maelstrom::id::{ComponentName, NodeId};
+use maelstrom::deploy::release::{Health, Members, Part, Project, Release, Stage, Step};
 use maelstrom::model::blob::Digest;
-use maelstrom::placement::copies::shortage;
-use maelstrom::rng::Rng;
-use maelstrom::rollout::release::{Health, Members, Part, Project, Release, Stage, Step};
-use maelstrom::time::{Mono, Wall};
+use maelstrom::placement::replicas::shortage;
 
 const TICK: Duration = Duration::from_millis(200);
 

@@ -4,17 +4,17 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use maelstrom::activation::endpoints::EndpointSets;
 use maelstrom::activation::queue::Waiter;
 use maelstrom::activation::{Effect, Fact};
-use maelstrom::endpoints::EndpointSets;
-use maelstrom::failure::Phase;
-use maelstrom::id::{ComponentName, InstanceId};
+use maelstrom::base::id::{ComponentName, InstanceId};
+use maelstrom::base::rng::Rng;
+use maelstrom::base::time::{Mono, Now, Wall};
 use maelstrom::model::Component;
+use maelstrom::model::failure::Phase;
 use maelstrom::model::instance::InstanceState;
 use maelstrom::model::node_target::NodeTarget;
 use maelstrom::node::instances::Instances;
-use maelstrom::rng::Rng;
-use maelstrom::time::{Mono, Now, Wall};
 
 /// A node with a runtime that starts the first definition at once, and the second one only when the
 /// test says so.

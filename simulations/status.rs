@@ -6,19 +6,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use maelstrom::activation::endpoints::{Endpoint, EndpointSets};
 use maelstrom::activation::queue::Waiter;
 use maelstrom::activation::{Effect, Fact};
+use maelstrom::base::id::{ComponentName, NodeId};
+use maelstrom::base::rng::Rng;
+use maelstrom::base::time::{Mono, Now, Wall};
+use maelstrom::base::wire;
 use maelstrom::crdt::{Key, Kind, Row};
-use maelstrom::endpoints::{Endpoint, EndpointSets};
 use maelstrom::gossip::Peer;
-use maelstrom::id::{ComponentName, NodeId};
 use maelstrom::model::Component;
 use maelstrom::node::status::NodeInfo;
 use maelstrom::node::{Answer, ComponentDefinitions, KnownNodes, Node, Output, Request, Start};
 use maelstrom::placement::forwarding::Destination;
-use maelstrom::rng::Rng;
-use maelstrom::time::{Mono, Now, Wall};
-use maelstrom::wire;
 
 use crate::net::{Host, Net, NetEvent, Weather};
 

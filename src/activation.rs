@@ -29,16 +29,16 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::failure::{Failure, Phase};
-use crate::id::{ComponentName, InstanceId};
+use crate::base::id::{ComponentName, InstanceId};
 use crate::model::Component;
+use crate::model::failure::{Failure, Phase};
 use crate::model::node_target::NodeTarget;
 use crate::model::units::round_bytes;
 use crate::model::volume_move::Access;
 
-use crate::endpoints::EndpointSet;
-use crate::rng::Rng;
-use crate::time::{Mono, Now};
+use crate::activation::endpoints::EndpointSet;
+use crate::base::rng::Rng;
+use crate::base::time::{Mono, Now};
 
 use instance::{Instance, State};
 use memory::Memory;
@@ -686,5 +686,6 @@ impl Activation {
     }
 }
 
+pub mod endpoints;
 #[cfg(test)]
 mod tests;

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use crate::admin::api::ProjectSpec;
-use crate::id::check_name;
+use crate::base::id::check_name;
 
 mod blob;
 mod calls;

@@ -5,16 +5,16 @@
 //! The modules use each other in one direction: `clock`, `listeners`, `cluster`, `registry`, `node`,
 //! `api`, `servers`, `process`. A module uses only those before it.
 
+mod agent;
 mod api;
-mod clock;
 mod cluster;
+pub mod config;
+mod controllers;
 mod error;
-mod listeners;
-mod node;
-mod process;
-mod registry;
+mod lifecycle;
+mod monitor;
+mod rpc;
 mod servers;
-mod shutdown;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,31 +22,32 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 
 use crate::admin::server as admin;
-use crate::config::{Config, OnShutdown};
-use crate::connections::Server;
+use crate::base::connections::Server;
+use crate::base::disk::on_disk;
+use crate::base::rng::Rng;
+use crate::daemon::config::{Config, OnShutdown};
 use crate::node::status::NodeInfo;
-use crate::rng::Rng;
+use crate::registry;
 use crate::runtime::Owner;
-use crate::runtime::disk::on_disk;
 
 pub use crate::transport::join::AnyToken;
+pub use agent::fencing;
 pub use cluster::identity::IdentityError;
 pub use cluster::join::join;
 pub use cluster::join_token::{new_token, token};
 pub use error::DaemonError;
-pub use node::guard;
-pub use process::check::check;
-pub use process::serve::{ServeError, serve, start_detached};
-pub use process::signals::Signals;
-pub use process::successor::Retired;
-pub use registry::backup::{Restored, restore};
+pub use lifecycle::backup::{Restored, restore};
+pub use lifecycle::check::check;
+pub use lifecycle::serve::{ServeError, serve, start_detached};
+pub use lifecycle::signals::Signals;
+pub use lifecycle::successor::Retired;
 
-use clock::Clock;
+use crate::base::clock::Clock;
+use agent::task::{InfoChange, Message};
 use cluster::saved_state::SavedState;
-use listeners::Sockets;
-use node::task::{InfoChange, Message};
+use lifecycle::listeners::Sockets;
+use lifecycle::shutdown::Shutdown;
 use servers::{Calls, Ports, Servers};
-use shutdown::Shutdown;
 
 /// How long the last calls may take when this process leaves the cluster, and when it stops. A query takes
 /// milliseconds, and a worker that waits for its next message would never be done.
@@ -57,8 +58,8 @@ const LAST_CALLS: Duration = Duration::from_secs(2);
 pub struct Daemon {
     config: Config,
     shutdown: Shutdown,
-    registry: registry::Registry,
-    node: node::Running,
+    registry: cluster::replica::Registry,
+    node: agent::Running,
     servers: Servers,
     calls: Calls,
     admin_api: Server,
@@ -70,18 +71,25 @@ impl Daemon {
     /// # Errors
     /// Says what cannot be used, and the flag that changes it. Nothing is left running.
     pub(crate) async fn build(config: Config, sockets: &mut Sockets) -> Result<Self, DaemonError> {
-        let config = match config.alone {
-            true => registry::alone::prepare(config)?,
+        let mut config = match config.alone {
+            true => lifecycle::standalone::prepare(config)?,
             false => config,
         };
         // Ports first: this finds the most common mistake before anything is changed.
         let http = sockets.reserve(&config).await?;
-        let peer_socket = sockets.udp(listeners::peers(&config)).await?;
+        let peer_socket = sockets.udp(lifecycle::listeners::peers(&config)).await?;
 
-        let seed = clock::seed().map_err(DaemonError::io("read randomness from the system"))?;
+        let seed = crate::base::clock::seed()
+            .map_err(DaemonError::io("read randomness from the system"))?;
         let (mut rng, clock, shutdown) = (Rng::from_seed(seed), Clock::new(), Shutdown::default());
         let mut saved = SavedState::open(&config, &mut rng).await?;
-        let config = registry::rows::node_labels::applied(config, &saved.registry, saved.node);
+        if let Some(change) = registry::rows::node_labels::stored(&saved.registry, saved.node) {
+            let (mut name, mut labels) =
+                (config.name.to_string(), config.labels.drain(..).collect());
+            change.apply(&mut name, &mut labels);
+            config.name = name.parse().unwrap_or(config.name);
+            config.labels.extend(labels);
+        }
         // Before anything else is touched: the instances on this machine may be those of the original.
         let (cluster, joining) = cluster::start(
             &config,
@@ -94,18 +102,20 @@ impl Daemon {
         let ports = Ports::open(&config, sockets).await?;
 
         // After the data directory, whose lock also protects the socket of the admin API.
-        let admin_listener = sockets.tcp_if_set(listeners::admin_api(&config)).await?;
-        let admin_socket = listeners::admin_socket(&config);
+        let admin_listener = sockets
+            .tcp_if_set(lifecycle::listeners::admin_api(&config))
+            .await?;
+        let admin_socket = lifecycle::listeners::admin_socket(&config);
         let admin_socket = sockets.unix(admin_socket, config.socket_group).await?;
 
         let owner = Owner {
             node: saved.node,
             cluster: saved.cluster,
         };
-        let runtime = node::open_runtime(&config, owner, sockets.has_predecessor()).await?;
-        let registry = registry::start(saved, &cluster, clock, rng.child("replica"));
+        let runtime = agent::open_runtime(&config, owner, sockets.has_predecessor()).await?;
+        let registry = cluster::replica::start(saved, &cluster, clock, rng.child("replica"));
         let is_newcomer = joining.is_newcomer;
-        let (mut node, peer_calls) = node::start(
+        let (mut node, peer_calls) = agent::start(
             &config,
             (cluster, joining),
             &registry,
@@ -115,7 +125,7 @@ impl Daemon {
             rng,
         );
         let services = Arc::clone(&node.services);
-        process::systemd::start_watchdog(services.messages.clone());
+        lifecycle::systemd::start_watchdog(services.messages.clone());
         let routers = api::start(
             &config,
             &services,

@@ -38,10 +38,10 @@ use self::packet::{PACKET_MAX, Packet};
 use self::relay::Routes;
 use self::swim::{Entry, Scope, Swim};
 use self::sync::AntiEntropy;
-use crate::id::NodeId;
-use crate::rng::Rng;
-use crate::time::Mono;
-use crate::wire::WireError;
+use crate::base::id::NodeId;
+use crate::base::rng::Rng;
+use crate::base::time::Mono;
+use crate::base::wire::WireError;
 
 /// How often expired state is purged, rate limits are refilled and a down member is contacted.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
@@ -492,5 +492,6 @@ impl Membership {
     }
 }
 
+pub mod relay_policy;
 #[cfg(test)]
 mod tests;

@@ -16,8 +16,8 @@ mod known;
 mod load;
 pub mod status;
 mod status_sync;
+mod tick;
 mod timers;
-mod turn;
 mod view;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -28,22 +28,22 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use crate::activation::endpoints::EndpointSets;
 use crate::activation::{Effect, Fact};
+use crate::base::id::{ComponentName, InstanceId, NodeId, SourceName};
+use crate::base::mutants::{self, Bug};
+use crate::base::rng::Rng;
+use crate::base::time::{Mono, Now};
 use crate::crdt::status::{DeltaAck, StatusDelta};
 use crate::crdt::{Key, Kind, PeerChange, Row};
-use crate::endpoints::EndpointSets;
 use crate::gossip::{BadPacket, Event, Evidence, Membership, Peer, State};
-use crate::id::{ComponentName, InstanceId, NodeId, SourceName};
 use crate::model::Component;
 use crate::model::node_mode::NodeMode;
 use crate::placement::assignments::{Assignments, Output as Assignment};
 use crate::placement::lease::{LeaseRequest, LeaseResponse, SingletonLeases};
 use crate::placement::scheduler::Definition;
 use crate::placement::{Explanation, Node as PlacementNode, Scheduler};
-use crate::planted::{self, Bug};
-use crate::rng::Rng;
-use crate::schedule::claim::CLOCK_TOLERANCE;
-use crate::time::{Mono, Now};
+use crate::source::cron::claim::CLOCK_TOLERANCE;
 
 use bootstrap::Bootstrap;
 use instances::Instances;
@@ -366,7 +366,7 @@ impl Node {
     /// store.
     pub fn prepare_to_leave(&mut self) -> bool {
         let is_new = !self.known.is_newcomer && self.membership.alive_count() > 0;
-        if planted::is(Bug::ReturnsAsVoter) {
+        if mutants::is(Bug::ReturnsAsVoter) {
             return is_new;
         }
         if is_new {

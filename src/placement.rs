@@ -12,13 +12,13 @@
 //! it facts.
 
 pub mod assignments;
-pub mod copies;
 pub mod dispatch;
 mod elect;
 pub mod forwarding;
 pub mod lease;
 pub mod planner;
 pub mod rendezvous;
+pub mod replicas;
 pub mod routes;
 #[cfg(test)]
 mod samples;

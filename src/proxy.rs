@@ -2,28 +2,57 @@
 //! rewriting, retries, protocol upgrades.
 //!
 //! Does not know where requests come from (listener, schedule, queue, peer) or how a failure is
-//! shown to a client. Decides nothing about instances: [`crate::admission`] gives the permits.
+//! shown to a client. Decides nothing about instances: [`crate::proxy::admission`] gives the permits.
 
+#[cfg(feature = "daemon")]
+pub mod admission;
+#[cfg(feature = "daemon")]
 mod affinity;
+#[cfg(feature = "daemon")]
+mod asset_cache;
+#[cfg(feature = "daemon")]
 pub mod body;
+#[cfg(feature = "daemon")]
+pub mod components;
+#[cfg(feature = "daemon")]
 mod deliver;
+#[cfg(feature = "daemon")]
 pub mod forward;
+#[cfg(feature = "daemon")]
 pub mod headers;
+#[cfg(feature = "daemon")]
 pub mod hop;
+#[cfg(feature = "daemon")]
+pub mod ingress;
+#[cfg(feature = "daemon")]
 mod instance_stream;
-mod kept_files;
+#[cfg(feature = "daemon")]
 mod long_lived;
+#[cfg(feature = "daemon")]
 pub mod origin;
+#[cfg(feature = "daemon")]
 pub mod pool;
+#[cfg(feature = "daemon")]
 mod retry;
+pub mod router;
+#[cfg(feature = "daemon")]
 pub mod tcp;
+#[cfg(feature = "daemon")]
 mod upgrade;
+#[cfg(feature = "daemon")]
 mod upstream;
 
+#[cfg(feature = "daemon")]
+pub use asset_cache::KeptFiles;
+#[cfg(feature = "daemon")]
 pub use body::{Body, ByteCount, Payload};
+#[cfg(feature = "daemon")]
 pub use forward::{Callee, Forwarder, Options, Timing, Unfinished};
+#[cfg(feature = "daemon")]
 pub use headers::{DELIVERY, DELIVERY_ID, EVENT, ExitCode, RUN_ID};
+#[cfg(feature = "daemon")]
 pub(crate) use hop::wire::{QUESTION_MAX, put_question};
+#[cfg(feature = "daemon")]
 pub use hop::{Opening, PeerStream, Peers, Question, Silence};
-pub use kept_files::KeptFiles;
+#[cfg(feature = "daemon")]
 pub use origin::{Ends, Origin, Scheme, TrustedProxies};

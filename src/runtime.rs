@@ -13,19 +13,19 @@ use std::time::Duration;
 pub use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 
-use crate::blobs::BlobStore;
-use crate::failure::Phase;
-use crate::id::{ClusterId, InstanceId, NodeId};
+use crate::base::id::{ClusterId, InstanceId, NodeId};
 use crate::model::Component;
 use crate::model::blob::Artifact;
 use crate::model::cfg::{Delivery, SettingValue};
 use crate::model::component::Image;
 use crate::model::component::Workload;
+use crate::model::failure::Phase;
 use crate::model::instance::Usage;
-use crate::session::Exec;
+use crate::model::session::Exec;
+use crate::runtime::blobs::BlobStore;
 
+pub mod blobs;
 pub mod delivery;
-pub(crate) mod disk;
 pub mod docker;
 pub mod exec;
 mod files;
@@ -523,7 +523,7 @@ pub trait Runtime: fmt::Debug + Send + Sync + 'static {
     }
 
     /// Starts the supervisor of a command in an instance that is not frozen, as [`Runtime::run_beside`]
-    /// would run it. The supervisor speaks the frames of [`crate::session`], and ends the command when its
+    /// would run it. The supervisor speaks the frames of [`crate::model::session`], and ends the command when its
     /// input is closed.
     fn exec<'a>(
         &'a self,

@@ -5,14 +5,14 @@
 //! Looks up routes and hands requests to the proxy; knows nothing of instances.
 
 pub mod cron;
+#[cfg(feature = "daemon")]
 mod dead_letter;
+#[cfg(feature = "daemon")]
 pub mod delivery;
+#[cfg(feature = "daemon")]
 pub mod event_sender;
-pub mod http;
-pub mod log_sink;
+#[cfg(feature = "daemon")]
 pub mod once;
-pub mod respond;
 pub mod sqs;
+#[cfg(feature = "daemon")]
 pub mod worker;
-
-pub use http::{HEALTH, HttpSource, Options};

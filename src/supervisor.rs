@@ -10,13 +10,13 @@ mod clock;
 pub mod exec;
 mod function;
 mod job;
-pub mod keeper;
 mod log;
 mod mounts;
 pub mod peer;
 mod process;
 mod server;
 mod settings;
+pub mod socket_holder;
 mod tail;
 pub mod user;
 
@@ -70,7 +70,7 @@ fn supervise(command: Vec<OsString>) -> Result<u8, SupervisorError> {
         return Err(SupervisorError::NoCommand);
     }
     if settings.kind == Kind::Keeper {
-        let kept = keeper::run_process(command[0].as_ref(), command.len() > 1);
+        let kept = socket_holder::run_process(command[0].as_ref(), command.len() > 1);
         return kept
             .map(|()| 0)
             .map_err(|error| SupervisorError::System("start the keeper", error));
@@ -115,8 +115,8 @@ fn prepare_calls(calls: &Calls, kind: Kind) -> Result<(), SupervisorError> {
             .map_err(|error| SupervisorError::System("give this instance a hosts file", error))?;
     }
     let started = match &calls.folder {
-        Some(folder) if kind == Kind::Exec => keeper::start_process(folder),
-        Some(folder) => keeper::start_thread(folder, calls),
+        Some(folder) if kind == Kind::Exec => socket_holder::start_process(folder),
+        Some(folder) => socket_holder::start_thread(folder, calls),
         None => Ok(()),
     };
     started.map_err(|error| SupervisorError::System("open the sockets for calls", error))

@@ -48,9 +48,9 @@ use self::frame::FrameError;
 use self::settings::{Configs, Limiter};
 use self::table::Table;
 use self::trust::{Trust, TrustError};
-use crate::id::NodeId;
-use crate::telemetry;
-use crate::time::Wall;
+use crate::base::id::NodeId;
+use crate::base::telemetry;
+use crate::base::time::Wall;
 
 /// The size of a datagram that fits every connection: QUIC's smallest packet (1200 bytes) minus
 /// headers and tag, as quinn reports it right after a handshake.

@@ -1,9 +1,9 @@
-//! The permits of `src/endpoints/permits.rs` with threads: loom runs that very file in every order of
+//! The permits of `src/activation/endpoints/permits.rs` with threads: loom runs that very file in every order of
 //! steps, and with every stale read, that the memory model allows on any processor.
 //!
 //! A mutant whose fences do nothing must fail.
 
-#[path = "../src/endpoints/permits.rs"]
+#[path = "../src/activation/endpoints/permits.rs"]
 #[allow(dead_code, unreachable_pub, reason = "these tests use a part of it")]
 mod permits;
 
@@ -11,11 +11,11 @@ use std::cell::Cell;
 use std::sync::Arc;
 
 use loom::thread;
-use maelstrom::{id, metrics, time};
+use maelstrom::{base, observe};
 
-use id::{ComponentName, InstanceId};
+use base::id::{ComponentName, InstanceId};
+use base::time::Mono;
 use permits::{Endpoint, EndpointSet};
-use time::Mono;
 
 std::thread_local! {
     /// All threads of a model run on the thread of its test.

@@ -165,7 +165,7 @@ pub(crate) fn without_global_options(mut error: clap::Error) -> clap::Error {
 
 /// Checks a name before a request is sent.
 pub(crate) fn name(text: &str) -> Result<String, String> {
-    maelstrom::id::check_name(text)
+    maelstrom::base::id::check_name(text)
         .map(|()| text.to_owned())
         .map_err(|error| error.to_string())
 }

@@ -8,8 +8,8 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use maelstrom::admin::api::{List, PutAnswer};
 use maelstrom::admin::client::{Client, ClientError};
+use maelstrom::base::time::Wall;
 use maelstrom::model::terminal::sanitized;
-use maelstrom::time::Wall;
 use serde::Serialize;
 
 use crate::cli::{Format, Global};

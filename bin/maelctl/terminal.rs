@@ -2,7 +2,7 @@
 
 use std::io;
 
-use maelstrom::session::TerminalSize;
+use maelstrom::model::session::TerminalSize;
 use rustix::termios::{OptionalActions, Termios, tcgetattr, tcgetwinsize, tcsetattr};
 
 /// The size of the terminal, or the usual one if there is none.

@@ -1,11 +1,11 @@
-//! The command line of the daemon. The settings of a node are in `maelstrom::config`.
+//! The command line of the daemon. The settings of a node are in `maelstrom::daemon::config`.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use clap::{Args, Parser, Subcommand};
-use maelstrom::config::{RawConfig, default_dir, host_port};
-use maelstrom::id::{ClusterId, InstanceId, NodeId};
+use maelstrom::base::id::{ClusterId, InstanceId, NodeId};
+use maelstrom::daemon::config::{RawConfig, default_dir, host_port};
 use maelstrom::model::units::parse_duration;
 
 /// Lambda on your own machines: equal nodes start containers when HTTP, cron or SQS events ask for
@@ -165,7 +165,7 @@ pub(crate) struct Demo {
     #[arg(
         long,
         value_name = "FILTER",
-        default_value = "error,maelstrom::daemon::node::instance_worker=info"
+        default_value = "error,maelstrom::daemon::agent::instance_worker=info"
     )]
     pub(crate) log: String,
 }

@@ -9,12 +9,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU32;
 use std::time::Duration;
 
-use maelstrom::hash::Hash64;
-use maelstrom::id::{NodeId, SourceName};
+use maelstrom::base::hash::Hash64;
+use maelstrom::base::id::{NodeId, SourceName};
+use maelstrom::base::rng::Rng;
+use maelstrom::base::time::Mono;
 use maelstrom::placement::assignments::{Assignments, HANDOVER, LISTEN, Output, PartitionClaim};
 use maelstrom::placement::{Engine, Node, NodeMode, Presence};
-use maelstrom::rng::Rng;
-use maelstrom::time::Mono;
 
 /// The longest time for which an unreachable node counts as alive. The p99 for a silent host among
 /// 50 nodes is 1.8 s.

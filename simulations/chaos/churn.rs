@@ -10,8 +10,8 @@ use std::time::Duration;
 #[path = "../membership/world.rs"]
 mod world;
 
+use maelstrom::base::rng::Rng;
 use maelstrom::gossip::State;
-use maelstrom::rng::Rng;
 use world::World;
 
 use crate::net::{Host, Weather};

@@ -33,7 +33,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand, ValueEnum, value_parser};
-use maelstrom::planted::Bug;
+use maelstrom::base::mutants::Bug;
 
 use hunt::{Hunt, Nodes};
 use sim::script::Script;
@@ -199,7 +199,7 @@ fn run(command: Command) -> anyhow::Result<ExitCode> {
             mutant,
         } => {
             #[cfg(feature = "planted")]
-            maelstrom::planted::plant(mutant);
+            maelstrom::base::mutants::plant(mutant);
             Ok(ExitCode::from(hunt::replay(&read(&world, nodes)?, lines)))
         }
         Command::Scale {

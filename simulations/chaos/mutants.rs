@@ -4,7 +4,7 @@
 use std::path::Path;
 
 use anyhow::{Context as _, bail, ensure};
-use maelstrom::planted::{self, Bug};
+use maelstrom::base::mutants::{self, Bug};
 use serde::Deserialize;
 
 use crate::code;
@@ -28,9 +28,9 @@ impl Scenario {
 
     /// Returns the violated property and the evidence, if any.
     fn run(&self, mutant: Option<Bug>) -> Option<(&'static str, String)> {
-        planted::plant(mutant);
+        mutants::plant(mutant);
         let result = once(&self.script);
-        planted::plant(None);
+        mutants::plant(None);
         match result {
             Ok(outcome) => outcome.failure,
             Err(panic) => Some((PANICS, panic)),

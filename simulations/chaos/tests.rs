@@ -95,7 +95,7 @@ fn minimizing_keeps_only_what_makes_a_world_fail() {
 #[cfg(feature = "planted")]
 #[test]
 fn a_mutant_is_active_on_one_thread_only() {
-    use maelstrom::planted::{Bug, is, plant};
+    use maelstrom::base::mutants::{Bug, is, plant};
 
     plant(Some(Bug::ShownEarly));
     assert!(is(Bug::ShownEarly) && !is(Bug::OldValueAccepted));

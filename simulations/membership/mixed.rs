@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use maelstrom::rng::Rng;
+use maelstrom::base::rng::Rng;
 
 use super::world::World;
 use crate::net::{Host, Weather};

@@ -9,10 +9,10 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
+use maelstrom::base::id::NodeId;
+use maelstrom::base::rng::Rng;
+use maelstrom::base::time::Mono;
 use maelstrom::gossip::{Event, Evidence, Member, Membership, Output, Peer, State};
-use maelstrom::id::NodeId;
-use maelstrom::rng::Rng;
-use maelstrom::time::Mono;
 
 use crate::net::{Host, Net, NetEvent, Weather};
 

@@ -3,11 +3,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use maelstrom::base::time::Now;
 use maelstrom::crdt::writer::{Commit, WriteError};
 use maelstrom::crdt::{
     self, Dot, Expect, Key, Kind, Register, Registry, Replica, Row, Write, Written,
 };
-use maelstrom::time::Now;
 
 #[derive(Debug, Clone)]
 struct Durable {

@@ -5,12 +5,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use maelstrom::base::hash::hash64;
+use maelstrom::base::id::NodeId;
+use maelstrom::base::rng::Rng;
+use maelstrom::base::time::{Mono, Now, Wall};
 use maelstrom::crdt::writer::{Output, WriteError};
 use maelstrom::crdt::{Collect, Key, Kind, Options, PeerChange, Registry, Replica, Row};
-use maelstrom::hash::hash64;
-use maelstrom::id::NodeId;
-use maelstrom::rng::Rng;
-use maelstrom::time::{Mono, Now, Wall};
 
 use super::disk::Disk;
 use super::model::{self, Model, Writer};

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::instance::State;
 use super::queue::AFFINITY_WAIT;
 use super::{Activation, Effect};
-use crate::time::Mono;
+use crate::base::time::Mono;
 
 impl Activation {
     /// Serves the events that wait for a certain instance.

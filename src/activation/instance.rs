@@ -6,13 +6,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::stop_reason::StopReason;
-use crate::endpoints::{Endpoint, StartTimings};
-use crate::failure::Phase;
-use crate::id::InstanceId;
+use crate::activation::endpoints::{Endpoint, StartTimings};
+use crate::base::id::InstanceId;
+use crate::base::time::{Mono, Now, Wall};
 use crate::model::Component;
 use crate::model::component::Kind;
+use crate::model::failure::Phase;
 use crate::model::instance::InstanceState;
-use crate::time::{Mono, Now, Wall};
 
 /// The state of an instance, with what each step needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -8,16 +8,16 @@ use std::time::Duration;
 use super::instance::{Instance, State};
 use super::stop_reason::StopReason;
 use super::{Activation, Effect, Problem};
-use crate::endpoints::Endpoint;
-use crate::failure::Phase;
-use crate::id::InstanceId;
+use crate::activation::endpoints::Endpoint;
+use crate::base::id::InstanceId;
+use crate::base::mutants::{self, Bug};
+use crate::base::rng::Rng;
+use crate::base::time::{Mono, Now};
 use crate::model::component::Kind;
 use crate::model::event_kind::EventKind;
+use crate::model::failure::Phase;
 use crate::model::instance::Usage;
 use crate::model::units::round_bytes;
-use crate::planted::{self, Bug};
-use crate::rng::Rng;
-use crate::time::{Mono, Now};
 
 const ENDED_ADVICE: &str = "; a service keeps running and listens on $PORT. If this command is meant \
                             to end, put it with --kind job";
@@ -85,7 +85,7 @@ impl Activation {
         // A job is not checked: it ends when its work is done.
         instance.checking = instance.component.kind == Kind::Job;
         let mut limit = instance.component.concurrency.get();
-        if planted::is(Bug::JobReused) {
+        if mutants::is(Bug::JobReused) {
             limit += 1;
         }
         let (timings, meter) = (

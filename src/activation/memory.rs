@@ -1,7 +1,7 @@
 //! The memory that the instances of one component use, and what the next one lacks.
 
 use super::Room;
-use crate::failure::Failure;
+use crate::model::failure::Failure;
 use crate::model::units::round_bytes;
 
 /// All sizes are in bytes.

@@ -5,14 +5,14 @@ use std::sync::Arc;
 
 use super::queue::{Ticket, Waiter};
 use super::stop_reason::last_output;
-use crate::endpoints::Endpoint;
-use crate::failure::{Failure, Phase};
-use crate::id::{ComponentName, InstanceId};
+use crate::activation::endpoints::Endpoint;
+use crate::base::id::{ComponentName, InstanceId};
+use crate::base::time::{Mono, Now, Wall};
 use crate::model::Component;
 use crate::model::event_kind::EventKind;
+use crate::model::failure::{Failure, Phase};
 use crate::model::instance::{InstanceState, Usage};
 use crate::model::node_target::NodeTarget;
-use crate::time::{Mono, Now, Wall};
 
 /// What a node has left for new instances.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -9,8 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use crate::id::InstanceId;
-use crate::time::Mono;
+use crate::base::id::InstanceId;
+use crate::base::time::Mono;
 
 /// Identifies one waiting event to the caller.
 pub type Ticket = u64;

@@ -8,11 +8,11 @@ use super::instance::{Instance, State};
 use super::scale_up::ORDER_PAUSE;
 use super::stop_reason::StopReason;
 use super::{Activation, Effect};
-use crate::id::InstanceId;
+use crate::base::id::InstanceId;
+use crate::base::time::Mono;
 use crate::model::component::Kind;
 use crate::model::event_kind::EventKind;
 use crate::model::node_target::NodeTarget;
-use crate::time::Mono;
 
 /// The least time that a draining instance has to finish its events, however short the component's
 /// request timeout: upgraded connections have no request timeout.

@@ -6,13 +6,13 @@ use std::time::Duration;
 use super::instance::{Instance, State};
 use super::stop_reason::StopReason;
 use super::{Activation, Effect, Room};
-use crate::endpoints::StartTimings;
-use crate::id::InstanceId;
+use crate::activation::endpoints::StartTimings;
+use crate::base::id::InstanceId;
+use crate::base::rng::Rng;
+use crate::base::time::{Mono, Now};
 use crate::model::Component;
 use crate::model::component::{Affinity, Kind, START_TIMEOUT};
 use crate::model::event_kind::EventKind;
-use crate::rng::Rng;
-use crate::time::{Mono, Now};
 
 /// How long a start counts as one that needs a processor of its own. One that takes longer waits for
 /// something else, and must not hold up others.

@@ -9,12 +9,12 @@ use std::sync::Arc;
 use super::instance::{Instance, State};
 use super::stop_reason::StopReason;
 use super::{Activation, Effect, LOAD_CHECK_BUSY, LOAD_CHECK_IDLE, MEMORY_WAIT, Room};
-use crate::failure::{Failure, Phase};
-use crate::hash::Hash64;
+use crate::base::hash::Hash64;
+use crate::base::rng::Rng;
+use crate::base::time::{Mono, Now};
 use crate::model::component::Kind;
+use crate::model::failure::{Failure, Phase};
 use crate::model::volume_move::Access;
-use crate::rng::Rng;
-use crate::time::{Mono, Now};
 
 impl Activation {
     pub(super) fn settle(&mut self, now: Now, room: Room, rng: &mut Rng, out: &mut Vec<Effect>) {

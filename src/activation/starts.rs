@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use super::Problem;
-use crate::failure::Failure;
-use crate::id::ComponentName;
-use crate::rng::Rng;
-use crate::time::Mono;
+use crate::base::id::ComponentName;
+use crate::base::rng::Rng;
+use crate::base::time::Mono;
+use crate::model::failure::Failure;
 
 /// The pause before the start that follows a failed one; doubles with each failure. The first is
 /// short enough for an event that already waits again.

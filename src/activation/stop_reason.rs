@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::instance::{Instance, State};
 use super::{Activation, Effect};
-use crate::id::ComponentName;
+use crate::base::id::ComponentName;
 use crate::model::event_kind::EventKind;
 
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -10,10 +10,10 @@ use std::time::Duration;
 use super::instance::State;
 use super::stop_reason::StopReason;
 use super::{Activation, Effect};
-use crate::failure::Failure;
+use crate::base::time::Mono;
 use crate::model::Component;
 use crate::model::component::Singleton;
-use crate::time::Mono;
+use crate::model::failure::Failure;
 
 /// How long an instance has to stop by itself after the lease has ended. Then it is killed, which
 /// takes less than the second that remains until the end of `placement::lease::TERM`.

@@ -140,7 +140,7 @@ impl Activation {
     /// Whether old instances stay for now: it is not this node's turn in the rollout, or the plan
     /// does not know the new definition yet. Never true on a node that is being emptied.
     pub(super) fn is_rollout_held(&self) -> bool {
-        let of = crate::hash::hash64(self.fingerprint.as_bytes()).max(1);
+        let of = crate::base::hash::hash64(self.fingerprint.as_bytes()).max(1);
         !self.target.draining
             && (self.target.keep_old
                 || (self.target.fingerprint_hash != 0 && self.target.fingerprint_hash != of))

@@ -16,10 +16,10 @@ mod strict;
 mod waiting;
 
 use super::*;
-use crate::endpoints::Endpoint;
+use crate::activation::endpoints::Endpoint;
+use crate::base::time::Wall;
 use crate::model::component::{Kind, RestartOrder};
 use crate::model::instance::{InstanceState, Usage};
-use crate::time::Wall;
 
 /// One activation with a clock, and the effects since the last check.
 struct World {

@@ -10,9 +10,9 @@ use std::time::Duration;
 use super::instance::{Instance, State};
 use super::stop_reason::StopReason;
 use super::{Activation, Effect};
-use crate::endpoints::Endpoint;
-use crate::id::InstanceId;
-use crate::metrics::Meter;
+use crate::activation::endpoints::Endpoint;
+use crate::base::id::InstanceId;
+use crate::base::time::Mono;
 use crate::model::component::{Kind, Singleton};
 use crate::model::event_kind::EventKind;
 use crate::model::trial::{
@@ -20,7 +20,7 @@ use crate::model::trial::{
 };
 use crate::model::units::format_duration;
 use crate::model::volume_move::Access;
-use crate::time::Mono;
+use crate::observe::metrics::Meter;
 
 /// When [`Stage::Counting`] and [`Stage::Long`] begin.
 const WARM_UP: Duration = Duration::from_secs(20);

@@ -4,7 +4,7 @@
 //! accident. Durations are whole milliseconds and say so in their names, times are RFC 3339 in UTC,
 //! memory is bytes. Their comments are the descriptions of the OpenAPI document.
 
-use crate::time::Wall;
+use crate::base::time::Wall;
 
 mod access;
 mod alert;

@@ -16,10 +16,10 @@ use crate::admin::api::{
     RolloutView, RunView, STATUS, SourceView, TIMING, Timing, UndoQuery, VersionView, VolumeQuery,
     VolumeView,
 };
-use crate::id::{CallId, ComponentName};
+use crate::base::id::{CallId, ComponentName};
 use crate::model::cfg::CfgKey;
 use crate::model::node_mode::NodeMode;
-use crate::session::Exec;
+use crate::model::session::Exec;
 
 mod access;
 mod alerts;
@@ -461,7 +461,7 @@ impl Client {
         id.ok_or_else(|| ApiError::invalid("this client gives no id to its requests"))
     }
 
-    /// Runs a command in a component or instance. The connection carries the frames of [`crate::session`].
+    /// Runs a command in a component or instance. The connection carries the frames of [`crate::model::session`].
     pub async fn exec(&self, name: &str, exec: &Exec) -> Result<Connection, ClientError> {
         let body = serde_json::json!(exec).to_string();
         let request = self.request(Method::POST, &["exec", name], &(), body)?;

@@ -27,25 +27,25 @@ use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use tokio_util::sync::CancellationToken;
 
 use crate::admin::api::{ApiError, Code};
-use crate::connections::{Connections, Limits, Seats, Server, Usage};
+use crate::base::connections::{Connections, Limits, Seats, Server, Usage};
 
-mod answer;
-mod guard;
-mod lasting;
+mod origin_check;
 mod query;
 mod remote;
 mod request;
+mod response;
+mod streaming;
 mod upgrade;
 
-pub use answer::{Json, etag};
-pub use lasting::Lasting;
 pub use query::Query;
 pub use remote::{Origin, Remote};
 pub use request::{Content, Document, Name};
+pub use response::{Json, etag};
+pub use streaming::Lasting;
 pub use upgrade::{Pending, Upgrade};
 
-use lasting::LastingLimit;
 use remote::Cuttable;
+use streaming::LastingLimit;
 
 /// From the head of a request to the head of its answer, the body's arrival included.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
@@ -256,8 +256,8 @@ async fn answer(
 ) -> Response {
     let (method, path) = (request.method().clone(), request.uri().path().to_owned());
     let checked = match is_public {
-        true => guard::check_public(&method, request.headers()),
-        false => guard::check(request.headers()),
+        true => origin_check::check_public(&method, request.headers()),
+        false => origin_check::check(request.headers()),
     };
     let mut response = match checked {
         Err(refusal) => refusal.into_response(),

@@ -233,7 +233,7 @@ impl<'n> Calls<'_, 'n> {
     /// The ports that others name with this service.
     pub(super) fn called_ports(&self, service: &Service<'n>) -> BTreeSet<u16> {
         let mut ports = BTreeSet::new();
-        let Ok(component) = service.component.parse::<crate::id::ComponentName>() else {
+        let Ok(component) = service.component.parse::<crate::base::id::ComponentName>() else {
             return ports;
         };
         for other in self.others(service) {

@@ -12,7 +12,7 @@ use super::notes::Notes;
 use super::service::{Service, bytes};
 use super::yaml::{Node, read_text};
 use super::{Blob, Files, Project};
-use crate::hash::hash64;
+use crate::base::hash::hash64;
 use crate::model::cfg::VALUE_MAX;
 use crate::model::component::CREATE;
 

@@ -13,11 +13,11 @@ use super::service::Service;
 use super::yaml::{Node, Value};
 use super::{Files, Project, keys, ports};
 use crate::admin::api::ComponentSpec;
+use crate::deploy::release::circle;
 use crate::model::address::parse_host;
 use crate::model::component::merge;
 use crate::model::source::Trigger;
 use crate::model::{Component, Invalid, Source};
-use crate::rollout::release::circle;
 
 /// The lists of `x-maelstrom` that add to those of the service. Other values replace.
 const JOINED: [&str; 4] = ["volumes", "uses", "cfg", "constraints"];
@@ -164,7 +164,7 @@ impl Files {
                 self.name,
                 name.to_ascii_lowercase().replace('.', "-")
             );
-            if let Err(error) = crate::id::check_name(&component) {
+            if let Err(error) = crate::base::id::check_name(&component) {
                 notes.error(
                     &node,
                     format!("the name of the component, {component}, {error}"),

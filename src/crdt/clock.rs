@@ -4,8 +4,8 @@
 
 use std::fmt;
 
-use crate::planted::{self, Bug};
-use crate::time::Wall;
+use crate::base::mutants::{self, Bug};
+use crate::base::time::Wall;
 
 /// How many bits of an [`Hlc`] count within one millisecond. The other 48 bits hold milliseconds
 /// until the year 10889.
@@ -80,7 +80,7 @@ impl Clock {
     /// rows to be overwritten. More than 65,536 timestamps in one millisecond run into the next.
     /// Returns `None` beyond [`Hlc::LAST`]; the clock is unchanged then.
     pub fn tick(&mut self, now: Wall, seen: Hlc) -> Option<Hlc> {
-        if planted::is(Bug::ClockNotRaised) {
+        if mutants::is(Bug::ClockNotRaised) {
             self.last = Hlc(self.last.0 + 1).max(Hlc::from_wall(now));
             return Some(self.last);
         }

@@ -6,10 +6,10 @@
 
 use std::collections::BTreeMap;
 
+use crate::base::hash::Hash64;
+use crate::base::id::NodeId;
 use crate::crdt::clock::Hlc;
 use crate::crdt::row::Dot;
-use crate::hash::Hash64;
-use crate::id::NodeId;
 
 /// The most writers in a version vector. Every wiped disk adds one; 4,096 allow for ten replaced
 /// machines a day for a year. A writer that does not fit is not covered, so tombstones that depend

@@ -6,13 +6,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::prelude::*;
 
+use crate::base::id::NodeId;
+use crate::base::rng::Rng;
+use crate::base::time::Wall;
 use crate::crdt::clock::Hlc;
 use crate::crdt::owned::{Owned, OwnedRow, OwnedVersion};
 use crate::crdt::registry::{Expect, Registry, Write};
 use crate::crdt::row::{Dot, Key, Kind, Register, Row, SIBLINGS_MAX};
-use crate::id::NodeId;
-use crate::rng::Rng;
-use crate::time::Wall;
 
 const NODES: usize = 4;
 const KEYS: u64 = 3;

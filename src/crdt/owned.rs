@@ -5,8 +5,8 @@
 
 use std::collections::BTreeMap;
 
+use crate::base::id::NodeId;
 use crate::crdt::row::{Key, Row};
-use crate::id::NodeId;
 
 /// The version of an owned row. The epoch grows with every start of the owner and is durable before
 /// the owner sends anything.

@@ -8,13 +8,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
+use crate::base::id::NodeId;
+use crate::base::mutants::{self, Bug};
+use crate::base::time::Wall;
 use crate::crdt::clock::{Clock, Hlc};
 use crate::crdt::context::VersionVector;
 use crate::crdt::row::{Dot, Key, KeyError, Kind, ROW_MAX, Register, Row, RowError, Version};
 use crate::crdt::tree::{Tree, TreeKey};
-use crate::id::NodeId;
-use crate::planted::{self, Bug};
-use crate::time::Wall;
 
 /// The precondition of a write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -178,7 +178,7 @@ impl Registry {
             (tree_key, entry)
         });
         let rows = rows.collect();
-        if planted::is(Bug::ClockForgotten) {
+        if mutants::is(Bug::ClockForgotten) {
             clock = Clock::default();
         }
         Self {
@@ -349,7 +349,7 @@ impl Registry {
             return Merged::Unchanged;
         }
         let is_old = |dot| {
-            if planted::is(Bug::OldValueAccepted) {
+            if mutants::is(Bug::OldValueAccepted) {
                 return false;
             }
             self.context.covers(dot) && !known.is_some_and(|known| known.has(dot))

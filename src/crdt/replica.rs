@@ -17,14 +17,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use crate::base::id::NodeId;
+use crate::base::mutants::{self, Bug};
+use crate::base::rng::Rng;
+use crate::base::time::{Mono, Now, Wall};
 use crate::crdt::clock::Hlc;
 use crate::crdt::registry::{Change, PutError, Registry, Write, Written};
 use crate::crdt::row::Key;
 use crate::crdt::tree::TreeKey;
-use crate::id::NodeId;
-use crate::planted::{self, Bug};
-use crate::rng::Rng;
-use crate::time::{Mono, Now, Wall};
 
 mod answer;
 mod collect;
@@ -193,7 +193,7 @@ impl Replica {
     /// See [`Registry::write`].
     pub(super) fn write(&mut self, batch: Vec<Write>, now: Wall) -> Result<Written, PutError> {
         let written = self.registry.write(batch, now)?;
-        if planted::is(Bug::ShownEarly) {
+        if mutants::is(Bug::ShownEarly) {
             self.publish(&written.changed, self.now);
         }
         Ok(written)

@@ -11,11 +11,11 @@ use crdts::mvreg::Op;
 use crdts::{CmRDT as _, CvRDT as _, MVReg, VClock};
 use serde::{Deserialize, Serialize};
 
+use crate::base::hash::Hash64;
+use crate::base::id::NodeId;
+use crate::base::mutants::{self, Bug};
 use crate::crdt::clock::Hlc;
 use crate::crdt::context::VersionVector;
-use crate::hash::Hash64;
-use crate::id::NodeId;
-use crate::planted::{self, Bug};
 
 mod codec;
 
@@ -327,7 +327,7 @@ impl Register {
             .collect();
         remaining.dedup_by_key(|sibling| sibling.dot);
         remaining.truncate(SIBLINGS_MAX);
-        if planted::is(Bug::OneOfTwoKept) {
+        if mutants::is(Bug::OneOfTwoKept) {
             remaining.truncate(1);
         }
         Self(remaining.into())

@@ -15,9 +15,9 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use crate::base::id::NodeId;
 use crate::crdt::owned::{Owned, OwnedRow, OwnedVersion};
 use crate::crdt::row::{Key, ROW_MAX, Row};
-use crate::id::NodeId;
 
 /// The most removed rows that are kept as tombstones, so that deltas can report them; a peer that
 /// is further behind gets a snapshot. A component whose last instance ended leaves one, so this is

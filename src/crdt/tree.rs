@@ -4,8 +4,8 @@
 //! 64 groups of 64 buckets, by the first bits of a key's hash. Knows hashes and digests, but no
 //! rows.
 
+use crate::base::hash::Hash64;
 use crate::crdt::row::{Key, Kind};
-use crate::hash::Hash64;
 
 /// The number of groups, and of buckets in each. At 100,000 rows each of the 4,096 buckets holds 24
 /// keys: to find one difference costs two lists of 64 sums and a list of 24 keys, about 1.5 KB.

@@ -12,11 +12,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use crate::base::id::NodeId;
+use crate::base::mutants::{self, Bug};
+use crate::base::time::{Mono, Now};
 use crate::crdt::replica::{self, Replica, SyncState};
 use crate::crdt::{Change, Hlc, Key, PutError, Write, Written};
-use crate::id::NodeId;
-use crate::planted::{self, Bug};
-use crate::time::{Mono, Now};
 
 #[cfg(test)]
 mod tests;
@@ -203,7 +203,7 @@ impl<R> Writer<R> {
             }
             (false, false) => {
                 let (edits, mut written): (_, Vec<_>) = commit.edits.into_iter().unzip();
-                if planted::is(Bug::UndoneInOrder) {
+                if mutants::is(Bug::UndoneInOrder) {
                     written.reverse();
                 }
                 for one in written.into_iter().rev() {

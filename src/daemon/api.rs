@@ -22,18 +22,18 @@ use utoipa_axum::routes;
 
 use crate::admin::api::{API_VERSION, ApiError, Code, List, ProblemView, VersionView};
 use crate::admin::server::{Json, Query, deadline};
-use crate::config::Config;
-use crate::daemon::clock::Clock;
-use crate::daemon::cluster::peer_request::PeerCall;
-use crate::daemon::node::Services;
-use crate::daemon::node::task::{Message, Status};
+use crate::base::clock::Clock;
+use crate::base::id::{ComponentName, NodeId, NodeName};
+use crate::base::telemetry;
+use crate::base::time::Wall;
+use crate::daemon::agent::Services;
+use crate::daemon::agent::task::{Message, Status};
+use crate::daemon::config::Config;
+use crate::daemon::rpc::request::PeerCall;
+use crate::deploy::Turns;
 use crate::gossip::State as MemberState;
-use crate::id::{ComponentName, NodeId, NodeName};
 use crate::model::suggest::nearest;
-use crate::rollout::Turns;
 use crate::source::sqs::inspect::Queues;
-use crate::telemetry;
-use crate::time::Wall;
 use monitor::Monitor;
 
 mod access;

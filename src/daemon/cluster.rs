@@ -8,22 +8,19 @@ use std::sync::Arc;
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 
+use crate::base::id::NodeId;
+use crate::base::time::Mono;
 use crate::gossip::{Member, Peer};
-use crate::id::NodeId;
 use crate::node::KnownNodes;
-use crate::time::Mono;
 use crate::transport::{PeerInfo, Transport};
 
 pub(crate) mod copied;
 mod discovery;
-pub(crate) mod event_archive;
-pub(crate) mod event_log;
+pub(crate) mod homes;
 pub(crate) mod identity;
 pub(crate) mod join;
 pub(crate) mod join_token;
-pub(crate) mod peer_logs;
-pub(crate) mod peer_request;
-pub(crate) mod peer_stream;
+pub(crate) mod replica;
 pub(crate) mod saved_state;
 mod seed_probe;
 mod start;

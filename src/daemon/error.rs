@@ -3,8 +3,8 @@
 use std::net::SocketAddr;
 
 use crate::daemon::cluster::identity::IdentityError;
+use crate::registry::store::StoreError;
 use crate::runtime::RuntimeError;
-use crate::store::StoreError;
 
 /// The daemon could not start, or could not stop cleanly.
 #[derive(Debug, thiserror::Error)]

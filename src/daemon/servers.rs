@@ -2,7 +2,7 @@
 //! All of them begin when the node can serve, and end in the same way at a stop or an upgrade. The admin API is not among
 //! them, because it begins earlier and ends later. Calls between components end later too.
 
-mod calls;
+mod mesh;
 mod tcp;
 mod tls;
 
@@ -17,20 +17,20 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 
 use super::DaemonError;
-use super::listeners::{self, Sockets, SourcePorts};
-use super::node::Services;
-use super::node::log_keeper::SourceLogs;
+use super::agent::Services;
+use super::agent::log_retention::SourceLogs;
+use super::lifecycle::listeners::{self, Sockets, SourcePorts};
+use crate::activation::endpoints::EndpointSet;
 use crate::admin::server as admin;
-use crate::config::Config;
-use crate::connections::{ACCEPT_PAUSE, Server};
-use crate::endpoints::EndpointSet;
-use crate::failure::Failure;
+use crate::base::connections::{ACCEPT_PAUSE, Server};
+use crate::base::telemetry;
+use crate::daemon::config::Config;
 use crate::model::Component;
+use crate::model::failure::Failure;
+use crate::proxy::ingress::{HttpSource, Options};
+use crate::proxy::ingress::{Port, Tls};
 use crate::proxy::{self, Forwarder};
-use crate::source::http::{Port, Tls};
-use crate::source::{HttpSource, Options};
-use crate::telemetry;
-pub(crate) use calls::Calls;
+pub(crate) use mesh::Calls;
 
 /// The sockets of the servers. Connections wait there until [`start`].
 pub(crate) struct Ports {

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use foca::ProbeNumber;
 
-use crate::time::Mono;
+use crate::base::time::Mono;
 
 /// For how many probes late acks are still measured.
 const HISTORY: usize = 16;

@@ -14,8 +14,8 @@ use super::congestion::Congestion;
 use super::packet::{Packet, SyncKind};
 use super::swim::{self, Entry, Scope};
 use super::{Event, Member, Membership, Peer, State};
-use crate::id::NodeId;
-use crate::time::Mono;
+use crate::base::id::NodeId;
+use crate::base::time::Mono;
 
 /// SWIM's protocol period. It causes all idle traffic: one ping and one ack per node.
 pub(super) const PROBE_INTERVAL: Duration = Duration::from_millis(250);

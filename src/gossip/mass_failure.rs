@@ -6,7 +6,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use crate::time::Mono;
+use crate::base::time::Mono;
 
 /// Losing more than a third of the members within this time is a mass failure. Covers the longest
 /// suspicion.

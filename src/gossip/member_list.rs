@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::{Member, Peer, State};
-use crate::hash::Hash64;
-use crate::id::NodeId;
-use crate::time::Mono;
+use crate::base::hash::Hash64;
+use crate::base::id::NodeId;
+use crate::base::time::Mono;
 
 /// How long members that are down or left are retained.
 const RETENTION: Duration = Duration::from_hours(24);

@@ -6,8 +6,8 @@ use serde::{Deserialize, Serialize};
 
 use super::swim::Entry;
 use super::{BadPacket, Peer};
-use crate::id::NodeId;
-use crate::wire::{self, WireError};
+use crate::base::id::NodeId;
+use crate::base::wire::{self, WireError};
 
 /// The largest packet in bytes, which fits a QUIC datagram at the minimum MTU of 1,200.
 pub(super) const PACKET_MAX: usize = 1161;
@@ -92,7 +92,7 @@ impl foca::Codec<Peer> for Codec {
 pub(super) mod node_id {
     use serde::{Deserialize as _, Deserializer, Serialize as _, Serializer};
 
-    use crate::id::NodeId;
+    use crate::base::id::NodeId;
 
     pub(in crate::gossip) fn serialize<S: Serializer>(
         id: &NodeId,

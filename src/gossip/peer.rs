@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 use serde::{Deserialize, Serialize};
 
 use super::packet::node_id;
-use crate::id::NodeId;
+use crate::base::id::NodeId;
 
 /// One incarnation of a node. Two peers with the same node id are ordered: see [`Peer::wins_over`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -10,8 +10,8 @@ use bytes::Bytes;
 
 use super::packet::Packet;
 use super::{BadPacket, Membership, Output, Peer};
-use crate::id::NodeId;
-use crate::time::Mono;
+use crate::base::id::NodeId;
+use crate::base::time::Mono;
 
 /// How many recent senders are remembered as relay candidates.
 const RECENT_MAX: usize = 8;

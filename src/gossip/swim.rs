@@ -13,9 +13,9 @@ use foca::{
 use super::detector::PROBE_INTERVAL;
 use super::packet::{Codec, MESSAGE_MAX, Packet};
 use super::{BadPacket, Event, Member, Membership, Peer, State, TOKENS_MAX};
-use crate::id::NodeId;
-use crate::rng::Rng;
-use crate::time::Mono;
+use crate::base::id::NodeId;
+use crate::base::rng::Rng;
+use crate::base::time::Mono;
 
 /// How often pending updates are gossiped, each time to three members.
 const GOSSIP_INTERVAL: Duration = Duration::from_millis(50);

@@ -14,8 +14,8 @@ use super::member_list::fingerprint;
 use super::packet::{ENTRIES_MAX, Packet, SyncKind};
 use super::swim::{self, Entry, Scope};
 use super::{Event, Member, Membership, Peer, Phase, State, TOKENS_MAX};
-use crate::id::NodeId;
-use crate::time::Mono;
+use crate::base::id::NodeId;
+use crate::base::time::Mono;
 
 /// The delay before a join is retried, which doubles on each attempt.
 const JOIN_RETRY: Duration = Duration::from_millis(200);

@@ -6,7 +6,7 @@ use proptest::prelude::*;
 
 use super::packet::{Codec, ENTRIES_MAX, MESSAGE_MAX, SyncKind};
 use super::*;
-use crate::rng::Rng;
+use crate::base::rng::Rng;
 
 fn peer(node: u64) -> Peer {
     Peer {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::time::Wall;
+use crate::base::time::Wall;
 
 /// A problem that only one node can notice, as that node reports it to the others.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

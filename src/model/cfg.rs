@@ -7,7 +7,7 @@ use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
 
-use crate::id::ComponentName;
+use crate::base::id::ComponentName;
 use crate::model::invalid::Refusal;
 
 /// The longest name in bytes. Variables of large frameworks have up to 80
@@ -318,7 +318,7 @@ mod tests {
         }
         let longest = format!(
             "{}/{}",
-            "c".repeat(crate::id::NAME_MAX),
+            "c".repeat(crate::base::id::NAME_MAX),
             "N".repeat(NAME_MAX)
         );
         assert!(CfgKey::from_row_name(&longest).is_some());

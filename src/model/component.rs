@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::id::ComponentName;
+use crate::base::id::ComponentName;
 use crate::model::cfg::CfgUse;
 use crate::model::constraint::Constraint;
 use crate::model::orders::Orders;

@@ -5,7 +5,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use super::Refusal;
-use crate::id::NodeId;
+use crate::base::id::NodeId;
 
 /// The longest key and the longest value of a label in bytes. Docker's and Kubernetes' are shorter,
 /// and a hundred of this length still fit into the status of a node.

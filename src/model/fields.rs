@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use serde_json::{Map, Value, json};
 
-use crate::id::ComponentName;
+use crate::base::id::ComponentName;
 use crate::model::units::{format_bytes, format_duration};
 
 /// Which fields a document has.

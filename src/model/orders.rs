@@ -5,8 +5,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::base::time::Wall;
 use crate::model::volume_move::Access;
-use crate::time::Wall;
 
 /// The orders for one component. They stay in force after a restart.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]

@@ -8,10 +8,10 @@ mod fields;
 use std::num::NonZeroU32;
 use std::time::Duration;
 
+use crate::base::time::Wall;
 use crate::model::invalid::Refusal;
 use crate::model::suggest;
 use crate::model::units::{DURATION_FORM, format_duration, parse_duration};
-use crate::time::Wall;
 
 pub use fields::Fields;
 

@@ -6,7 +6,7 @@
 
 use serde_json::{Map, Value, json};
 
-use crate::id::{ComponentName, SourceName};
+use crate::base::id::{ComponentName, SourceName};
 use crate::model::check_size;
 use crate::model::component::component_name;
 use crate::model::fields::Part;

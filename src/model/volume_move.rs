@@ -11,8 +11,8 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use crate::id::NodeId;
-use crate::planted::{self, Bug};
+use crate::base::id::NodeId;
+use crate::base::mutants::{self, Bug};
 
 /// The last move of one volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -102,7 +102,7 @@ impl VolumeMove {
             Stage::Copying => {
                 next.stage = Stage::Done;
                 next.stale.remove(&self.to);
-                if planted::is(Bug::OldCopyUsed) {
+                if mutants::is(Bug::OldCopyUsed) {
                     return next;
                 }
                 next.stale.insert(self.from);
@@ -158,7 +158,7 @@ impl VolumeMove {
     /// Whether the source may read the data. `instances` is the number of those that mount the volume
     /// there, including those that start or stop.
     pub fn may_read(&self, instances: usize) -> bool {
-        if planted::is(Bug::CopiedInUse) {
+        if mutants::is(Bug::CopiedInUse) {
             return self.stage == Stage::Copying;
         }
         self.stage == Stage::Copying && instances == 0

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::status::{NodeInfo, StatusView};
-use crate::id::NodeId;
+use crate::base::id::NodeId;
 use crate::model::Component;
 use crate::model::component::Home;
 

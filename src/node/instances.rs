@@ -9,12 +9,12 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use super::timers::Timers;
+use crate::activation::endpoints::EndpointSets;
 use crate::activation::{Activation, Effect, Fact, Room, START_SHARE};
-use crate::endpoints::EndpointSets;
-use crate::id::{ComponentName, InstanceId};
+use crate::base::id::{ComponentName, InstanceId};
+use crate::base::rng::Rng;
+use crate::base::time::{Mono, Now};
 use crate::model::Component;
-use crate::rng::Rng;
-use crate::time::{Mono, Now};
 use steps::Step;
 
 /// The sum over all instances of a node.
@@ -303,7 +303,7 @@ impl Instances {
     /// Refuses an event whose component is gone: every ticket is answered exactly once.
     fn refuse_unknown(&mut self, name: ComponentName, fact: Fact) {
         if let Fact::Wait(waiter) = fact {
-            let failure = crate::failure::Failure::NoComponent(name.clone());
+            let failure = crate::model::failure::Failure::NoComponent(name.clone());
             self.effects
                 .push_back((name, Effect::Refuse(waiter.ticket, failure)));
         }
@@ -342,7 +342,7 @@ mod tests {
         let mut node = Instances::new(Rng::from_seed(1), Arc::new(EndpointSets::default()));
         let now = Now {
             mono: Mono(0),
-            wall: crate::time::Wall(0),
+            wall: crate::base::time::Wall(0),
         };
         let walked = |node: &Instances| {
             let totals = node.iter().map(|activation| Totals::of(Some(activation)));
@@ -394,7 +394,7 @@ mod tests {
             .with_capacity(150 << 20);
         let mut now = Now {
             mono: Mono(0),
-            wall: crate::time::Wall(0),
+            wall: crate::base::time::Wall(0),
         };
         for name in &names {
             let doc = serde_json::json!({"command": ["x"], "memory": "64MiB"});
@@ -453,7 +453,7 @@ mod tests {
                 Effect::Stop(id, _) => stops.push(id),
                 Effect::Refuse(_, failure) => {
                     assert!(
-                        matches!(failure, crate::failure::Failure::NoRoom { .. }),
+                        matches!(failure, crate::model::failure::Failure::NoRoom { .. }),
                         "{failure}"
                     );
                     refusals += 1;
@@ -541,7 +541,7 @@ mod tests {
             .with_capacity(150 << 20);
         let now = Now {
             mono: Mono(0),
-            wall: crate::time::Wall(0),
+            wall: crate::base::time::Wall(0),
         };
         let [small, big]: [ComponentName; 2] = ["small", "big"].map(|name| name.parse().unwrap());
         for (name, memory) in [(&small, "16MiB"), (&big, "140MiB")] {
@@ -604,7 +604,7 @@ mod tests {
             Instances::new(Rng::from_seed(1), Arc::new(EndpointSets::default())).with_starts(2);
         let mut now = Now {
             mono: Mono(0),
-            wall: crate::time::Wall(0),
+            wall: crate::base::time::Wall(0),
         };
         for number in 0..4 {
             let name: ComponentName = format!("c{number}").parse().expect("a name");

@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use crate::base::id::NodeId;
+use crate::base::time::{Mono, Wall};
 use crate::gossip::{Member, Membership, State};
-use crate::id::NodeId;
 use crate::placement::lease::VOTE;
-use crate::schedule::claim::CLOCK_TOLERANCE;
-use crate::time::{Mono, Wall};
+use crate::source::cron::claim::CLOCK_TOLERANCE;
 
 /// How long a node must be alive before this one has met it without a connection. One that has just
 /// died still counts as alive for some seconds, and the same machine may join again with a new ID by
@@ -100,8 +100,8 @@ impl KnownNodes {
 mod tests {
 
     use super::*;
+    use crate::base::rng::Rng;
     use crate::gossip::Peer;
-    use crate::rng::Rng;
 
     fn peer(node: u64) -> Peer {
         Peer {

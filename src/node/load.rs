@@ -15,11 +15,11 @@ use serde::Serialize;
 use super::Node;
 use super::status::{self, ComponentLoad, LoadSample};
 use super::status_sync::StatusSync;
+use crate::base::id::{ComponentName, NodeId};
+use crate::base::time::Mono;
 use crate::crdt::Kind;
-use crate::id::{ComponentName, NodeId};
 use crate::model::component::Kind as ComponentKind;
 use crate::model::trial::TrialReport;
-use crate::time::Mono;
 
 /// How long saturation or a connection must last before all nodes are told: five load checks. Every
 /// single request saturates a function, and most take less. The end is broadcast at once, so this

@@ -10,10 +10,12 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::activation::Activation;
+use crate::base::hash::hash64;
+use crate::base::id::{ComponentName, InstanceId, NodeId, SourceName};
+use crate::base::time::Mono;
 use crate::crdt::{Key, Kind, Row};
+use crate::deploy::{self, Evidence, InstanceReport};
 use crate::gossip::{Member, State};
-use crate::hash::hash64;
-use crate::id::{ComponentName, InstanceId, NodeId, SourceName};
 use crate::model::Component;
 use crate::model::alert::LocalProblem;
 use crate::model::component::{Kind as ComponentKind, Workload};
@@ -28,8 +30,6 @@ use crate::placement::forwarding::{Destination, PeerLoad, choose};
 use crate::placement::routes::Routes;
 use crate::placement::scheduler::{Definition, DesiredCount, Observed, Running, needs};
 use crate::placement::{Engine, Node, PlacementSnapshot, Presence, Targets, active};
-use crate::rollout::{self, Evidence, InstanceReport};
-use crate::time::Mono;
 
 /// The format of the rows: JSON, to which fields can be added.
 pub const FORMAT: u16 = 1;
@@ -658,10 +658,10 @@ impl StatusView {
     pub fn start_failures<'a>(
         &'a self,
         name: &ComponentName,
-    ) -> impl Iterator<Item = rollout::StartFailure<'a>> + use<'a> {
+    ) -> impl Iterator<Item = deploy::StartFailure<'a>> + use<'a> {
         let loads = self.loads.get(name).into_iter().flatten();
         loads.filter_map(|(node, load)| {
-            load.failure.as_ref().map(|failure| rollout::StartFailure {
+            load.failure.as_ref().map(|failure| deploy::StartFailure {
                 node: *node,
                 fingerprint: &failure.version,
                 count: failure.failures,

@@ -10,12 +10,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::timers::Timers;
+use crate::base::id::NodeId;
+use crate::base::rng::Rng;
+use crate::base::time::{Backoff, Mono};
 use crate::crdt::status::{Cursor, DeltaAck, DeltaError, StatusDelta, StatusReplica};
 use crate::crdt::{Key, Row};
 use crate::gossip::Peer;
-use crate::id::NodeId;
-use crate::rng::Rng;
-use crate::time::{Backoff, Mono};
 
 /// Changes within this time are sent as one delta. No warm request waits for it, and a cold start
 /// takes longer. At a thousand changes a second it saves nine of ten deltas.

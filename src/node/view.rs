@@ -7,11 +7,11 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 
 use super::status::StatusView;
-use crate::id::NodeId;
+use crate::base::id::NodeId;
+use crate::base::time::{Mono, Now};
 use crate::model::Component;
 use crate::placement::PlacementSnapshot;
 use crate::placement::forwarding::Destination;
-use crate::time::{Mono, Now};
 
 /// A node that did nothing for longer than this stood still: its process was stopped, or its machine
 /// suspended. The others need about as long to take it for dead.

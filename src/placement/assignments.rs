@@ -18,8 +18,8 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::id::{NodeId, SourceName};
-use crate::time::Mono;
+use crate::base::id::{NodeId, SourceName};
+use crate::base::time::Mono;
 
 use super::elect;
 use super::view::{Node, NodeMode};

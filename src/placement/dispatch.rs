@@ -8,11 +8,11 @@
 
 use std::time::Duration;
 
-use crate::failure::{Failure, Phase};
-use crate::id::{InstanceId, NodeId};
+use crate::base::id::{InstanceId, NodeId};
+use crate::base::time::Backoff;
 use crate::model::Component;
+use crate::model::failure::{Failure, Phase};
 use crate::placement::forwarding::Destination;
-use crate::time::Backoff;
 
 /// The most peers that are asked to take one request; then it waits on this node. Each one costs a
 /// round trip, and peers further down the ranking are no better.

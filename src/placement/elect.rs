@@ -9,7 +9,7 @@
 use std::collections::BTreeMap;
 use std::num::NonZeroU32;
 
-use crate::id::{ComponentName, NodeId, SourceName};
+use crate::base::id::{ComponentName, NodeId, SourceName};
 
 use super::rendezvous::{Key, elected};
 use super::view::{Node, NodeMode};

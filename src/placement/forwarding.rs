@@ -7,7 +7,7 @@
 //!
 //! Knows nothing of requests, connections or time.
 
-use crate::id::NodeId;
+use crate::base::id::NodeId;
 
 /// What another node reported of its instances of the component.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -24,9 +24,9 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::id::{ComponentName, NodeId};
-use crate::planted::{self, Bug};
-use crate::time::Mono;
+use crate::base::id::{ComponentName, NodeId};
+use crate::base::mutants::{self, Bug};
+use crate::base::time::Mono;
 
 /// How long a vote binds the voter. It is the longest time that a component can be without an
 /// instance after its node was lost, and no longer than the phases below require.
@@ -250,7 +250,7 @@ impl SingletonLeases {
         request: &LeaseRequest,
         now: Mono,
     ) -> LeaseResponse {
-        if planted::is(Bug::VotesForgotten) {
+        if mutants::is(Bug::VotesForgotten) {
             self.no_votes_before = now;
         }
         let mut response = LeaseResponse {
@@ -411,10 +411,10 @@ impl SingletonLeases {
             .filter(|(node, _)| self.known.contains(node));
         let mut votes: Vec<(Mono, NodeId)> = votes.map(|(node, asked)| (*asked, *node)).collect();
         votes.sort_unstable_by(|one, other| other.cmp(one));
-        if planted::is(Bug::MajorityOfVoters) {
+        if mutants::is(Bug::MajorityOfVoters) {
             return Some(votes.get(votes.len() / 2)?.0.after(HOLD));
         }
-        if planted::is(Bug::TermTooLong) {
+        if mutants::is(Bug::TermTooLong) {
             return Some(votes.get(self.known.len() / 2)?.0.after(VOTE));
         }
         let mut known = self.known.len();
@@ -438,7 +438,7 @@ impl SingletonLeases {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::rng::Rng;
+    use crate::base::rng::Rng;
 
     const MS: Duration = Duration::from_millis(1);
 

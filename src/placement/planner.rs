@@ -40,7 +40,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 
-use crate::id::{ComponentName, NodeId};
+use crate::base::id::{ComponentName, NodeId};
 
 use super::rendezvous::{InverseWeight, Key};
 use super::view::{ComponentNeeds, Node, NodeMode, Presence, Singleton, View};

@@ -12,8 +12,8 @@
 
 use std::num::NonZeroU32;
 
-use crate::hash::Hash64;
-use crate::id::{ComponentName, NodeId, SourceName};
+use crate::base::hash::Hash64;
+use crate::base::id::{ComponentName, NodeId, SourceName};
 
 /// Intervals in the table of logarithms. Linear interpolation between the entries is wrong by at
 /// most one part in 2,000, which a thousand nodes cannot tell from chance.

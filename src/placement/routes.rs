@@ -8,8 +8,8 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use crate::id::{ComponentName, NodeId};
-use crate::time::Mono;
+use crate::base::id::{ComponentName, NodeId};
+use crate::base::time::Mono;
 
 /// A piggybacked load expires after one to two such intervals, because a peer that is avoided sends no
 /// newer one. By then a peer that is still saturated has broadcast it.

@@ -2,9 +2,9 @@
 
 use std::num::NonZeroU32;
 
-use crate::id::{ComponentName, NodeId};
+use crate::base::id::{ComponentName, NodeId};
+use crate::base::rng::Rng;
 use crate::model::constraint::NODE;
-use crate::rng::Rng;
 
 use super::scale::ScaleReason;
 use super::view::{ComponentNeeds, Constraint, Engine, Node, NodeMode, Presence, Singleton, View};

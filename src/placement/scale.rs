@@ -21,8 +21,8 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use crate::base::time::Mono;
 use crate::model::Component;
-use crate::time::Mono;
 
 /// The longest time that demand must stay low before an instance is removed. 30 s is the time after
 /// which an unused instance is frozen; Knative waits 60 s, but has no frozen instances to fall back

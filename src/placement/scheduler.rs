@@ -21,13 +21,13 @@ use super::rendezvous::{Key, elected};
 use super::scale::{Rule, Scale, ScaleReason, WINDOW};
 use super::snapshot::PlacementSnapshot;
 use super::view::{ComponentNeeds, Constraint, Engine, Node, NodeMode, Singleton};
-use crate::hash::hash64;
-use crate::id::{ComponentName, NodeId};
+use crate::base::hash::hash64;
+use crate::base::id::{ComponentName, NodeId};
+use crate::base::mutants::{self, Bug};
+use crate::base::time::Mono;
 use crate::model::Component;
 use crate::model::component::{Kind, RolloutOrder, Workload};
 use crate::model::node_target::NodeTarget;
-use crate::planted::{self, Bug};
-use crate::time::Mono;
 
 /// What placement needs to know of a component's definition.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -136,7 +136,7 @@ pub fn needs(component: &Component) -> Needs<'_> {
 
 /// The constraints of a component, with `node=NAME` resolved to its home, which may have been renamed.
 fn constraints(component: &Component) -> Cow<'_, [Constraint]> {
-    if planted::is(Bug::NamesDecide) {
+    if mutants::is(Bug::NamesDecide) {
         return Cow::Borrowed(&component.constraints);
     }
     let Some(home) = &component.home else {

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use super::planner::{Needs, Planner, Refusal};
 use super::rendezvous::{InverseWeight, Key, elected};
 use super::view::{Node, NodeMode};
-use crate::id::{ComponentName, NodeId};
+use crate::base::id::{ComponentName, NodeId};
 
 /// How many nodes an error message names.
 const NODES_NAMED: usize = 3;

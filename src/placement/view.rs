@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::num::NonZeroU32;
 
-use crate::id::{ComponentName, NodeId, NodeName};
+use crate::base::id::{ComponentName, NodeId, NodeName};
 
 use super::rendezvous::Key;
 use super::scale::ScaleReason;

@@ -6,7 +6,7 @@ use http::header::{self, HeaderMap, HeaderValue};
 use http::{Method, Response, StatusCode, request};
 
 use super::headers::{has_token, join_cookies};
-use crate::id::{ComponentName, InstanceId};
+use crate::base::id::{ComponentName, InstanceId};
 use crate::model::Component;
 use crate::model::component::{Affinity, Kind};
 

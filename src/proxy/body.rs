@@ -21,14 +21,14 @@ use tokio::sync::mpsc;
 use tokio::time::Sleep;
 use tokio_util::sync::WaitForCancellationFutureOwned;
 
-use crate::admission::Permit;
-use crate::connections::ActiveRequest;
+use crate::base::connections::ActiveRequest;
+use crate::base::telemetry;
+use crate::proxy::admission::Permit;
+use crate::proxy::asset_cache::FileCopy;
 use crate::proxy::headers;
 use crate::proxy::hop::body::PeerBody;
-use crate::proxy::kept_files::FileCopy;
 use crate::proxy::long_lived::Registered;
 use crate::proxy::upstream::Link;
-use crate::telemetry;
 
 /// Why a body ended early.
 #[derive(Debug, thiserror::Error)]

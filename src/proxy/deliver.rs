@@ -9,13 +9,13 @@ use std::time::Duration;
 
 use tokio::sync::Mutex;
 
-use crate::admission::{Admission, Admitted, ForwardGuard, Permit, PermitRequest};
-use crate::endpoints::EndpointSet;
-use crate::failure::{Failure, Phase};
-use crate::id::{InstanceId, NodeId};
+use crate::activation::endpoints::EndpointSet;
+use crate::base::id::{InstanceId, NodeId};
+use crate::base::time::Mono;
 use crate::model::Component;
+use crate::model::failure::{Failure, Phase};
 use crate::placement::dispatch::{Dispatch, NotTaken, Step};
-use crate::time::Mono;
+use crate::proxy::admission::{Admission, Admitted, ForwardGuard, Permit, PermitRequest};
 
 /// How long after its deadline a waiting event may still be told why it got no instance: the core
 /// refuses it at the deadline.
@@ -287,10 +287,10 @@ mod tests {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream};
 
     use super::*;
-    use crate::admission::{Destination, WaitResult};
-    use crate::endpoints::Endpoint;
-    use crate::id::ComponentName;
+    use crate::activation::endpoints::Endpoint;
+    use crate::base::id::ComponentName;
     use crate::placement::dispatch::Scope;
+    use crate::proxy::admission::{Destination, WaitResult};
 
     /// Knows the peers 2 and 3, and sends them every event that waits.
     #[derive(Debug)]

@@ -3,11 +3,11 @@
 //!
 //! Knows nothing of listeners or of how failures are shown to a client.
 
-mod carrier;
 mod connect;
 mod exchange;
 mod missing;
 mod response;
+mod sender;
 mod serve;
 mod trial;
 
@@ -21,24 +21,24 @@ use http::{HeaderMap, Method, Request, Response, StatusCode, Uri, Version, reque
 use http_body::Body as _;
 use tokio_util::sync::CancellationToken;
 
-use crate::admission::Admission;
-use crate::failure::Failure;
-use crate::id::InstanceId;
-use crate::metrics::Class;
+use crate::base::id::InstanceId;
+use crate::base::time::Mono;
 use crate::model::component::Kind;
+use crate::model::failure::Failure;
+use crate::observe::metrics::Class;
 use crate::placement::dispatch::{Dispatch, Scope};
+use crate::proxy::admission::Admission;
 use crate::proxy::affinity::Visitor;
+use crate::proxy::asset_cache::{FileRequest, KeptFiles};
 use crate::proxy::body::{Body, Payload};
 use crate::proxy::deliver::Outcome;
 use crate::proxy::headers::{self, ForwardingInfo};
 use crate::proxy::hop::Peers;
-use crate::proxy::kept_files::{FileRequest, KeptFiles};
 use crate::proxy::origin::{Origin, TrustedProxies};
 use crate::proxy::pool::Pool;
+use crate::proxy::router::{Target, pattern};
 use crate::proxy::tcp::TcpConnections;
 use crate::proxy::upgrade::Tunnels;
-use crate::router::{Target, pattern};
-use crate::time::Mono;
 pub use connect::{Accepted, Callee};
 use response::Delivered;
 pub use serve::Unfinished;

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use http::{Method, Version, request, response};
 
-use crate::id::ComponentName;
+use crate::base::id::ComponentName;
 use crate::proxy::origin::{HeaderKind, Origin, header_kind};
 
 /// The id of the request, sent to the instance and back to the client.

@@ -17,7 +17,7 @@ use std::pin::Pin;
 
 use tokio::io::{AsyncRead, AsyncWrite};
 
-use crate::id::NodeId;
+use crate::base::id::NodeId;
 
 pub(crate) mod body;
 pub(crate) mod call;

@@ -11,8 +11,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tokio_util::sync::CancellationToken;
 
-use crate::endpoints::{Endpoint, Grace};
-use crate::time::Mono;
+use crate::activation::endpoints::{Endpoint, Grace};
+use crate::base::time::Mono;
 
 /// The open connections by number. Bounded by `concurrency.connections`.
 #[derive(Debug, Default)]
@@ -109,7 +109,7 @@ impl LongLived {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::id::InstanceId;
+    use crate::base::id::InstanceId;
 
     fn endpoint() -> Arc<Endpoint> {
         let id = InstanceId::new(&"api".parse().expect("a name"), 1);

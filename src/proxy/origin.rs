@@ -14,7 +14,7 @@ use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use ipnet::IpNet;
 
 use super::headers::{FORWARDED_FOR, FORWARDED_PROTO};
-use crate::id::ComponentName;
+use crate::base::id::ComponentName;
 use crate::model::Refusal;
 
 /// The component that has sent a request. The node removes this header from all requests of clients.

@@ -13,11 +13,11 @@ use arc_swap::ArcSwap;
 use hyper::client::conn::http2;
 use hyper_util::rt::TokioIo;
 
-use crate::id::InstanceId;
+use crate::base::id::InstanceId;
+use crate::base::telemetry;
+use crate::base::time::Mono;
 use crate::proxy::body::Payload;
 use crate::proxy::upstream::{ConnectError, Destination, Upstream, dial};
-use crate::telemetry;
-use crate::time::Mono;
 
 /// The longest time that a connection may be idle and still be reused. gunicorn closes idle
 /// connections after 2 s, Node.js and uvicorn after 5 s. A request that meets the close is lost,

@@ -8,9 +8,9 @@
 use http::{Method, Request, request};
 use http_body::Body as _;
 
-use crate::failure::Failure;
-use crate::id::ComponentName;
+use crate::base::id::ComponentName;
 use crate::model::component::Kind;
+use crate::model::failure::Failure;
 use crate::proxy::body::Payload;
 use crate::proxy::headers::DELIVERY;
 

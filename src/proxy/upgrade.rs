@@ -12,7 +12,7 @@ use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use tokio_util::sync::CancellationToken;
 
-use crate::admission::Permit;
+use crate::proxy::admission::Permit;
 use crate::proxy::hop::PeerStream;
 use crate::proxy::long_lived::LongLived;
 

@@ -20,12 +20,12 @@ use hyper_util::rt::TokioIo;
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::task::JoinHandle;
 
+use crate::base::telemetry;
+use crate::base::time::Mono;
 use crate::proxy::body::Payload;
 use crate::proxy::headers::FIELDS_MAX;
 use crate::proxy::instance_stream::InstanceStream;
 use crate::proxy::pool::InstancePool;
-use crate::telemetry;
-use crate::time::Mono;
 
 /// Why no connection was opened. State: nothing was sent.
 #[derive(Debug, thiserror::Error)]

@@ -22,11 +22,11 @@ use super::{
     Blobs, BoxFuture, Found, ImageDigest, InstanceSpec, LogBook, OnProgress, Owner, Runtime,
     RuntimeError, RuntimeEvent, Started, VolumeState, VolumeWriter, listening,
 };
-use crate::failure::Phase;
-use crate::id::{InstanceId, NodeId};
+use crate::base::id::{InstanceId, NodeId};
 use crate::model::component::Image;
+use crate::model::failure::Phase;
 use crate::model::instance::Usage;
-use crate::session::Exec;
+use crate::model::session::Exec;
 
 mod adopt;
 mod capture;
@@ -144,7 +144,7 @@ impl DockerRuntime {
             adopted: AtomicBool::new(false),
             closed: CancellationToken::new(),
         });
-        crate::telemetry::spawn_critical("docker-events", events::run(Arc::clone(&shared)));
+        crate::base::telemetry::spawn_critical("docker-events", events::run(Arc::clone(&shared)));
         Ok(Self(shared))
     }
 
@@ -295,7 +295,7 @@ impl Runtime for DockerRuntime {
         let (shared, spec) = (Arc::clone(&self.0), spec.clone());
         // In a task of its own: if the caller is cancelled, what was created is still removed.
         let (reply, result) = oneshot::channel();
-        crate::telemetry::spawn("docker-start", start::start(shared, spec, progress, reply));
+        crate::base::telemetry::spawn("docker-start", start::start(shared, spec, progress, reply));
         Box::pin(async move { result.await.unwrap_or_else(|_| Err(panicked())) })
     }
 
@@ -325,7 +325,7 @@ impl Runtime for DockerRuntime {
     ) -> BoxFuture<'a, Result<(), RuntimeError>> {
         let (shared, id, signal) = (Arc::clone(&self.0), id.clone(), signal.to_owned());
         // In a task of its own, so that a stop is completed once it has begun.
-        let task = crate::telemetry::spawn("docker-stop", async move {
+        let task = crate::base::telemetry::spawn("docker-stop", async move {
             ending::stop(&shared, &id, &signal, grace).await
         });
         Box::pin(async move { task.await.unwrap_or_else(|_| Err(panicked())) })

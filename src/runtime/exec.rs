@@ -11,7 +11,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use super::{Found, InstanceSpec, supervisor};
 use crate::model::Component;
 use crate::model::component::{Kind, Volume, VolumeKind, Workload};
-use crate::session::Exec;
+use crate::model::session::Exec;
 use crate::supervisor::exec::{IDLE, SESSION};
 
 /// The version of temporary instances, by which the next daemon knows them. No fingerprint is a word.

@@ -17,9 +17,9 @@ use tokio::sync::Notify;
 
 use super::names::Names;
 use super::{InstanceSpec, Owner, RuntimeError};
-use crate::failure::Phase;
-use crate::id::InstanceId;
+use crate::base::id::InstanceId;
 use crate::model::cfg::Delivery;
+use crate::model::failure::Phase;
 
 /// Where file systems in memory are usually mounted.
 const IN_MEMORY: [&str; 2] = ["/dev/shm", "/run"];
@@ -317,7 +317,7 @@ mod tests {
     use std::os::unix::fs::PermissionsExt as _;
 
     use super::*;
-    use crate::id::{ClusterId, NodeId};
+    use crate::base::id::{ClusterId, NodeId};
     use crate::model::cfg::SettingValue;
 
     fn spec(cfg: Vec<SettingValue>) -> InstanceSpec {

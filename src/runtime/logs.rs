@@ -16,10 +16,10 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
-use super::disk::on_disk;
-use crate::id::{ComponentName, InstanceId};
-use crate::telemetry;
-use crate::time::Wall;
+use crate::base::disk::on_disk;
+use crate::base::id::{ComponentName, InstanceId};
+use crate::base::telemetry;
+use crate::base::time::Wall;
 
 mod retention;
 mod search;

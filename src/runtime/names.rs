@@ -13,8 +13,8 @@ use std::{fs, io};
 use serde::{Deserialize, Serialize};
 
 use super::InstanceSpec;
-use crate::hash::hash64;
-use crate::id::ComponentName;
+use crate::base::hash::hash64;
+use crate::base::id::ComponentName;
 use crate::model::component::{Kind, Use, Workload};
 
 /// The port at the address of each name that leads to the main port of the callee, whichever that is.

@@ -31,7 +31,6 @@ use tokio::io::unix::AsyncFd;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-use super::disk::on_disk;
 use super::exec::Pipes;
 use super::files::{Files, Reader, SettingsFiles};
 use super::logs::LogBook;
@@ -40,13 +39,14 @@ use super::{
     BoxFuture, Confinement, Exit, Found, InstanceSpec, OnProgress, Owner, Progress, Runtime,
     RuntimeError, RuntimeEvent, Started, listening, supervisor,
 };
-use crate::failure::Phase;
-use crate::id::InstanceId;
+use crate::base::disk::on_disk;
+use crate::base::id::InstanceId;
+use crate::base::telemetry;
 use crate::model::Component;
 use crate::model::component::{Kind, Workload};
+use crate::model::failure::Phase;
 use crate::model::instance::Usage;
-use crate::session::Exec;
-use crate::telemetry;
+use crate::model::session::Exec;
 
 use account::Login;
 use capture::Capture;
@@ -960,8 +960,8 @@ mod tests {
     #[test]
     fn the_processes_of_a_container_are_found_by_their_environment_and_killed_without_its_engine() {
         let owner = Owner {
-            node: crate::id::NodeId(71),
-            cluster: crate::id::ClusterId(72),
+            node: crate::base::id::NodeId(71),
+            cluster: crate::base::id::ClusterId(72),
         };
         let spawn = |id: &str| {
             let mut command = Command::new("sleep");

@@ -3,12 +3,12 @@
 
 use serde_json::{Value, json};
 
-use crate::failure::Failure;
-use crate::id::ComponentName;
+use crate::base::id::ComponentName;
+use crate::base::time::Wall;
 use crate::model::component::function_arn;
+use crate::model::failure::Failure;
 use crate::model::source::Request;
 use crate::source::event_sender::Answer;
-use crate::time::Wall;
 
 /// How much of the last answer it has: a stack trace, and less than a function may take.
 pub(super) const ANSWER_MAX: usize = 64 * 1024;

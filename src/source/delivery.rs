@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 
-use crate::failure::Failure;
-use crate::id::ComponentName;
+use crate::base::id::ComponentName;
+use crate::base::time::Mono;
+use crate::model::failure::Failure;
 use crate::source::event_sender::Answer;
-use crate::time::Mono;
 
 /// How long to look for a job while a node is away that may have it. After the same time
 /// (`NODE_AWAY` in `src/supervisor/job.rs`) a job for whose result nobody asks is told to end, so the

@@ -14,40 +14,25 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, Status
 use http_body_util::BodyExt as _;
 use tokio_util::sync::CancellationToken;
 
-use crate::admission::{Destination, Permit, PermitRequest};
-use crate::endpoints::EndpointSet;
-use crate::failure::{Failure, Phase};
-use crate::id::{ComponentName, SourceName};
+use crate::activation::endpoints::EndpointSet;
+use crate::base::id::{ComponentName, SourceName};
+use crate::base::time::Mono;
 use crate::model::cfg::CfgName;
 use crate::model::component::Kind;
+use crate::model::failure::{Failure, Phase};
 use crate::model::source::Trigger;
 use crate::model::{self, Component, Source};
+use crate::proxy::admission::{Destination, Permit, PermitRequest};
+use crate::proxy::components::{Components, Live};
+use crate::proxy::ingress::log_sink::LogSink;
+use crate::proxy::router::Target;
 use crate::proxy::{Body, DELIVERY_ID, EVENT, ExitCode, Forwarder, Payload, RUN_ID, Timing};
-use crate::router::Target;
 use crate::source::delivery::{self, Deliveries};
-use crate::source::log_sink::LogSink;
-use crate::time::Mono;
 
 /// How long to wait for a definition that another node knows, and how often to look. It usually
 /// comes within milliseconds.
 const DEFINITION_TIMEOUT: Duration = Duration::from_secs(5);
 const DEFINITION_CHECK: Duration = Duration::from_millis(20);
-
-/// A component and its live instances.
-type Live = (Arc<Component>, Arc<EndpointSet>);
-
-/// Looks up components; implemented by the daemon's catalog.
-pub trait Components: fmt::Debug + Send + Sync + 'static {
-    /// The current definition and its live instances; `None` if there is no such component.
-    fn live(&self, name: &ComponentName) -> Option<Live>;
-
-    /// A host under which clients reach the component.
-    fn host(&self, name: &ComponentName) -> Option<String>;
-
-    /// The value of a setting: that of the component, or else the global one. `None` if there is none
-    /// that this node can read.
-    fn setting(&self, component: &ComponentName, name: &CfgName) -> Option<Vec<u8>>;
-}
 
 /// An event that this node creates.
 #[derive(Debug, Clone)]

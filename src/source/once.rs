@@ -12,14 +12,14 @@ use std::time::Duration;
 use http::{HeaderMap, HeaderValue};
 use serde_json::Value;
 
-use crate::failure::Failure;
+use crate::base::time::{Backoff, Wall};
 use crate::model::Source;
+use crate::model::failure::Failure;
 use crate::model::source::{Once, Trigger};
 use crate::proxy::RUN_ID;
 use crate::source::dead_letter::{ANSWER_MAX, GivenUp, last_answer};
 use crate::source::event_sender::{Event, EventSender};
 use crate::source::worker::{Partition, SourceWorker};
-use crate::time::{Backoff, Wall};
 
 /// The longest wait before the clock is read again, as it may be set forward or back.
 const CLOCK_INTERVAL: Duration = Duration::from_secs(10);

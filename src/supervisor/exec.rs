@@ -21,7 +21,7 @@ use rustix::termios::Winsize;
 
 use super::process::exit_code;
 use super::{FAULT, VARIABLE, start_failure};
-use crate::session::{CHUNK, Exec, Frame, HEARTBEAT, TerminalSize, WINDOW};
+use crate::model::session::{CHUNK, Exec, Frame, HEARTBEAT, TerminalSize, WINDOW};
 
 /// The first argument of a supervisor that serves a session. The second one is an [`Exec`] as JSON.
 pub const SESSION: &str = "--exec-session";

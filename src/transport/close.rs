@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 
 use quinn::{ConnectionError, VarInt};
 
-use crate::id::NodeId;
+use crate::base::id::NodeId;
 
 /// Why a side closed a connection, as sent in the closing packet. A number is never reused for
 /// another reason.

@@ -18,9 +18,9 @@ use tokio_util::io::{InspectReader, InspectWriter};
 use super::close::DialError;
 use super::usage::{self, Usage};
 use super::{Inner, Kind, relay, settings};
-use crate::detour::Detour;
-use crate::id::NodeId;
-use crate::telemetry;
+use crate::base::id::NodeId;
+use crate::base::telemetry;
+use crate::gossip::relay_policy::Detour;
 
 /// A bidirectional stream.
 #[derive(Debug)]

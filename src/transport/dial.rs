@@ -19,8 +19,8 @@ use super::link::{self, Link};
 use super::table::Dial;
 use super::trust::{DATA, JOIN, RELAY, SERVER_NAME};
 use super::{Incoming, Inner, Kind, Transport, data, join};
-use crate::id::NodeId;
-use crate::telemetry;
+use crate::base::id::NodeId;
+use crate::base::telemetry;
 
 /// The time limit for a background dial, and for an accepted connection until its hello is
 /// complete. A handshake takes two round trips; a lost first packet is sent again after 0.3 s, then

@@ -16,9 +16,9 @@ use tokio::sync::Semaphore;
 use super::close::{Code, DialError};
 use super::frame::{self, FrameError, MESSAGE_TIME};
 use super::trust;
-use crate::id::{NodeId, NodeName};
-use crate::time::Wall;
-use crate::wire;
+use crate::base::id::{NodeId, NodeName};
+use crate::base::time::Wall;
+use crate::base::wire;
 
 /// The maximum length of a hello in bytes: a name of 60 bytes and a version of 64 make about 170;
 /// the rest is room for later releases.

@@ -18,10 +18,10 @@ use super::close::{Code, DialError};
 use super::frame;
 use super::token::{self, Secret, Token, TokenError};
 use super::trust::{self, SERVER_NAME, TrustError};
-use crate::id::ClusterId;
+use crate::base::id::ClusterId;
+use crate::base::time::Wall;
+use crate::base::wire;
 use crate::model::authority::Authority;
-use crate::time::Wall;
-use crate::wire;
 
 const PREFIX: &str = "mael2-";
 

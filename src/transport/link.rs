@@ -20,7 +20,7 @@ use super::hello::PeerInfo;
 use super::probe::Rejecting;
 use super::settings::DATAGRAMS;
 use super::usage::Usage;
-use crate::telemetry;
+use crate::base::telemetry;
 
 /// How many received bytes of one peer the daemon may hold before it drops them: four messages of
 /// maximum length.

@@ -25,9 +25,9 @@ use super::data::{self, DataStream};
 use super::frame::{self, MESSAGE_MAX, PIECE};
 use super::link::Reply;
 use super::{Incoming, Inner, Kind};
-use crate::detour::{Detour, Traffic, Way};
-use crate::id::NodeId;
-use crate::telemetry;
+use crate::base::id::NodeId;
+use crate::base::telemetry;
+use crate::gossip::relay_policy::{Detour, Traffic, Way};
 
 /// How many peers are asked for a way at once. The next search asks others.
 const ASKED: usize = 8;

@@ -14,7 +14,7 @@ use super::frame::MESSAGE_MAX;
 use super::hello::{self, PeerInfo};
 use super::link::Reply;
 use super::trust::TrustError;
-use crate::id::NodeId;
+use crate::base::id::NodeId;
 
 /// What arrives. The bytes of a push or a call count towards the sender's budget until they are
 /// dropped, so copy what is kept.

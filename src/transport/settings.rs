@@ -16,7 +16,7 @@ use ring::rand::{SecureRandom as _, SystemRandom};
 
 use super::report::Kind;
 use super::trust::{CONTROL, DATA, RELAY, TlsClock, Trust, TrustError};
-use crate::time::Wall;
+use crate::base::time::Wall;
 
 /// How many streams of each kind a peer may have open. Each costs a task and at most one message.
 const STREAMS: u32 = 64;

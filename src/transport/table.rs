@@ -16,9 +16,9 @@ use super::close::DialError;
 use super::frame::{MESSAGE_MAX, PIECE};
 use super::hello::PeerInfo;
 use super::link::Link;
+use crate::base::id::NodeId;
+use crate::base::time::Backoff;
 use crate::gossip::is_another;
-use crate::id::NodeId;
-use crate::time::Backoff;
 
 /// How many bytes may be in flight to one peer by `push`: two messages of maximum length.
 const IN_FLIGHT: usize = 2 * MESSAGE_MAX / PIECE;

@@ -7,7 +7,7 @@ use tokio::sync::mpsc::Receiver;
 
 use super::token::Secret;
 use super::*;
-use crate::id::ClusterId;
+use crate::base::id::ClusterId;
 
 const SOON: Duration = Duration::from_secs(20);
 
@@ -58,7 +58,7 @@ async fn reason(connection: &Connection) -> String {
 }
 
 fn noise(round: usize, length: usize) -> Vec<u8> {
-    let mut hash = crate::hash::Hash64::default();
+    let mut hash = crate::base::hash::Hash64::default();
     let byte = |at: usize| {
         hash.word((round * 10_000 + at) as u64);
         hash.finish().to_le_bytes()[0]
@@ -90,7 +90,7 @@ async fn a_version_that_people_could_not_read_is_refused_on_both_sides() {
 #[tokio::test]
 async fn an_introduction_of_random_or_cut_bytes_ends_the_connection() {
     let ((one, _one), (two, mut reports)) = (node(1), node(2));
-    let hello = crate::wire::encode(&one.0.hello()).expect("a hello");
+    let hello = crate::base::wire::encode(&one.0.hello()).expect("a hello");
     for round in 0..30 {
         let bytes = match round % 3 {
             0 => noise(round, round * 7),

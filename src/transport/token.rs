@@ -8,8 +8,8 @@ use std::str::FromStr;
 
 use ring::rand::{SecureRandom as _, SystemRandom};
 
-use crate::hash::hash64;
-use crate::id::ClusterId;
+use crate::base::hash::hash64;
+use crate::base::id::ClusterId;
 
 /// The prefix of a [`Token`]. The number tells the layout.
 const PREFIX: &str = "mael1-";

@@ -27,9 +27,9 @@ use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::sign::CertifiedKey;
 
 use super::token::Secret;
-use crate::id::{ClusterId, NodeId};
+use crate::base::id::{ClusterId, NodeId};
+use crate::base::time::Wall;
 use crate::model::authority::{self as named, Authority};
-use crate::time::Wall;
 
 /// The server name in every node's certificate. It is the same everywhere: clusters are told apart
 /// by their certificate authority.

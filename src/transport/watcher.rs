@@ -19,8 +19,8 @@ use tokio::net::TcpStream;
 
 use super::Inner;
 use super::close::{Code, Ending};
-use crate::id::NodeId;
-use crate::time::Backoff;
+use crate::base::id::NodeId;
+use crate::base::time::Backoff;
 
 /// The timeout for connecting: a handshake on a LAN takes a millisecond, and a lost packet is sent
 /// again after 1 s.

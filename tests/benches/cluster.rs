@@ -283,7 +283,7 @@ impl Cluster for Ours {
                 "--data-dir",
             ])
             .arg(&dir);
-        command.args(["--log", "info,maelstrom::daemon::registry=debug"]);
+        command.args(["--log", "info,maelstrom::registry=debug"]);
         for (flag, port) in [
             ("--http", ports.http),
             ("--api", ports.api),

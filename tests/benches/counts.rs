@@ -294,7 +294,7 @@ impl Node {
     /// Adds what the daemon has done since the last call.
     fn collect(&mut self, cost: &mut Cost) -> anyhow::Result<()> {
         // The new connection makes callgrind write a file, before the response.
-        until_ok(self.http, maelstrom::source::HEALTH)?;
+        until_ok(self.http, maelstrom::proxy::ingress::HEALTH)?;
         let (before, data) = (self.dumps, self.data.display());
         while let Ok(dump) = fs::read_to_string(format!("{data}.out.{}", self.dumps + 1)) {
             self.dumps += 1;

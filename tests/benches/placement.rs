@@ -11,12 +11,12 @@ use std::collections::BTreeMap;
 use std::num::NonZeroU32;
 use std::time::{Duration, Instant};
 
-use maelstrom::id::{ComponentName, NodeId};
+use maelstrom::base::id::{ComponentName, NodeId};
+use maelstrom::base::rng::Rng;
 use maelstrom::placement::{
     ComponentNeeds, Engine, Node, NodeMode, Planner, Presence, ScaleReason, Singleton, Targets,
     View,
 };
-use maelstrom::rng::Rng;
 
 const MIB: u64 = 1 << 20;
 

@@ -10,11 +10,11 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use maelstrom::base::id::ComponentName;
+use maelstrom::base::time::Wall;
 use maelstrom::crdt::{Expect, Kind, Registry, Row};
-use maelstrom::id::ComponentName;
 use maelstrom::model::Component;
-use maelstrom::store::Store;
-use maelstrom::time::Wall;
+use maelstrom::registry::store::Store;
 
 #[path = "../support/daemon.rs"]
 mod support;

@@ -3,9 +3,9 @@
 use std::path::Path;
 use std::process::Command;
 
+use maelstrom::base::time::Wall;
 use maelstrom::crdt::Kind;
-use maelstrom::store::Store;
-use maelstrom::time::Wall;
+use maelstrom::registry::store::Store;
 use serde_json::json;
 
 use crate::cron;

@@ -3,7 +3,7 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use maelstrom::time::Wall;
+use maelstrom::base::time::Wall;
 use serde_json::json;
 
 use crate::support::cluster::{Cluster, component, count, dir, put, states};

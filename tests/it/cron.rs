@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use maelstrom::time::Wall;
+use maelstrom::base::time::Wall;
 
 use serde_json::{Value, json};
 

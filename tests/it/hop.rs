@@ -4,8 +4,8 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use maelstrom::id::NodeId;
-use maelstrom::source::http::Options;
+use maelstrom::base::id::NodeId;
+use maelstrom::proxy::ingress::Options;
 use tokio::io::AsyncWriteExt as _;
 
 use crate::proxy::rig::{self, Rig, component, eventually, honest, scripted};

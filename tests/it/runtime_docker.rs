@@ -7,12 +7,12 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use maelstrom::failure::Phase;
-use maelstrom::id::{InstanceId, NodeId};
+use maelstrom::base::id::{InstanceId, NodeId};
 use maelstrom::model::cfg::{Delivery, SettingValue};
 use maelstrom::model::component::{
     Component, Container, Image, PullPolicy, Volume, VolumeKind, Workload,
 };
+use maelstrom::model::failure::Phase;
 use maelstrom::runtime::docker::DockerRuntime;
 use maelstrom::runtime::{
     BoxFuture, Exit, InstanceSpec, LogBook, Owner, Runtime, RuntimeError, RuntimeEvent, Started,

@@ -4,9 +4,9 @@ use std::num::NonZeroU16;
 use std::path::Path;
 use std::sync::Arc;
 
-use maelstrom::failure::Phase;
-use maelstrom::id::InstanceId;
+use maelstrom::base::id::InstanceId;
 use maelstrom::model::component::{Command, Container, Image, PullPolicy, Workload};
+use maelstrom::model::failure::Phase;
 use maelstrom::runtime::process::ProcessRuntime;
 use maelstrom::runtime::{BoxFuture, InstanceSpec, LogBook, Owner, Runtime, RuntimeEvent, Started};
 use tokio::sync::mpsc;

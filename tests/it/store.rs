@@ -8,12 +8,12 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
+use maelstrom::base::id::ClusterId;
+use maelstrom::base::rng::Rng;
+use maelstrom::base::time::Wall;
 use maelstrom::crdt::clock::Hlc;
 use maelstrom::crdt::{Change, Expect, Key, Kind, Registry, Row};
-use maelstrom::id::ClusterId;
-use maelstrom::rng::Rng;
-use maelstrom::store::{Loaded, SYNCED, Store, StoreError};
-use maelstrom::time::Wall;
+use maelstrom::registry::store::{Loaded, SYNCED, Store, StoreError};
 use redb::{Database, ReadableTable as _, TableDefinition};
 
 use crate::support::disk::SmallDisk;
@@ -556,7 +556,7 @@ fn a_successor_sees_whether_it_could_read_the_database_of_the_running_node() {
 
 /// Writes the format number with its checksum.
 fn set_format(change: &redb::WriteTransaction, format: u64) {
-    let mut hash = maelstrom::hash::Hash64::default();
+    let mut hash = maelstrom::base::hash::Hash64::default();
     hash.bytes(b"format");
     hash.bytes(&format.to_le_bytes());
     let sealed = [hash.finish().to_le_bytes(), format.to_le_bytes()].concat();

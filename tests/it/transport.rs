@@ -16,8 +16,8 @@ use std::sync::{Arc, LazyLock, Mutex, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
-use maelstrom::id::{ClusterId, NodeId};
-use maelstrom::time::Wall;
+use maelstrom::base::id::{ClusterId, NodeId};
+use maelstrom::base::time::Wall;
 use maelstrom::transport::token::Secret;
 use maelstrom::transport::trust::Trust;
 use maelstrom::transport::{

@@ -206,8 +206,8 @@ fn serve_with_failing_listener(flags: &str) {
     use std::time::Duration;
 
     use clap::{Args as _, FromArgMatches as _};
-    use maelstrom::config::RawConfig;
-    use maelstrom::connections::{Connections, Limits, Server};
+    use maelstrom::base::connections::{Connections, Limits, Server};
+    use maelstrom::daemon::config::RawConfig;
 
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     let limits = Limits {

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use maelstrom::id::{ClusterId, InstanceId, NodeId};
+use maelstrom::base::id::{ClusterId, InstanceId, NodeId};
 use maelstrom::model::cfg::{Delivery, SettingValue};
 use maelstrom::model::component::{Component, Workload};
 use maelstrom::runtime::{

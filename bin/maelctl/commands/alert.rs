@@ -6,7 +6,7 @@ use clap::Subcommand;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use maelstrom::admin::api::{AlertSpec, AlertView, Code, Expect};
 use maelstrom::admin::client::ClientError;
-use maelstrom::id::AlertName;
+use maelstrom::base::id::AlertName;
 use maelstrom::model::alert::{self, AlertFormat, ProblemKind};
 
 use crate::context::Context;

@@ -1,7 +1,7 @@
 //! `maelctl cfg`: settings and secrets. Lists the commands, and has the flag `--component`.
 
 use clap::Subcommand;
-use maelstrom::id::ComponentName;
+use maelstrom::base::id::ComponentName;
 use maelstrom::model::cfg::{CfgKey, CfgName};
 
 use crate::context::Context;

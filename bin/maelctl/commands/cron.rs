@@ -2,8 +2,8 @@
 
 use clap::Subcommand;
 use maelstrom::admin::api::{RunView, SourceView};
+use maelstrom::base::time::Wall;
 use maelstrom::model::terminal::sanitized;
-use maelstrom::time::Wall;
 use serde_json::Value;
 
 use crate::cli::{self, Format};

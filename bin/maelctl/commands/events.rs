@@ -1,7 +1,7 @@
 //! `maelctl events`: prints what happened in the cluster.
 
 use maelstrom::admin::api::{EVENTS_MAX, EventQuery, EventView, List};
-use maelstrom::id::{ComponentName, NodeName};
+use maelstrom::base::id::{ComponentName, NodeName};
 use maelstrom::model::terminal::sanitized;
 
 use crate::cli::Format;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use maelstrom::admin::client::Connection;
-use maelstrom::session::{CHUNK, Exec, Frame, HEARTBEAT, SILENCE, START_TIMEOUT, WINDOW};
+use maelstrom::model::session::{CHUNK, Exec, Frame, HEARTBEAT, SILENCE, START_TIMEOUT, WINDOW};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, ReadHalf, WriteHalf};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::{Semaphore, mpsc};

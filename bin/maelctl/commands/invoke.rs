@@ -6,7 +6,7 @@ use bytes::{Bytes, BytesMut};
 use http::{HeaderMap, HeaderName, HeaderValue, Method};
 use maelstrom::admin::api::{Expect, INVOKE_BODY_MAX, Invoke, Timing};
 use maelstrom::admin::client::{Answered, Kind};
-use maelstrom::time::Wall;
+use maelstrom::base::time::Wall;
 
 use crate::cli;
 use crate::context::Context;

@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 
 use maelstrom::admin::api::{LogLine, LogQuery, TAIL_MAX};
-use maelstrom::id::InstanceId;
+use maelstrom::base::id::InstanceId;
 use maelstrom::model::terminal::sanitized;
 
 use crate::cli::{self, Format};

@@ -1,6 +1,6 @@
 //! `maelctl ps`: lists instances.
 
-use maelstrom::id::ComponentName;
+use maelstrom::base::id::ComponentName;
 
 use crate::context::Context;
 use crate::exit::Failure;

@@ -4,7 +4,7 @@
 use std::io::IsTerminal as _;
 
 use clap::Subcommand;
-use maelstrom::id::SourceName;
+use maelstrom::base::id::SourceName;
 
 use crate::context::Context;
 use crate::exit::{Exit, Failure};

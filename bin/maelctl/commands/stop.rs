@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 use maelstrom::admin::Code;
 use maelstrom::admin::api::{Change, InstanceView, PutAnswer};
 use maelstrom::admin::client::ClientError;
-use maelstrom::id::InstanceId;
+use maelstrom::base::id::InstanceId;
 
 use crate::cli;
 use crate::commands::comp;

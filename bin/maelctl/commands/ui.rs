@@ -203,7 +203,7 @@ fn is_same(given: &str, key: &str) -> bool {
 /// Whether the page needs this path, which may have a query.
 fn is_for_page(target: &str) -> bool {
     let path = target.split('?').next().unwrap_or_default();
-    let is_name = |name| maelstrom::id::check_name(name).is_ok();
+    let is_name = |name| maelstrom::base::id::check_name(name).is_ok();
     match path.split('/').collect::<Vec<_>>()[..] {
         ["", ""]
         | [

@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use maelstrom::time::Wall;
+use maelstrom::base::time::Wall;
 
 use super::clock::Clock;
 use super::history::{Fire, History};

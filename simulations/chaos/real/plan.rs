@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use clap::ValueEnum;
-use maelstrom::rng::Rng;
+use maelstrom::base::rng::Rng;
 
 /// The pause between two episodes, in milliseconds. The longer ones leave time in which everything
 /// must work again (`check.rs`).

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use aws_sdk_sqs::Client;
-use maelstrom::rng::Rng;
+use maelstrom::base::rng::Rng;
 
 use super::history::Message;
 use super::queue;

@@ -6,7 +6,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use maelstrom::rng::Rng;
+use maelstrom::base::rng::Rng;
 
 use super::clock::wait;
 use super::history::{Answer, Write};

@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use maelstrom::consumer::Message;
-use maelstrom::id::SourceName;
+use maelstrom::base::id::SourceName;
+use maelstrom::base::time::Mono;
 use maelstrom::model::component::Kind as ComponentKind;
-use maelstrom::schedule::ledger::{Run, RunId};
-use maelstrom::time::Mono;
+use maelstrom::source::cron::history::{Run, RunId};
+use maelstrom::source::sqs::consumer::Message;
 
 use super::machine::Instance;
 use super::request::{End, Kind, Request};

@@ -4,15 +4,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use maelstrom::base::id::NodeId;
+use maelstrom::base::time::{Mono, Wall};
 use maelstrom::crdt::Kind as RowKind;
 use maelstrom::gossip::State;
-use maelstrom::id::NodeId;
 use maelstrom::model::node_mode::NodeMode;
 use maelstrom::model::source::Trigger;
 use maelstrom::node::ComponentDefinitions as _;
-use maelstrom::schedule::ledger::RunId;
-use maelstrom::schedule::runs::Runs;
-use maelstrom::time::{Mono, Wall};
+use maelstrom::source::cron::history::RunId;
+use maelstrom::source::cron::runs::Runs;
 
 use super::book::TOGETHER;
 use super::faults::{LATER, component};
@@ -137,7 +137,7 @@ impl World {
     }
 
     /// Counts the starts of components that had no instance when all hosts were probed.
-    pub fn count_cold(&mut self, host: Host, name: &maelstrom::id::ComponentName) {
+    pub fn count_cold(&mut self, host: Host, name: &maelstrom::base::id::ComponentName) {
         let own = self.machines[host].id;
         let is_planned = self.first_in_plan(host, name) == Some(Some(own));
         if let Some(cold) = self.cold.get_mut(name) {
@@ -147,7 +147,7 @@ impl World {
     }
 
     /// Notes where the plan of a host would start such a component, when the first request for it arrives.
-    pub fn note_first(&mut self, host: Host, name: &maelstrom::id::ComponentName) {
+    pub fn note_first(&mut self, host: Host, name: &maelstrom::base::id::ComponentName) {
         if let Some(first) = self.first_in_plan(host, name)
             && let Some(cold) = self.cold.get_mut(name)
         {
@@ -159,7 +159,7 @@ impl World {
     fn first_in_plan(
         &self,
         host: Host,
-        name: &maelstrom::id::ComponentName,
+        name: &maelstrom::base::id::ComponentName,
     ) -> Option<Option<NodeId>> {
         self.cold.get(name)?;
         let process = self.machines[host].process.as_ref()?;
@@ -689,7 +689,7 @@ impl World {
             .flat_map(|machine| machine.instances.values());
         let running: BTreeSet<_> = running.map(|instance| instance.component.clone()).collect();
         // Components without an instance, of which a single one has enough permits for all probes.
-        let slots = |name: &maelstrom::id::ComponentName| {
+        let slots = |name: &maelstrom::base::id::ComponentName| {
             self.shape(name).map_or(0, |shape| shape.slots as usize)
         };
         let names: Vec<_> = self.machines[0]
@@ -703,7 +703,7 @@ impl World {
             .map(|shape| u64::from(shape.min.max(1)) * shape.memory_mib * MIB)
             .sum();
         let is_roomy = self.machines.iter().all(|machine| machine.memory >= all);
-        let is_cold = |name: &maelstrom::id::ComponentName| {
+        let is_cold = |name: &maelstrom::base::id::ComponentName| {
             !running.contains(name) && slots(name) >= self.machines.len()
         };
         let cold = names.into_iter().filter(|name| is_roomy && is_cold(name));
@@ -837,7 +837,7 @@ impl World {
     }
 
     /// Whether the component does not fit on any machine next to the running instances.
-    fn has_no_room(&self, name: &maelstrom::id::ComponentName) -> bool {
+    fn has_no_room(&self, name: &maelstrom::base::id::ComponentName) -> bool {
         let Some(process) = &self.machines[0].process else {
             return true;
         };

@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
-use maelstrom::id::ComponentName;
-use maelstrom::rollout::{Deploy, Turns};
-use maelstrom::time::Mono;
+use maelstrom::base::id::ComponentName;
+use maelstrom::base::time::Mono;
+use maelstrom::deploy::{Deploy, Turns};
 
 use super::machine::SETTLED;
 use super::process::Process;

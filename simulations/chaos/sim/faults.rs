@@ -4,16 +4,16 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use maelstrom::base::id::{ComponentName, NodeId};
+use maelstrom::base::time::Mono;
 use maelstrom::crdt::{Key, Kind, Row};
+use maelstrom::deploy::ChangeReason;
 use maelstrom::gossip::is_another;
-use maelstrom::id::{ComponentName, NodeId};
 use maelstrom::model::Component;
 use maelstrom::model::component::Kind as ComponentKind;
 use maelstrom::model::node_mode::NodeMode;
 use maelstrom::model::orders::Orders;
 use maelstrom::node::home::Places;
-use maelstrom::rollout::ChangeReason;
-use maelstrom::time::Mono;
 use serde_json::{Value, json};
 
 use super::machine::{Instance, NodeRow, SETTLED};
@@ -686,7 +686,7 @@ impl World {
             if plan.at_most_once {
                 self.book.at_most_once.insert(name.parse().expect("a name"));
             }
-            let begun = maelstrom::schedule::Ledger::starting_at(now);
+            let begun = maelstrom::source::cron::Ledger::starting_at(now);
             let rows = vec![
                 (
                     Key::new(Kind::SOURCE, &name).expect("a name"),

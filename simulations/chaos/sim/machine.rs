@@ -7,17 +7,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use maelstrom::activation::Fact;
+use maelstrom::base::hash::hash64;
+use maelstrom::base::id::{ComponentName, InstanceId, NodeId, SourceName};
+use maelstrom::base::time::{Mono, Wall};
 use maelstrom::crdt::{Key, Kind, Register};
 use maelstrom::gossip::Peer;
-use maelstrom::hash::hash64;
-use maelstrom::id::{ComponentName, InstanceId, NodeId, SourceName};
 use maelstrom::model::component::{Home, Kind as ComponentKind};
 use maelstrom::model::node_mode::NodeMode;
 use maelstrom::model::orders::Orders;
 use maelstrom::model::volume_move::VolumeMove;
 use maelstrom::model::{Component, Source};
 use maelstrom::node::{ComponentDefinitions as _, KnownNodes};
-use maelstrom::time::{Mono, Wall};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -82,7 +82,7 @@ pub struct Instance {
 /// An event that thawed an instance may be handled elsewhere meanwhile, but not again and again.
 const WOKEN_MOST: u32 = 8;
 
-/// The registry row of a node, in the format of `src/daemon/registry/rows/nodes.rs`.
+/// The registry row of a node, in the format of `src/registry/rows/nodes.rs`.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct NodeRow {
     #[serde(default)]

@@ -1,7 +1,7 @@
 //! A queue service that behaves like SQS, and the pollers that read it: visibility timeouts,
 //! redelivery in any order, ordered groups, dead letters and lost answers.
 //!
-//! The pollers are those of the daemon, `maelstrom::consumer::poller`. A message that they deliver becomes
+//! The pollers are those of the daemon, `maelstrom::source::sqs::consumer::poller`. A message that they deliver becomes
 //! a request like any other. Each source has a prefix, which matches two queues and their dead-letter
 //! queue; one [`Queue`] stores the messages of both.
 
@@ -10,15 +10,15 @@ use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::time::Duration;
 
-use maelstrom::consumer::poller::{self, Listing, Output};
-use maelstrom::consumer::{
+use maelstrom::base::id::SourceName;
+use maelstrom::base::rng::Rng;
+use maelstrom::base::time::Mono;
+use maelstrom::model::source::{Refused, Sqs};
+use maelstrom::source::sqs::consumer::poller::{self, Listing, Output};
+use maelstrom::source::sqs::consumer::{
     Effect, EntryResult, FoundQueue, Message, Outcome, QueueAttributes, ReceiveError, Redrive,
     Report,
 };
-use maelstrom::id::SourceName;
-use maelstrom::model::source::{Refused, Sqs};
-use maelstrom::rng::Rng;
-use maelstrom::time::Mono;
 
 use super::request::{End, Kind};
 use super::world::{Todo, World};

@@ -6,16 +6,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use maelstrom::activation::Fact;
+use maelstrom::activation::endpoints::Endpoint;
 use maelstrom::activation::queue::Waiter;
-use maelstrom::endpoints::Endpoint;
-use maelstrom::failure::Failure;
-use maelstrom::id::{ComponentName, InstanceId, NodeId, SourceName};
+use maelstrom::base::id::{ComponentName, InstanceId, NodeId, SourceName};
+use maelstrom::base::time::Mono;
 use maelstrom::model::component::Kind as ComponentKind;
+use maelstrom::model::failure::Failure;
 use maelstrom::node::ComponentDefinitions as _;
 use maelstrom::placement::dispatch::{Dispatch, NotTaken, Scope, Step, may_go_elsewhere};
 use maelstrom::placement::routes::Outstanding;
-use maelstrom::schedule::ledger::Run;
-use maelstrom::time::Mono;
+use maelstrom::source::cron::history::Run;
 
 use super::schedule::RunningJob;
 use super::visit::Visit;

@@ -1,18 +1,18 @@
 //! Revisions that never start, and the way back: reads and writes the registry as
-//! `src/daemon/registry/rollback.rs` does, and `rollout` decides. Checks what `docs/components.md`
+//! `src/daemon/controllers/rollout.rs` does, and `rollout` decides. Checks what `docs/components.md`
 //! promises of rollouts.
 
 use std::time::Duration;
 
 use maelstrom::activation::Fact;
+use maelstrom::base::id::{ComponentName, InstanceId};
 use maelstrom::crdt::row::ROW_MAX;
 use maelstrom::crdt::{Key, Kind, Register, Row};
-use maelstrom::failure::Phase;
-use maelstrom::id::{ComponentName, InstanceId};
-use maelstrom::node::ComponentDefinitions as _;
-use maelstrom::rollout::{
+use maelstrom::deploy::{
     CHECK_INTERVAL, ChangeReason, Decision, Outcome, Revision, Revisions, decide,
 };
+use maelstrom::model::failure::Phase;
+use maelstrom::node::ComponentDefinitions as _;
 use serde_json::Value;
 
 use super::faults::{component, row};

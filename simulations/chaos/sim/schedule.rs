@@ -1,20 +1,20 @@
-//! Schedules on the node that works their partition: carries out what `maelstrom::schedule::Worker`
+//! Schedules on the node that works their partition: carries out what `maelstrom::source::cron::Worker`
 //! wants.
 
 use std::time::Duration;
 
+use maelstrom::base::id::{InstanceId, SourceName};
+use maelstrom::base::time::Mono;
 use maelstrom::crdt::{Key, Kind as RowKind, Row};
-use maelstrom::id::{InstanceId, SourceName};
 use maelstrom::model::component::Kind as ComponentKind;
 use maelstrom::model::source::Trigger;
 use maelstrom::node::ComponentDefinitions as _;
-use maelstrom::schedule::claim::may_grant;
-use maelstrom::schedule::ledger::{
+use maelstrom::source::cron::claim::may_grant;
+use maelstrom::source::cron::history::{
     Ended, Holder, KEPT, Ledger, OPEN_MAX, Outcome, Run, RunId, Status,
 };
-use maelstrom::schedule::worker::{Call, Facts, Input, Output};
-use maelstrom::schedule::{Runs, Worker};
-use maelstrom::time::Mono;
+use maelstrom::source::cron::worker::{Call, Facts, Input, Output};
+use maelstrom::source::cron::{Runs, Worker};
 
 use super::book::TOGETHER;
 use super::request::{End, Kind};

@@ -3,8 +3,8 @@
 //! A script is plain data that can be stored, replayed and reduced. The world that plays it draws
 //! no random numbers that would change the steps. Must not know how a step is carried out.
 
+use maelstrom::base::rng::Rng;
 use maelstrom::model::component::Kind;
-use maelstrom::rng::Rng;
 use serde::{Deserialize, Serialize};
 
 /// Everything that is needed to play a world again.

@@ -1,7 +1,7 @@
 //! Counts the messages between nodes and their payload bytes, without QUIC, UDP and IP overhead.
 
+use maelstrom::base::wire;
 use maelstrom::node::{Answer as NodeAnswer, Request as NodeRequest};
-use maelstrom::wire;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 

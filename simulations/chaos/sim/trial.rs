@@ -1,10 +1,10 @@
 //! A revision that starts and answers with errors: counts answers and asks the standby as
-//! `src/proxy/forward/carrier.rs` does, and `rollout::Evidence` decides. Checks what `docs/monitoring.md` promises.
+//! `src/proxy/forward/sender.rs` does, and `rollout::Evidence` decides. Checks what `docs/monitoring.md` promises.
 
 use std::time::Duration;
 
-use maelstrom::metrics::Sender;
-use maelstrom::rollout::{ChangeReason, Decision, Outcome, Revision};
+use maelstrom::deploy::{ChangeReason, Decision, Outcome, Revision};
+use maelstrom::observe::metrics::Sender;
 
 use super::faults::component;
 use super::request::Kind;

@@ -4,15 +4,15 @@
 use std::time::Duration;
 
 use maelstrom::activation::{Effect, Fact};
-use maelstrom::failure::Phase;
+use maelstrom::base::id::ComponentName;
+use maelstrom::base::time::{Mono, Now};
 use maelstrom::gossip::Event;
-use maelstrom::id::ComponentName;
 use maelstrom::model::component::Kind as ComponentKind;
+use maelstrom::model::failure::Phase;
 use maelstrom::node::Output;
 use maelstrom::placement::assignments::Output as Assignment;
 use maelstrom::placement::lease::{HOLD, TERM};
-use maelstrom::schedule::worker;
-use maelstrom::time::{Mono, Now};
+use maelstrom::source::cron::worker;
 
 use super::machine::Instance;
 use super::process::Process;

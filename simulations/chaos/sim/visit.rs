@@ -9,12 +9,12 @@
 use std::time::Duration;
 
 use maelstrom::activation::Fact;
-use maelstrom::endpoints::Grace;
-use maelstrom::id::{ComponentName, InstanceId};
+use maelstrom::activation::endpoints::Grace;
+use maelstrom::base::id::{ComponentName, InstanceId};
+use maelstrom::base::time::Mono;
 use maelstrom::model::instance::InstanceState;
 use maelstrom::node::ComponentDefinitions as _;
 use maelstrom::placement::dispatch::{Dispatch, Scope};
-use maelstrom::time::Mono;
 
 use super::request::{End, Kind, PATIENCE, Permit, Request};
 use super::wire::Message;

@@ -8,11 +8,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use maelstrom::base::id::ComponentName;
+use maelstrom::base::time::Mono;
 use maelstrom::crdt::{Key, Kind};
-use maelstrom::id::ComponentName;
 use maelstrom::model::component::Home;
 use maelstrom::model::volume_move::{Stage, VolumeMove};
-use maelstrom::time::Mono;
 use serde_json::json;
 
 use super::faults::row;

@@ -4,16 +4,16 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use maelstrom::detour::{Traffic, Way};
+use maelstrom::base::id::{ComponentName, NodeId, SourceName};
+use maelstrom::base::time::Mono;
+use maelstrom::deploy::Deploy;
+use maelstrom::gossip::relay_policy::{Traffic, Way};
 use maelstrom::gossip::{Evidence, Peer};
-use maelstrom::id::{ComponentName, NodeId, SourceName};
 use maelstrom::node::{Answer as NodeAnswer, Request as NodeRequest};
 use maelstrom::placement::dispatch::NotTaken;
-use maelstrom::rollout::Deploy;
-use maelstrom::schedule::Ledger;
-use maelstrom::schedule::ledger::RunId;
-use maelstrom::schedule::worker::Input;
-use maelstrom::time::Mono;
+use maelstrom::source::cron::Ledger;
+use maelstrom::source::cron::history::RunId;
+use maelstrom::source::cron::worker::Input;
 
 use super::process::Process;
 use super::request::{End, Request};

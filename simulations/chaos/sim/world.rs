@@ -10,17 +10,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use maelstrom::activation::Fact;
-use maelstrom::consumer::EntryResult;
+use maelstrom::base::id::{ComponentName, InstanceId, NodeId, SourceName};
+use maelstrom::base::rng::Rng;
+use maelstrom::base::time::{Mono, Now, Wall};
 use maelstrom::crdt::replica::{self, SyncState};
 use maelstrom::crdt::{Registry, Replica};
 use maelstrom::gossip::{Evidence, Peer};
-use maelstrom::id::{ComponentName, InstanceId, NodeId, SourceName};
 use maelstrom::model::Component;
-use maelstrom::rng::Rng;
-use maelstrom::schedule::Ledger;
-use maelstrom::schedule::ledger::{Run, RunId, RunKey};
-use maelstrom::schedule::worker::Input;
-use maelstrom::time::{Mono, Now, Wall};
+use maelstrom::source::cron::Ledger;
+use maelstrom::source::cron::history::{Run, RunId, RunKey};
+use maelstrom::source::cron::worker::Input;
+use maelstrom::source::sqs::consumer::EntryResult;
 
 use super::book::Book;
 use super::checks::Cold;

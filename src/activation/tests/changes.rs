@@ -189,7 +189,7 @@ fn before_its_turn_a_node_keeps_its_old_instances_and_starts_no_new_ones() {
 #[test]
 fn a_new_definition_waits_until_the_plan_knows_it() {
     let (mut world, _) = several(1, |_| {});
-    let of = |fingerprint: &str| crate::hash::hash64(fingerprint.as_bytes());
+    let of = |fingerprint: &str| crate::base::hash::hash64(fingerprint.as_bytes());
     let target = NodeTarget {
         count: 1,
         placed_total: 1,
@@ -209,7 +209,7 @@ fn a_new_definition_waits_until_the_plan_knows_it() {
 #[test]
 fn an_exclusive_instance_is_not_started_while_another_still_stops_whatever_the_plan_knows() {
     let (mut world, old) = World::warm(|c| c.restart_order = RestartOrder::StopFirst);
-    let of = |fingerprint: &str| crate::hash::hash64(fingerprint.as_bytes()).max(1);
+    let of = |fingerprint: &str| crate::base::hash::hash64(fingerprint.as_bytes()).max(1);
     world.fact(Fact::SetTarget(NodeTarget {
         count: 1,
         placed_total: 1,

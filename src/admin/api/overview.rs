@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
-use crate::id::ComponentName;
+use crate::base::id::ComponentName;
 use crate::model::alert::ProblemKind;
 use crate::model::instance::InstanceState;
 use crate::model::node_mode::NodeMode;

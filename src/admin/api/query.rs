@@ -5,8 +5,8 @@
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use utoipa::IntoParams;
 
-use crate::id::{ComponentName, InstanceId, NodeName, SourceName};
-use crate::time::Wall;
+use crate::base::id::{ComponentName, InstanceId, NodeName, SourceName};
+use crate::base::time::Wall;
 
 /// The largest `tail` of a log. A client that wants more asks again with `until`.
 pub const TAIL_MAX: u32 = 100_000;

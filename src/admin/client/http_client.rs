@@ -19,8 +19,8 @@ use serde::de::DeserializeOwned;
 use super::connect::Stream;
 use super::{BodyStream, ClientError, Connection, LineStream, Target, connect, ssh};
 use crate::admin::api::{ApiError, ApiToken, CALL, Code, Expect};
-use crate::failure::with_causes;
-use crate::id::CallId;
+use crate::base::id::CallId;
+use crate::model::failure::with_causes;
 
 /// For a whole answer: that of the server and time for the way.
 pub(super) const ANSWER_TIMEOUT: Duration = Duration::from_secs(35);

@@ -11,7 +11,7 @@ use serde::de::DeserializeOwned;
 
 use crate::admin::api::{EventView, LogLine};
 use crate::admin::client::{ClientError, Target};
-use crate::failure::with_causes;
+use crate::model::failure::with_causes;
 
 /// The longest line in bytes that is taken: 16 KiB of text, six times longer if JSON escapes all of
 /// it, and the rest.

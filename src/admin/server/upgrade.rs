@@ -12,7 +12,7 @@ use tokio::sync::oneshot;
 
 use super::Lasting;
 use crate::admin::api::{ApiError, Code};
-use crate::telemetry;
+use crate::base::telemetry;
 
 /// A request that may ask for another protocol. It counts as a [`Lasting`] one.
 #[derive(Debug)]

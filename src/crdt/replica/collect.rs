@@ -2,10 +2,10 @@
 //! our version vector covers every write in its clock, because an older copy is then recognised as
 //! old without it.
 
+use crate::base::mutants::{self, Bug};
 use crate::crdt::replica::{Collect, Replica};
 use crate::crdt::row::Key;
 use crate::crdt::tree::TreeKey;
-use crate::planted::{self, Bug};
 
 /// The most keys that are dropped at a time, so that one commit stays short; the rest follow in the
 /// next round.
@@ -18,7 +18,7 @@ impl Replica {
         let is_proven = self.options.collect == Collect::Proven;
         let context = self.registry.context();
         let expired = self.registry.registers().filter(|(_, register)| {
-            if planted::is(Bug::DeleteForgotten) {
+            if mutants::is(Bug::DeleteForgotten) {
                 return register.is_tombstone();
             }
             register.is_tombstone()

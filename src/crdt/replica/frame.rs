@@ -6,13 +6,13 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use crate::base::id::NodeId;
+use crate::base::time::Wall;
+use crate::base::wire::{self, WireError};
 use crate::crdt::clock::Hlc;
 use crate::crdt::context::{VersionVector, WRITERS_MAX};
 use crate::crdt::row::{KEY_MAX, Key, REGISTER_MAX};
 use crate::crdt::tree::FAN;
-use crate::id::NodeId;
-use crate::time::Wall;
-use crate::wire::{self, WireError};
 
 /// The most keys in a request for rows. 16,384 pairs of numbers take 256 KiB, and a node that
 /// shares most of 100,000 rows with another needs seven such requests.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::rng::Rng;
+use crate::base::rng::Rng;
 
 /// When a tombstone may be dropped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -5,11 +5,11 @@
 
 use std::time::Duration;
 
+use crate::base::id::NodeId;
+use crate::base::time::{Mono, Wall};
 use crate::crdt::replica::Replica;
 use crate::crdt::replica::frame::Frame;
 use crate::crdt::replica::pull::Pull;
-use crate::id::NodeId;
-use crate::time::{Mono, Wall};
 
 /// The most peers that are tracked: as many as in the largest simulated cluster, with room to
 /// spare.

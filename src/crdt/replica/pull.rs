@@ -9,13 +9,13 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 
+use crate::base::id::NodeId;
+use crate::base::time::Mono;
 use crate::crdt::context::VersionVector;
 use crate::crdt::registry::Registry;
 use crate::crdt::replica::frame::{Frame, ITEMS_MAX, RANGES_MAX, pack, unpack};
 use crate::crdt::row::{Dot, Key, Register};
 use crate::crdt::tree::{FAN, bucket_range};
-use crate::id::NodeId;
-use crate::time::Mono;
 
 /// How many rows of the peer a request should cover: about a megabyte of typical rows (300 bytes).
 const ROWS_PER_WANT: u128 = 3500;

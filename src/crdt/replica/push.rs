@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::id::NodeId;
-use crate::time::Mono;
+use crate::base::id::NodeId;
+use crate::base::time::Mono;
 
 /// How many pushes are remembered to recognise duplicates. At 1,000 changes a second a duplicate is
 /// recognised for 0.25 s; a later one is forwarded once more and changes nothing.

@@ -2,15 +2,15 @@
 
 use bytes::Bytes;
 
+use crate::base::id::NodeId;
+use crate::base::mutants::{self, Bug};
+use crate::base::time::Now;
 use crate::crdt::clock::Hlc;
 use crate::crdt::registry::Merged;
 use crate::crdt::replica::frame::{BadFrame, Frame, RowsIn, add_row, context_in, pairs, unpack};
 use crate::crdt::replica::{Replica, answer};
 use crate::crdt::row::{Key, Register};
 use crate::crdt::tree::TreeKey;
-use crate::id::NodeId;
-use crate::planted::{self, Bug};
-use crate::time::Now;
 
 /// The most relays that a push passes: 32 levels of two children are more than any cluster needs.
 const DEPTH_MAX: u8 = 32;
@@ -298,7 +298,7 @@ impl Replica {
             Merged::Changed(change) => {
                 self.stats.rows_taken += 1;
                 self.forgotten.remove(&change.key);
-                if planted::is(Bug::MergeNotKept) {
+                if mutants::is(Bug::MergeNotKept) {
                     return RowOutcome::Changed;
                 }
                 self.dirty.insert(change.key.into(), change.encoded);

@@ -3,10 +3,10 @@
 use proptest::prelude::*;
 
 use super::*;
+use crate::base::rng::Rng;
 use crate::crdt::Register;
 use crate::crdt::registry::Expect;
 use crate::crdt::row::{Dot, Kind, Row};
-use crate::rng::Rng;
 
 const WALL: u64 = 1_000_000_000;
 

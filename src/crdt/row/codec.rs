@@ -7,10 +7,10 @@ use std::sync::Arc;
 use crdts::VClock;
 use serde::{Deserialize, Serialize};
 
+use crate::base::id::NodeId;
+use crate::base::wire::{self, WireError};
 use crate::crdt::clock::Hlc;
 use crate::crdt::row::{Dot, ROW_MAX, Register, Row, SIBLINGS_MAX, Sibling};
-use crate::id::NodeId;
-use crate::wire::{self, WireError};
 
 /// The longest encoded register in bytes: eight rows of maximum length, and 512 KiB for clocks, which is
 /// about 29,000 entries of one writer each.

@@ -1,9 +1,9 @@
 //! The order of commits, frames and answers, with a disk that takes or refuses what the test says.
 
 use super::*;
+use crate::base::rng::Rng;
+use crate::base::time::Wall;
 use crate::crdt::{Expect, Kind, Options, Registry, Row};
-use crate::rng::Rng;
-use crate::time::Wall;
 
 const ME: NodeId = NodeId(1);
 const PEER: NodeId = NodeId(2);

@@ -19,11 +19,11 @@ use ring::digest::{SHA256, digest};
 use super::{ApiContext, Context};
 use crate::admin::api::{ApiError, ApiToken, Code, Role};
 use crate::admin::server::{Origin, Remote};
-use crate::daemon::clock::Clock;
-use crate::daemon::cluster::event_log::AUTHOR;
-use crate::daemon::registry::rows::tokens::Grant;
+use crate::base::clock::Clock;
+use crate::base::telemetry;
+use crate::daemon::monitor::event_log::AUTHOR;
+use crate::registry::rows::tokens::Grant;
 use crate::supervisor::peer;
-use crate::telemetry;
 
 pub(super) use tls::server_config;
 

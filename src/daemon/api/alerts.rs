@@ -10,14 +10,14 @@ use crate::admin::api::{
     AlertSpec, AlertTested, AlertView, ApiError, Change, Code, Expect, List, PutAnswer, rfc3339,
 };
 use crate::admin::server::{Document, Json, Name, Query};
-use crate::alerts::Message;
+use crate::base::clock::Clock;
+use crate::base::id::{AlertName, NodeId};
 use crate::crdt::Row;
-use crate::daemon::clock::Clock;
-use crate::daemon::registry::rows::alerts::{self, AlertRows};
-use crate::daemon::registry::rows::{Entry, Rows as _};
-use crate::id::{AlertName, NodeId};
 use crate::model::alert::{Alert, AlertFormat};
 use crate::model::units::format_duration;
+use crate::observe::alerts::Message;
+use crate::registry::rows::alerts::{self, AlertRows};
+use crate::registry::rows::{Entry, Rows as _};
 
 pub(super) mod driver;
 mod receiver;

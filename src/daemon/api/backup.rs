@@ -9,8 +9,8 @@ use tokio_util::io::ReaderStream;
 use super::{Context, stopping};
 use crate::admin::api::{ApiError, Code};
 use crate::admin::server::Query;
-use crate::daemon::registry::backup;
-use crate::runtime::disk::on_disk;
+use crate::base::disk::on_disk;
+use crate::daemon::lifecycle::backup;
 
 /// What the cluster knows, with its secrets, as a file for `maelstromd restore`.
 #[utoipa::path(

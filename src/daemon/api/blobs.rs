@@ -11,7 +11,7 @@ use tokio_util::io::StreamReader;
 use super::{Answer, ApiContext, Context};
 use crate::admin::api::{ApiError, BlobList, Code};
 use crate::admin::server::{Document, Json, Lasting, Name, Query};
-use crate::daemon::node::moves::STALL;
+use crate::daemon::agent::moves::STALL;
 use crate::model::blob::Digest;
 
 /// Answers with those of these blobs that no live node has, if this node has room for them. The others are

@@ -7,9 +7,9 @@ use http::HeaderMap;
 use super::{Answer, ApiContext, Context};
 use crate::admin::api::{ApiError, CALL, CallView, Code};
 use crate::admin::server::{Json, Name, Query};
+use crate::base::id::CallId;
 use crate::daemon::api::deploys::delivery_before;
-use crate::daemon::cluster::peer_request::DeliveryCall;
-use crate::id::CallId;
+use crate::daemon::rpc::request::DeliveryCall;
 use crate::runtime::delivery::{EndSignal, JobState};
 
 /// The id that the client has chosen for a call, if there is one.

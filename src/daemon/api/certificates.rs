@@ -11,13 +11,13 @@ use x509_parser::extensions::GeneralName;
 use super::{Answer, ApiContext, Context, change};
 use crate::admin::api::{ApiError, CertificateSpec, CertificateView, List, PutAnswer, rfc3339};
 use crate::admin::server::{Document, Json, Name, Query};
-use crate::certificates::{Certificate, Record};
-use crate::daemon::clock::Clock;
-use crate::daemon::registry::rows::certificates;
-use crate::id::NodeId;
+use crate::base::clock::Clock;
+use crate::base::id::NodeId;
+use crate::base::time::Wall;
 use crate::model::address::parse_host;
 use crate::model::terminal::sanitized;
-use crate::time::Wall;
+use crate::pki::certificates::{Certificate, Record};
+use crate::registry::rows::certificates;
 
 mod acme;
 pub(super) mod orderer;

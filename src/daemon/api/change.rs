@@ -3,9 +3,9 @@
 use super::ApiContext;
 use crate::admin::api::{ApiError, Change, Code, Expect, PutAnswer};
 use crate::crdt::{self, PutError};
-use crate::daemon::registry::audit;
-use crate::daemon::registry::edit::{Edit, EditError, Edited};
-use crate::daemon::registry::rows::Entry;
+use crate::daemon::monitor::audit;
+use crate::registry::edit::{Edit, EditError, Edited};
+use crate::registry::rows::Entry;
 
 impl ApiContext {
     pub(super) async fn edit(&self, edit: Edit) -> Result<Edited, ApiError> {

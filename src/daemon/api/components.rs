@@ -16,20 +16,20 @@ use crate::admin::api::{
     PutQuery, Removed, rfc3339,
 };
 use crate::admin::server::{Document, Json, Name, Query, etag};
+use crate::base::disk::on_disk;
+use crate::base::id::{ComponentName, NodeId};
+use crate::base::time::Wall;
 use crate::crdt::Sibling;
-use crate::daemon::cluster::peer_request::PeerRequest;
-use crate::daemon::node::task::Status;
-use crate::daemon::registry::image_digest::pin;
-use crate::daemon::registry::rows::{Definitions, Entry, components, orders, revisions};
-use crate::daemon::registry::workers;
-use crate::id::{ComponentName, NodeId};
+use crate::daemon::agent::task::Status;
+use crate::daemon::rpc::request::PeerRequest;
+use crate::deploy::ChangeReason;
 use crate::model::Component;
 use crate::model::component::{Home, Kind, Use};
 use crate::model::units::format_duration;
 use crate::placement::scheduler;
-use crate::rollout::ChangeReason;
-use crate::runtime::disk::on_disk;
-use crate::time::Wall;
+use crate::registry::image_digest::pin;
+use crate::registry::rows::{Definitions, Entry, components, orders, revisions};
+use crate::registry::workers;
 
 /// How long a put waits for the disk, to say which files a program cannot read.
 const NOTES_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(2);

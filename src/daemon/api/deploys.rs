@@ -12,12 +12,12 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::{ApiContext, PEER_TIMEOUT, calls};
 use crate::admin::api::{ApiError, Code, rfc3339};
-use crate::daemon::clock::Clock;
-use crate::daemon::cluster::peer_request::{DeliveryCall, DeployCall, PeerRequest};
+use crate::base::clock::Clock;
+use crate::base::id::{ComponentName, NodeId};
+use crate::base::telemetry;
+use crate::daemon::rpc::request::{DeliveryCall, DeployCall, PeerRequest};
+use crate::deploy::{Deploy, Turns};
 use crate::gossip::Peer;
-use crate::id::{ComponentName, NodeId};
-use crate::rollout::{Deploy, Turns};
-use crate::telemetry;
 
 /// How often a deploy says that it is still there: some times before it would lose its turn.
 const KEEP: Duration = Duration::from_secs(3);

@@ -14,13 +14,13 @@ use super::nodes::ambiguous;
 use super::{ApiContext, Context, STREAM_QUEUE};
 use crate::admin::api::{ApiError, EVENTS_MAX, EventQuery, EventView, LogLine, rfc3339};
 use crate::admin::server::{Lasting, Query};
-use crate::daemon::clock::Clock;
-use crate::daemon::cluster::event_archive;
-use crate::daemon::cluster::peer_logs::{self, LogRequest};
-use crate::id::{ComponentName, NodeId, NodeName};
+use crate::base::clock::Clock;
+use crate::base::id::{ComponentName, NodeId, NodeName};
+use crate::base::time::Wall;
+use crate::daemon::monitor::event_archive;
+use crate::daemon::rpc::logs::{self, LogRequest};
+use crate::observe::events::{EventRecord, Filter};
 use crate::runtime::logs::Selection;
-use crate::time::Wall;
-use crate::timeline::{EventRecord, Filter};
 
 /// Events that the view of a component has: what fits below it on a screen.
 const OF_COMPONENT: usize = 8;
@@ -72,7 +72,7 @@ pub(super) async fn get_events(
     let last = &all[all.len().saturating_sub(tail)..];
     views.extend(last.iter().map(|record| view(record, &shared)));
     let (sender, receiver) = mpsc::channel(STREAM_QUEUE);
-    crate::telemetry::spawn("events", async move {
+    crate::base::telemetry::spawn("events", async move {
         for view in views {
             if sender.send(view).await.is_err() {
                 return;
@@ -153,7 +153,7 @@ impl ApiContext {
             selection,
             follow: false,
         };
-        let own = tokio::time::timeout(DISK_WAIT, peer_logs::own(&self.logs, &self.name, &request));
+        let own = tokio::time::timeout(DISK_WAIT, logs::own(&self.logs, &self.name, &request));
         own.await.map(|(lines, _)| lines).unwrap_or_default()
     }
 

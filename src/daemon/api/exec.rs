@@ -10,24 +10,24 @@ use tokio_util::sync::CancellationToken;
 use super::{ApiContext, Context};
 use crate::admin::api::{ApiError, Code, EXEC_PROTOCOL};
 use crate::admin::server::{Document, Name, Pending, Query, Upgrade};
-use crate::daemon::cluster::peer_stream::{ExecRequest, StreamRequest};
-use crate::daemon::node::sessions::{refuse, relay};
-use crate::id::{ComponentName, InstanceId, NodeId};
+use crate::base::id::{ComponentName, InstanceId, NodeId};
+use crate::daemon::agent::sessions::{refuse, relay};
+use crate::daemon::rpc::stream::{ExecRequest, StreamRequest};
 use crate::model::Component;
 use crate::model::component::Kind;
 use crate::model::instance::InstanceState;
+use crate::model::session::{Exec, SILENCE, START_TIMEOUT};
 use crate::placement::scheduler;
 use crate::proxy::PeerStream;
+use crate::proxy::components::Components as _;
 use crate::runtime::exec::Pipes;
-use crate::session::{Exec, SILENCE, START_TIMEOUT};
-use crate::source::event_sender::Components as _;
 
 /// The most bytes of a request as JSON. It is one argument of the supervisor, and Linux allows 128 KiB.
 const EXEC_MAX: usize = 100_000;
 
 /// Runs a command in an instance. The name is that of a component, or the ID of an instance. The request
 /// needs the headers `Connection: upgrade` and `Upgrade: maelstrom-exec`; then the connection carries the
-/// frames that `src/session.rs` describes.
+/// frames that `src/model/session.rs` describes.
 #[utoipa::path(post, path = "/v1/exec/{name}", request_body = Exec, responses((status = 101)))]
 pub(super) async fn exec(
     State(context): Context,

@@ -8,9 +8,9 @@ use super::{Answer, ApiContext, Context, millis, stopping};
 use crate::activation::{self, Fact};
 use crate::admin::api::{ApiError, Code, ComponentQuery, InstanceView, List, rfc3339};
 use crate::admin::server::{Json, Name, Query};
-use crate::daemon::cluster::peer_request::PeerRequest;
-use crate::daemon::node::task::{Message, Status};
-use crate::id::{ComponentName, InstanceId, NodeId};
+use crate::base::id::{ComponentName, InstanceId, NodeId};
+use crate::daemon::agent::task::{Message, Status};
+use crate::daemon::rpc::request::PeerRequest;
 
 /// Lists the instances of one component, or of all.
 #[utoipa::path(

@@ -13,12 +13,13 @@ use crate::admin::api::{
     TIMING, Timing,
 };
 use crate::admin::server::{Content, Lasting, Name, Query};
-use crate::failure::Failure;
-use crate::id::ComponentName;
+use crate::base::id::ComponentName;
+use crate::base::time::Mono;
 use crate::model::component::Kind;
+use crate::model::failure::Failure;
 use crate::proxy::EVENT;
-use crate::source::event_sender::{Components as _, Event};
-use crate::time::Mono;
+use crate::proxy::components::Components as _;
+use crate::source::event_sender::Event;
 
 const LONGEST: Duration = Duration::from_millis(INVOKE_TIMEOUT_MAX as u64);
 

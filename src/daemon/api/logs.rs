@@ -14,12 +14,12 @@ use tokio::sync::mpsc;
 use super::{ApiContext, Context, STREAM_QUEUE};
 use crate::admin::api::{ApiError, LogLine, LogQuery, TAIL_MAX};
 use crate::admin::server::{Lasting, Name, Query};
+use crate::base::id::{ComponentName, NodeId, NodeName};
+use crate::base::time::Wall;
 use crate::daemon::cluster::Cluster;
-use crate::daemon::cluster::peer_logs::{self, LogRequest, PeerLines};
+use crate::daemon::rpc::logs::{self, LogRequest, PeerLines};
 use crate::gossip::{Member, Peer, State as MemberState};
-use crate::id::{ComponentName, NodeId, NodeName};
 use crate::runtime::logs::{Follow, LogKind, Search, Selection, Stream};
-use crate::time::Wall;
 
 /// Lines if the request does not say how many: what fits on a large terminal.
 const TAIL: u32 = 100;
@@ -97,7 +97,7 @@ async fn send(
         }
     }
     let (sender, receiver) = mpsc::channel(STREAM_QUEUE);
-    crate::telemetry::spawn("logs", async move {
+    crate::base::telemetry::spawn("logs", async move {
         for line in notes.into_iter().chain(lines) {
             if sender.send(line).await.is_err() {
                 return;
@@ -199,7 +199,7 @@ pub(super) async fn gather(context: &ApiContext, selection: Selection, follow: b
         .iter()
         .map(|(peer, _)| PeerLines::ask(transport, *peer, &ask));
     let ((own, follow), asked) = tokio::join!(
-        peer_logs::own(&context.logs, &context.name, &ask),
+        logs::own(&context.logs, &context.name, &ask),
         futures_util::future::join_all(asked)
     );
     let mut following = Following {
@@ -220,13 +220,13 @@ pub(super) async fn gather(context: &ApiContext, selection: Selection, follow: b
             Err(problem) => {
                 tracing::debug!(node = name, problem, "a node did not give its lines");
                 let text = format!("node {name} did not answer; its lines are missing");
-                notes.push(peer_logs::missing(&name, text));
+                notes.push(logs::missing(&name, text));
             }
         }
     }
     notes.extend(down.into_iter().map(|name| {
         let text = format!("node {name} is down; its lines are missing");
-        peer_logs::missing(&name, text)
+        logs::missing(&name, text)
     }));
     for tail in &mut tails {
         notes.extend(tail.extract_if(.., |line| line.component.is_empty()));
@@ -235,7 +235,7 @@ pub(super) async fn gather(context: &ApiContext, selection: Selection, follow: b
     Gathered {
         seen: seen.into_iter().cloned().collect(),
         notes,
-        lines: peer_logs::merge(tails, most),
+        lines: logs::merge(tails, most),
         rest: follow.map(|follow| (following, follow, peers)),
     }
 }
@@ -306,7 +306,7 @@ impl Following {
         loop {
             let line = tokio::select! {
                 () = sender.closed() => return,
-                line = peer_logs::next(&mut follow, self.ask.selection.kind, &self.node) => match line {
+                line = logs::next(&mut follow, self.ask.selection.kind, &self.node) => match line {
                     Some(line) => line,
                     None => return,
                 },
@@ -318,7 +318,7 @@ impl Following {
                         continue;
                     }
                     let text = format!("node {name} sends no more lines; they continue when it is back");
-                    peer_logs::missing(&name, text)
+                    logs::missing(&name, text)
                 }
                 _ = look.tick() => {
                     for (peer, name) in nodes(&self.cluster).0 {

@@ -8,19 +8,19 @@ use tokio::sync::oneshot;
 use super::{Answer, ApiContext, Context, PEER_TIMEOUT, millis, stopping};
 use crate::admin::api::{ApiError, Code, List, ModeQuery, NodeChange, NodeView};
 use crate::admin::server::{Document, Json, Name, Query};
+use crate::base::clock::Clock;
+use crate::base::id::{NodeId, NodeName};
 use crate::crdt::replica::Lag;
-use crate::daemon::clock::Clock;
+use crate::daemon::agent::memory::memory;
+use crate::daemon::agent::task::InfoChange;
+use crate::daemon::agent::task::Message;
 use crate::daemon::cluster::Members;
-use crate::daemon::cluster::peer_request::PeerRequest;
-use crate::daemon::node::memory::memory;
-use crate::daemon::node::task::InfoChange;
-use crate::daemon::node::task::Message;
-use crate::daemon::registry::rows::node_labels;
-use crate::daemon::registry::rows::nodes;
+use crate::daemon::rpc::request::PeerRequest;
 use crate::gossip::{Member, State as MemberState};
-use crate::id::{NodeId, NodeName};
 use crate::model::node_mode::NodeMode;
 use crate::placement::scheduler::needs;
+use crate::registry::rows::node_labels;
+use crate::registry::rows::nodes;
 
 /// Lists the nodes by name.
 #[utoipa::path(get, path = "/v1/nodes", responses((status = 200, body = List<NodeView>)))]
@@ -86,7 +86,7 @@ pub(super) async fn change_node(
     }
     for (key, value) in &change.labels {
         let text = format!("{key}={}", value.as_deref().unwrap_or("x"));
-        crate::config::label(&text)
+        crate::daemon::config::label(&text)
             .map_err(|refusal| ApiError::invalid(format!("labels: {text:.80} {refusal}")))?;
     }
     context

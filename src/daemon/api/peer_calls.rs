@@ -10,12 +10,12 @@ use serde::de::DeserializeOwned;
 use tokio::sync::mpsc;
 
 use super::{ApiContext, PEER_TIMEOUT};
-use crate::daemon::clock::Clock;
-use crate::daemon::cluster::peer_request::{GRANTED, PeerCall, PeerRequest};
-use crate::daemon::node::cron_store::WARM;
-use crate::id::{ComponentName, NodeId};
+use crate::base::clock::Clock;
+use crate::base::id::{ComponentName, NodeId};
+use crate::base::telemetry;
+use crate::daemon::agent::cron_store::WARM;
+use crate::daemon::rpc::request::{GRANTED, PeerCall, PeerRequest};
 use crate::node::status::Counters;
-use crate::telemetry;
 
 /// How long another node may take to read its history, or to list its volumes: a container engine that was busy with a hundred
 /// starts needed 2 s.

@@ -6,8 +6,8 @@ use tokio::sync::oneshot;
 use super::{Answer, Context, stopping};
 use crate::admin::api::{PlanNode, PlanView};
 use crate::admin::server::{Json, Name, Query};
-use crate::daemon::node::task::{Message, Plan};
-use crate::id::{ComponentName, NodeName};
+use crate::base::id::{ComponentName, NodeName};
+use crate::daemon::agent::task::{Message, Plan};
 use crate::placement::Verdict;
 
 /// Explains how many instances of a component run on which nodes.

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::ApiContext;
 use crate::admin::api::PollerView;
-use crate::daemon::cluster::peer_request::PeerRequest;
-use crate::id::{NodeId, SourceName};
+use crate::base::id::{NodeId, SourceName};
+use crate::daemon::rpc::request::PeerRequest;
 use crate::model::source::Trigger;
 use crate::source::sqs::status::QueueStatus;
 

@@ -9,8 +9,8 @@ use super::Context;
 use super::invoke::refused;
 use crate::admin::api::{ApiError, PortQuery, TCP_PROTOCOL};
 use crate::admin::server::{Name, Pending, Query, Upgrade};
-use crate::id::ComponentName;
-use crate::source::event_sender::Components as _;
+use crate::base::id::ComponentName;
+use crate::proxy::components::Components as _;
 
 /// Opens a connection to a port of a component, which is woken if it sleeps. The request needs the headers
 /// `Connection: upgrade` and `Upgrade: tcp`; then the connection carries the bytes of both sides unchanged.

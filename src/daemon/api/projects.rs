@@ -12,18 +12,18 @@ use crate::admin::api::{
     rfc3339,
 };
 use crate::admin::server::{Document, Json, Name, Query};
+use crate::base::clock::Clock;
+use crate::base::id::{ComponentName, ProjectName};
 use crate::crdt::Expect;
-use crate::daemon::clock::Clock;
-use crate::daemon::registry::edit::EditError;
-use crate::daemon::registry::rollout_view;
-use crate::daemon::registry::rows::projects::{self, Begin, Seen};
-use crate::daemon::registry::rows::releases::{Content, Side};
-use crate::daemon::registry::rows::{components, sources};
-use crate::id::{ComponentName, ProjectName};
+use crate::deploy::release::{Problem, Project, Release, Stage};
 use crate::model::Component;
 use crate::model::blob::Artifact;
 use crate::model::component::Kind;
-use crate::rollout::release::{Problem, Project, Release, Stage};
+use crate::registry::edit::EditError;
+use crate::registry::rollout_view;
+use crate::registry::rows::projects::{self, Begin, Seen};
+use crate::registry::rows::releases::{Content, Side};
+use crate::registry::rows::{components, sources};
 
 pub(super) mod driver;
 mod health;

@@ -7,7 +7,7 @@ use aws_sdk_sqs::Client;
 
 use super::ApiContext;
 use crate::admin::api::{ApiError, Code, QueueView};
-use crate::id::SourceName;
+use crate::base::id::SourceName;
 use crate::model::Source;
 use crate::model::source::{Refused, Sqs, Trigger};
 use crate::source::sqs::advice::advice;

@@ -12,10 +12,10 @@ use crate::admin::api::{
     Redriven, rfc3339,
 };
 use crate::admin::server::{Json, Name, Query};
+use crate::base::time::Wall;
 use crate::source::sqs::error::SqsError;
 use crate::source::sqs::inspect::{self, attribute};
 use crate::source::sqs::maintenance;
-use crate::time::Wall;
 
 /// Messages that are shown if the request does not say how many: those of one receive.
 const PEEK: u32 = 10;

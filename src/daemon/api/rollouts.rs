@@ -7,10 +7,10 @@ use axum::extract::State;
 use super::{Answer, ApiContext, Context, change};
 use crate::admin::api::{ApiError, List, PutAnswer, RevisionView, RolloutView, UndoQuery};
 use crate::admin::server::{Json, Name, Query};
-use crate::daemon::node::cron_store::WARM;
-use crate::daemon::registry::rollout_view;
-use crate::daemon::registry::rows::{components, revisions};
-use crate::id::ComponentName;
+use crate::base::id::ComponentName;
+use crate::daemon::agent::cron_store::WARM;
+use crate::registry::rollout_view;
+use crate::registry::rows::{components, revisions};
 
 /// Shows how far the rollout of a component is.
 #[utoipa::path(
@@ -39,7 +39,7 @@ pub(super) async fn start_component(
 ) -> Answer<RolloutView> {
     let view = context.rollout(&name).await?;
     let cron_store = Arc::clone(&context.cron_store);
-    crate::telemetry::spawn("requested start", async move {
+    crate::base::telemetry::spawn("requested start", async move {
         if let Err(problem) = cron_store.warm(&name, WARM).await {
             tracing::info!(component = %name, problem, "a requested start failed");
         }

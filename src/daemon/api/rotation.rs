@@ -8,15 +8,15 @@ use axum::extract::State;
 use super::{Answer, ApiContext, Context};
 use crate::admin::api::{ApiError, Code, RotationSpec, RotationView, rfc3339};
 use crate::admin::server::{Document, Json, Query};
+use crate::base::disk::on_disk;
 use crate::daemon::cluster::{identity, join_token};
-use crate::daemon::registry::edit::EditError;
-use crate::daemon::registry::rows::alerts::AlertRows;
-use crate::daemon::registry::rows::settings::SettingRows;
-use crate::daemon::registry::rows::{Rows as _, certificates, keyring, used_tickets};
-use crate::keyring::{GRACE, Keyring};
 use crate::model::event_kind::EventKind;
-use crate::runtime::disk::on_disk;
-use crate::timeline::Subject;
+use crate::observe::events::Subject;
+use crate::pki::keyring::{GRACE, Keyring};
+use crate::registry::edit::EditError;
+use crate::registry::rows::alerts::AlertRows;
+use crate::registry::rows::settings::SettingRows;
+use crate::registry::rows::{Rows as _, certificates, keyring, used_tickets};
 use crate::transport::join::{JoinRequest, OUTDATED};
 use crate::transport::token::Secret;
 
@@ -146,7 +146,7 @@ impl ApiContext {
                 tracing::warn!(%error, "cannot write the file that `maelstromd token` reads");
             }
         };
-        crate::telemetry::spawn("token file", on_disk(write));
+        crate::base::telemetry::spawn("token file", on_disk(write));
     }
 
     async fn complete_rotation(&self) {

@@ -8,16 +8,16 @@ use tokio::sync::oneshot;
 use super::{Answer, ApiContext, Context, millis, sources};
 use crate::admin::api::{ApiError, Code, List, NextQuery, NextView, RunView, rfc3339};
 use crate::admin::server::{Json, Name, Query};
-use crate::daemon::clock::Clock;
-use crate::daemon::registry::rows::runs;
-use crate::id::SourceName;
+use crate::base::clock::Clock;
+use crate::base::id::SourceName;
+use crate::base::time::Wall;
 use crate::model::Source;
 use crate::model::source::{Cron, Trigger};
-use crate::schedule::ledger::{Cause, Ended, Ledger, Run, RunId, Status};
-use crate::schedule::runs::{MANUAL_WAIT, may_request_run};
-use crate::schedule::times::ZONE_DATA;
-use crate::schedule::{Runs, Times};
-use crate::time::Wall;
+use crate::registry::rows::runs;
+use crate::source::cron::history::{Cause, Ended, Ledger, Run, RunId, Status};
+use crate::source::cron::runs::{MANUAL_WAIT, may_request_run};
+use crate::source::cron::times::ZONE_DATA;
+use crate::source::cron::{Runs, Times};
 
 /// Planned times that are shown with an event source: enough to see whether its weekday and time
 /// zone are what was meant.

@@ -11,10 +11,10 @@ use crate::admin::api::{
 };
 use crate::admin::server::{Content, Json, Name, Query, etag};
 use crate::crdt::Row;
-use crate::daemon::registry::rows::settings::{self, Setting, SettingRows};
-use crate::daemon::registry::rows::{Definitions, Rows as _};
-use crate::daemon::registry::secrets;
 use crate::model::cfg::{CfgKey, CfgName, VALUE_MAX};
+use crate::registry::rows::settings::{self, Setting, SettingRows};
+use crate::registry::rows::{Definitions, Rows as _};
+use crate::registry::secrets;
 
 /// The longest value in bytes that a list shows: with a thousand settings a list stays at a
 /// megabyte.

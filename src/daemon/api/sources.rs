@@ -8,11 +8,11 @@ use crate::admin::api::{
     ApiError, Expect, List, PutAnswer, PutQuery, Removed, SourceView, rfc3339,
 };
 use crate::admin::server::{Document, Json, Name, Query, etag};
-use crate::daemon::registry::rows::{Definitions, Entry, sources};
-use crate::id::SourceName;
+use crate::base::id::SourceName;
 use crate::model::Source;
 use crate::model::component::Kind;
 use crate::model::source::Trigger;
+use crate::registry::rows::{Definitions, Entry, sources};
 
 /// Lists the event sources by name.
 #[utoipa::path(get, path = "/v1/sources", responses((status = 200, body = List<SourceView>)))]

@@ -7,11 +7,11 @@ use axum::extract::State;
 use super::{Answer, Context, access};
 use crate::admin::api::{ApiError, ApiToken, Code, List, Role, TokenSpec, TokenView, rfc3339};
 use crate::admin::server::{Document, Json, Name, Query};
-use crate::config::host_port;
-use crate::daemon::clock::Clock;
-use crate::daemon::cluster::event_log::AUTHOR;
-use crate::daemon::registry::rows::tokens::{self, Grant};
-use crate::id::check_name;
+use crate::base::clock::Clock;
+use crate::base::id::check_name;
+use crate::daemon::config::host_port;
+use crate::daemon::monitor::event_log::AUTHOR;
+use crate::registry::rows::tokens::{self, Grant};
 use crate::transport::token::Secret;
 use crate::transport::trust::api_certificate;
 

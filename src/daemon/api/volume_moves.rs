@@ -7,14 +7,14 @@ use axum::extract::State;
 use super::{Answer, ApiContext, Context};
 use crate::admin::api::{ApiError, Code, MoveQuery, MoveState, MoveView};
 use crate::admin::server::{Json, Name, Query};
-use crate::daemon::cluster::peer_request::PeerRequest;
-use crate::daemon::node::moves::source;
-use crate::daemon::registry::rows::homes::Group;
-use crate::id::NodeId;
+use crate::base::id::NodeId;
+use crate::daemon::agent::moves::source;
+use crate::daemon::rpc::request::PeerRequest;
 use crate::model::Component;
 use crate::model::component::Home;
 use crate::model::volume_move::Stage;
 use crate::placement::scheduler;
+use crate::registry::rows::homes::Group;
 
 /// Begins to move a volume to another node, with the components that mount it and their other volumes.
 /// The move goes on after the answer. It is no error if the volume is on that node, or on its way there.

@@ -9,15 +9,15 @@ use axum::extract::State;
 use super::{Answer, ApiContext, Context};
 use crate::admin::api::{ApiError, Code, List, VolumeQuery, VolumeView};
 use crate::admin::server::{Json, Name, Query};
-use crate::daemon::cluster::peer_request::{GRANTED, PeerRequest};
-use crate::daemon::node::volume_guard::MountError;
-use crate::daemon::registry::rows::{homes, image_volumes, volume_claims};
-use crate::id::{ComponentName, NodeId};
+use crate::base::id::{ComponentName, NodeId};
+use crate::base::telemetry;
+use crate::daemon::agent::volume_guard::MountError;
+use crate::daemon::rpc::request::{GRANTED, PeerRequest};
 use crate::model::Component;
 use crate::model::component::VolumeKind;
 use crate::model::volume_move::Access;
 use crate::node::home::Apart;
-use crate::telemetry;
+use crate::registry::rows::{homes, image_volumes, volume_claims};
 
 /// How long the removal of a volume waits for the last instances that had it, and the pause between two looks.
 const UNUSED_TIMEOUT: Duration = Duration::from_secs(10);

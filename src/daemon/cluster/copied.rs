@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use super::join_token;
 use crate::daemon::DaemonError;
-use crate::store::Store;
+use crate::registry::store::Store;
 
 /// The file in the data directory of a copy that was refused.
 const NOTE: &str = "copied";

@@ -13,11 +13,11 @@ use std::time::Duration;
 use super::PEERS_MAX;
 use super::seed_probe::SeedProbe;
 
+use crate::base::id::NodeId;
+use crate::base::rng::Rng;
+use crate::base::telemetry;
+use crate::base::time::Mono;
 use crate::gossip::{Membership, State};
-use crate::id::NodeId;
-use crate::rng::Rng;
-use crate::telemetry;
-use crate::time::Mono;
 use crate::transport::{DialError, Transport};
 
 use tokio::sync::watch;

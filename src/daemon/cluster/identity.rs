@@ -7,15 +7,15 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 
 use serde::de::DeserializeOwned;
 
+use crate::base::clock::Clock;
+use crate::base::id::{ClusterId, NodeId};
+use crate::base::wire;
 use crate::crdt::{Kind, Register};
-use crate::daemon::clock::Clock;
-use crate::id::{ClusterId, NodeId};
-use crate::keyring::{Generation, Keyring};
-use crate::store::{Loaded, Store, StoreError};
+use crate::pki::keyring::{Generation, Keyring};
+use crate::registry::store::{Loaded, Store, StoreError};
 use crate::transport::join::JoinError;
 use crate::transport::token::{Secret, Token};
 use crate::transport::trust::{Trust, TrustError};
-use crate::wire;
 
 /// The note in the store with the secret of the cluster.
 pub(crate) const SECRET: &str = "secret";
@@ -77,16 +77,6 @@ pub(crate) fn stored(store: &mut Store) -> Result<Option<Secret>, IdentityError>
         bytes.try_into().map(Secret::from_bytes).map_err(damaged)
     };
     store.note(SECRET)?.map(parse).transpose()
-}
-
-/// The generations in all copies of the row of the keyring.
-pub(crate) fn generations(register: &Register) -> Vec<Generation> {
-    let rows = register
-        .siblings()
-        .iter()
-        .filter_map(|one| one.row.as_ref());
-    let copies = rows.filter_map(|row| serde_json::from_slice::<Vec<Generation>>(&row.bytes).ok());
-    copies.flatten().collect()
 }
 
 /// The certificates of a node that has these secrets.

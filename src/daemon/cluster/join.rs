@@ -12,10 +12,10 @@ use rustix::process::{Pid, Signal};
 
 use super::identity::{IdentityError, NEEDS_MEMBER};
 use super::join_token::{self, TOKEN};
+use crate::base::id::ClusterId;
+use crate::base::time::Backoff;
 use crate::daemon::DaemonError;
-use crate::id::ClusterId;
-use crate::store::Store;
-use crate::time::Backoff;
+use crate::registry::store::Store;
 use crate::transport::join::{AnyToken, JoinError, JoinToken};
 use crate::transport::token::{Secret, Token};
 

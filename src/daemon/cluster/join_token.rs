@@ -5,7 +5,8 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 
-use crate::daemon::{DaemonError, clock};
+use crate::base::clock;
+use crate::daemon::DaemonError;
 use crate::transport::join::{JoinToken, Ticket};
 use crate::transport::token::{Secret, Token};
 
@@ -52,7 +53,7 @@ pub fn new_token(seeds: Vec<String>) -> Result<Token, DaemonError> {
     let secret =
         Secret::generate().map_err(|error| io(std::io::Error::other(error.to_string())))?;
     Ok(Token {
-        cluster: crate::id::ClusterId(clock::seed().map_err(io)?),
+        cluster: crate::base::id::ClusterId(clock::seed().map_err(io)?),
         secret,
         seeds,
     })

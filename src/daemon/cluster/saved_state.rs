@@ -4,22 +4,23 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use crate::config::Config;
+use crate::base::clock::Clock;
+use crate::base::id::{ClusterId, NodeId};
+use crate::base::rng::Rng;
 use crate::crdt::Kind;
 use crate::crdt::Registry;
 use crate::crdt::replica::SyncState;
 use crate::daemon::DaemonError;
-use crate::daemon::clock::Clock;
 use crate::daemon::cluster::identity::IdentityError;
 use crate::daemon::cluster::{
     ADDRESS, KNOWN, KNOWN_MORE, NAMES, PEERS, copied, identity, join, join_token,
 };
-use crate::id::{ClusterId, NodeId};
-use crate::keyring::{self, Keyring};
+use crate::daemon::config::Config;
 use crate::node::KnownNodes;
-use crate::rng::Rng;
+use crate::pki::keyring::{self, Keyring};
+use crate::registry::rows::keyring::generations;
+use crate::registry::store::{SYNCED, Store, StoreError};
 use crate::runtime::reserve::Reserve;
-use crate::store::{SYNCED, Store, StoreError};
 use crate::transport::join::AnyToken;
 use crate::transport::token::{Secret, Token};
 
@@ -100,7 +101,7 @@ impl SavedState {
         let row = self.registry.get(Kind::KEYRING, keyring::ROW);
         Keyring::new(
             *self.secret.as_bytes(),
-            row.into_iter().flat_map(identity::generations),
+            row.into_iter().flat_map(generations),
         )
     }
 

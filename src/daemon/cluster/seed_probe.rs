@@ -10,10 +10,10 @@ use tokio::net::lookup_host;
 use tokio::sync::oneshot::{self, error::TryRecvError};
 
 use super::discovery::DIAL_TIMEOUT;
+use crate::base::id::NodeId;
+use crate::base::telemetry;
+use crate::base::time::{Backoff, Mono};
 use crate::gossip::Membership;
-use crate::id::NodeId;
-use crate::telemetry;
-use crate::time::{Backoff, Mono};
 use crate::transport::{DialError, Transport};
 
 /// Between two rounds. Short, because the cluster is unavailable until the last seed is found.

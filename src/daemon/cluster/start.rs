@@ -11,13 +11,13 @@ use tokio::sync::{mpsc, watch};
 
 use super::saved_state::SavedState;
 use super::{ADDRESS, Cluster, Discovery, Members, copied, identity, join, join_token};
-use crate::config::Config;
+use crate::base::clock::Clock;
+use crate::base::rng::Rng;
+use crate::base::time::Wall;
 use crate::daemon::DaemonError;
-use crate::daemon::clock::Clock;
+use crate::daemon::config::Config;
 use crate::gossip::Peer;
-use crate::keyring;
-use crate::rng::Rng;
-use crate::time::Wall;
+use crate::pki::keyring;
 use crate::transport::token::{Secret, Token};
 use crate::transport::{DialError, Hello, Incoming, Transport};
 
@@ -116,7 +116,7 @@ async fn check_with_peers(
     }
     if saved.last_own != Some(address) && saved.disk_works {
         // Without it, a copy of a node that is alone is not recognised.
-        let bytes = crate::wire::encode(&Some(address)).unwrap_or_default();
+        let bytes = crate::base::wire::encode(&Some(address)).unwrap_or_default();
         saved.store.set_note(ADDRESS, Some(&bytes))?;
     }
     Ok(())
@@ -185,7 +185,7 @@ fn start_transport(
         http: if is_reachable { http.port() } else { 0 },
         wall: Wall(0),
     };
-    let watch_path = crate::source::HEALTH;
+    let watch_path = crate::proxy::ingress::HEALTH;
     let (transport, incoming) = Transport::start(socket, trust, hello, watch_path, Clock::wall)
         .map_err(|error| DaemonError::peer(config.peer, error))?;
     if address.port() == 0 {

@@ -11,17 +11,17 @@ use tokio::sync::Semaphore;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::{accept, pass_on};
-use crate::daemon::listeners::SourcePorts;
-use crate::daemon::node::Services;
-use crate::failure::Failure;
+use crate::base::telemetry;
+use crate::daemon::agent::Services;
+use crate::daemon::lifecycle::listeners::SourcePorts;
 use crate::model::Source;
 use crate::model::event_kind::EventKind;
+use crate::model::failure::Failure;
 use crate::model::source::Trigger;
+use crate::observe::events::Subject;
+use crate::proxy::components::Components as _;
 use crate::proxy::tcp;
 use crate::runtime::names;
-use crate::source::event_sender::Components as _;
-use crate::telemetry;
-use crate::timeline::Subject;
 
 /// The most open connections of one source on one node, as for HTTP; more wait in the backlog.
 const CONNECTIONS_MAX: usize = 10_000;

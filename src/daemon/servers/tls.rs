@@ -8,12 +8,12 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::CertifiedKey;
 use tokio_util::sync::CancellationToken;
 
-use crate::certificates::Certificate;
-use crate::daemon::registry::catalog::Catalog;
-use crate::daemon::registry::rows::certificates::unseal;
-use crate::daemon::registry::rows::tls_keys::{AccountKey, TicketKeys, TlsKey as _};
-use crate::source::http::{Keys, Tls};
-use crate::telemetry;
+use crate::base::telemetry;
+use crate::pki::certificates::Certificate;
+use crate::proxy::ingress::{Keys, Tls};
+use crate::registry::catalog::Catalog;
+use crate::registry::rows::certificates::unseal;
+use crate::registry::rows::tls_keys::{AccountKey, TicketKeys, TlsKey as _};
 
 /// The certificates that were parsed before, by their encrypted key, which differs at each write. `None` if that
 /// failed.

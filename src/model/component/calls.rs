@@ -8,7 +8,7 @@ use std::num::NonZeroU16;
 
 use serde_json::Value;
 
-use crate::id::ComponentName;
+use crate::base::id::ComponentName;
 use crate::model::component::fields::fixed_port;
 use crate::model::component::{Component, Kind, Workload, component_name};
 use crate::model::fields::{Choice, Written};

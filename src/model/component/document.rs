@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 
 use serde_json::{Map, Value, json};
 
-use crate::hash::hash64;
-use crate::id::ComponentName;
+use crate::base::hash::hash64;
+use crate::base::id::ComponentName;
 use crate::model::check_size;
 use crate::model::component::{Component, Image, Kind, Singleton, Volume, Workload};
 use crate::model::fields::{Part, Written as _};

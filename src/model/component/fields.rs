@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use serde_json::json;
 
-use crate::id::ComponentName;
+use crate::base::id::ComponentName;
 use crate::model::component::{
     AccessLog, Affinity, Command, Component, Container, Credentials, EventFormat, Health, Image,
     Kind, LogOptions, PullPolicy, RestartOrder, Rollout, RolloutOrder, Singleton, Stop, User,

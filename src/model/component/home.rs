@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use crate::id::NodeId;
+use crate::base::id::NodeId;
 use crate::model::component::fields::uncovered;
 use crate::model::component::{Component, Kind, Volume, VolumeKind};
 use crate::model::constraint::{Constraint, NODE};

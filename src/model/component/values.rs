@@ -6,7 +6,7 @@ use std::num::NonZeroU32;
 
 use serde_json::Value;
 
-use crate::id::{ComponentName, NameError};
+use crate::base::id::{ComponentName, NameError};
 use crate::model::constraint::Constraint;
 use crate::model::fields::Written;
 use crate::model::image::ImageRef;

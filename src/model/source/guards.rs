@@ -1,6 +1,6 @@
 //! What an HTTP source demands of its clients: a network, a login, a rate, https.
 //!
-//! Knows nothing of requests; `source/http/guards.rs` applies them.
+//! Knows nothing of requests; `proxy/ingress/policy.rs` applies them.
 
 use std::fmt;
 use std::net::IpAddr;

@@ -4,12 +4,12 @@
 
 use std::time::Duration;
 
-use crate::id::ComponentName;
+use crate::base::id::ComponentName;
+use crate::base::time::Wall;
 use crate::model::component::component_name;
 use crate::model::fields::fields;
 use crate::model::invalid::Refusal;
 use crate::model::source::{Request, Section};
-use crate::time::Wall;
 
 /// One request at a given time.
 #[derive(Debug, Clone, PartialEq, Eq)]

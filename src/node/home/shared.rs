@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::Places;
-use crate::id::NodeId;
+use crate::base::id::NodeId;
 use crate::model::Component;
 use crate::model::component::{Home, Kind};
 use crate::placement::PlacementSnapshot;

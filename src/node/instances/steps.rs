@@ -5,8 +5,8 @@ use std::mem::take;
 
 use super::Instances;
 use crate::activation::{Activation, Fact};
-use crate::id::ComponentName;
-use crate::time::{Mono, Now};
+use crate::base::id::ComponentName;
+use crate::base::time::{Mono, Now};
 
 /// A piece of work. It may lead to further steps, which come before those that were planned earlier.
 pub(super) enum Step {

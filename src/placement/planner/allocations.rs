@@ -3,7 +3,7 @@
 //!
 //! Knows nothing of other nodes.
 
-use crate::id::ComponentName;
+use crate::base::id::ComponentName;
 
 /// The part of the rule's order that differs within one node: level, cost and component.
 pub(super) type Priority<'a> = (u32, u64, &'a ComponentName);

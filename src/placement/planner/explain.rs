@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::fmt;
 use std::num::NonZeroU32;
 
-use crate::id::{ComponentName, NodeId, NodeName};
+use crate::base::id::{ComponentName, NodeId, NodeName};
 use crate::model::units::round_bytes;
 use crate::placement::scale::ScaleReason;
 use crate::placement::view::{

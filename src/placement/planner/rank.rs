@@ -4,7 +4,7 @@
 //! Nodes that are gone are ranked too, so that losing one changes no rank. Knows nothing of which
 //! node can take an instance.
 
-use crate::id::NodeId;
+use crate::base::id::NodeId;
 use crate::placement::rendezvous::{InverseWeight, Key};
 
 /// How many nodes are kept beyond twice the desired count. Enough that a walk past full and lost

@@ -4,10 +4,10 @@
 use std::borrow::Cow;
 
 use super::*;
+use crate::base::rng::Rng;
 use crate::placement::PlacementSnapshot;
 use crate::placement::samples::{self, MIB, name, node, only_on, want};
 use crate::placement::view::{Constraint, Engine};
-use crate::rng::Rng;
 
 /// The rule of the module's documentation, applied to all edges at once.
 fn by_the_rule(view: &View) -> BTreeMap<ComponentName, Targets> {

@@ -6,7 +6,7 @@
 //! comes out differently adds later tasks: the component's next edge; the node's first allocation
 //! that no longer fits; and, where memory was freed, the edges that the node had refused.
 
-use crate::id::NodeId;
+use crate::base::id::NodeId;
 
 use super::allocations::{Allocation, Bounds, HARD};
 use super::rank::{Rank, Ranked};

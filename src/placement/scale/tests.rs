@@ -1,7 +1,7 @@
 //! Loads in virtual time: steps, silence, and steady loads with random variation.
 
 use super::*;
-use crate::rng::Rng;
+use crate::base::rng::Rng;
 
 const SECOND: Duration = Duration::from_secs(1);
 

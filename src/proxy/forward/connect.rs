@@ -13,13 +13,14 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 
 use super::{Forwarder, Timing};
-use crate::admission::Permit;
-use crate::endpoints::EndpointSet;
-use crate::failure::{Failure, Phase, with_causes};
-use crate::id::{InstanceId, NodeId};
+use crate::activation::endpoints::EndpointSet;
+use crate::base::id::{InstanceId, NodeId};
+use crate::base::time::Backoff;
 use crate::model::Component;
 use crate::model::component::Kind;
+use crate::model::failure::{Failure, Phase, with_causes};
 use crate::placement::dispatch::{Dispatch, NotTaken, Scope};
+use crate::proxy::admission::Permit;
 use crate::proxy::body::Payload;
 use crate::proxy::deliver::{Attempt, Carrier, Delivery, Outcome};
 use crate::proxy::hop::call::{self, HopRequest, Source};
@@ -27,7 +28,6 @@ use crate::proxy::hop::wire::{RequestHead, ResponseHead};
 use crate::proxy::hop::{self, PeerStream};
 use crate::proxy::tcp::{self, Framed};
 use crate::proxy::upstream::{Destination, dial};
-use crate::time::Backoff;
 
 /// Bytes of memory that a connection uses while it waits for an instance.
 const WAITING_MEMORY: u64 = 4 * 1024;

@@ -9,10 +9,10 @@ use std::time::Duration;
 use http::{Request, Response};
 use hyper::body::Incoming;
 
-use super::carrier::HttpCarrier;
-use crate::admission::{Admission, Permit};
-use crate::failure::with_causes;
+use super::sender::HttpCarrier;
 use crate::model::Component;
+use crate::model::failure::with_causes;
+use crate::proxy::admission::{Admission, Permit};
 use crate::proxy::body::{Payload, Progress};
 use crate::proxy::headers;
 use crate::proxy::retry::AttemptError;

@@ -4,12 +4,12 @@
 use http::{Request, Response, StatusCode, request};
 
 use super::Forwarder;
-use super::carrier::HttpCarrier;
 use super::response::Delivered;
+use super::sender::HttpCarrier;
 use crate::placement::dispatch::{Dispatch, Scope};
+use crate::proxy::asset_cache::FileRequest;
 use crate::proxy::body::{Body, Payload};
 use crate::proxy::deliver::{Delivery, Outcome};
-use crate::proxy::kept_files::FileRequest;
 
 impl Forwarder {
     /// Asks an instance of another version for a file. If that one has the file, its response replaces

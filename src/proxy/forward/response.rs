@@ -8,15 +8,15 @@ use hyper::body::Incoming;
 use hyper::upgrade::OnUpgrade;
 
 use super::{Forwarder, Timing};
-use crate::admission::Permit;
-use crate::failure::Failure;
-use crate::id::{ComponentName, InstanceId};
+use crate::base::id::{ComponentName, InstanceId};
+use crate::base::telemetry;
+use crate::model::failure::Failure;
+use crate::proxy::admission::Permit;
 use crate::proxy::body::Body;
 use crate::proxy::headers;
 use crate::proxy::hop::call::Source as Rest;
 use crate::proxy::hop::wire::ResponseHead;
 use crate::proxy::upstream::Link;
-use crate::telemetry;
 
 /// A response from an instance on this node.
 pub(super) struct LocalResponse {

@@ -11,19 +11,19 @@ use tokio::io::AsyncWrite;
 
 use super::response::{Delivered, LocalResponse};
 use super::{Accepted, Forwarder};
-use crate::admission::{ForwardGuard, Permit};
-use crate::endpoints::EndpointSet;
-use crate::failure::Failure;
-use crate::id::ComponentName;
+use crate::activation::endpoints::EndpointSet;
+use crate::base::id::ComponentName;
+use crate::base::telemetry;
 use crate::model::Component;
+use crate::model::failure::Failure;
 use crate::placement::dispatch::{Dispatch, Scope};
+use crate::proxy::admission::{ForwardGuard, Permit};
 use crate::proxy::body::Payload;
 use crate::proxy::deliver::Outcome;
 use crate::proxy::hop::serve::{BodyReader, First};
 use crate::proxy::hop::wire::{RequestHead, ResponseHead};
 use crate::proxy::hop::{self, PeerStream, Question};
 use crate::proxy::upstream::Link;
-use crate::telemetry;
 
 /// What is left to do for a stream of a peer. A node that stops does not wait for these as it does for
 /// requests.

@@ -8,10 +8,10 @@ use std::time::Duration;
 use http::header::HeaderName;
 use http::{HeaderMap, Method, Request, StatusCode};
 
-use super::carrier::HttpCarrier;
 use super::response::LocalResponse;
-use crate::hash::hash64;
-use crate::metrics::{Class, Meter, Sender};
+use super::sender::HttpCarrier;
+use crate::base::hash::hash64;
+use crate::observe::metrics::{Class, Meter, Sender};
 use crate::proxy::body::Payload;
 use crate::proxy::deliver::Delivery;
 use crate::proxy::headers::{self, EVENT, FORWARDED_FOR, RUN_ID};

@@ -18,11 +18,11 @@ use tokio_util::sync::CancellationToken;
 use super::body::{Hold, PeerBody, Receiver};
 use super::wire::{self, Frame, Frames, RequestHead, ResponseHead, WireError};
 use super::{PeerStream, Peers, ROOM, Silence};
-use crate::failure::Failure;
-use crate::id::{ComponentName, InstanceId, NodeId};
+use crate::base::id::{ComponentName, InstanceId, NodeId};
+use crate::base::telemetry;
+use crate::model::failure::Failure;
 use crate::placement::dispatch::{NotTaken, may_go_elsewhere};
 use crate::proxy::body::Payload;
-use crate::telemetry;
 
 /// How long after the deadline to wait for the peer's own deadline failure, which says whether an
 /// instance had the request: a round trip, and the time that a busy node may stall.

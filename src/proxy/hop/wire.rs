@@ -12,10 +12,10 @@ use http::header::{HeaderMap, HeaderName, HeaderValue};
 use http::{Method, Request, StatusCode, Uri, Version};
 use tokio_util::codec::Decoder;
 
-use crate::failure::Failure;
-use crate::id::{ComponentName, InstanceId};
+use crate::base::id::{ComponentName, InstanceId};
+use crate::base::wire;
+use crate::model::failure::Failure;
 use crate::proxy::Timing;
-use crate::wire;
 
 /// The version of this format; the first byte of a head.
 const VERSION: u8 = 1;

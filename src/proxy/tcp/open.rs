@@ -13,7 +13,7 @@ use tokio::sync::{Mutex, watch};
 use tokio_util::task::TaskTracker;
 
 use super::copy::{Traffic, copy};
-use crate::id::ComponentName;
+use crate::base::id::ComponentName;
 
 /// How long a connection must be silent to be closed: at first longer than programs think inside a
 /// transaction, and then half as long each time, so that a busy one is closed too.

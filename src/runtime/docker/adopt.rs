@@ -11,9 +11,9 @@ use super::ending::{remove_with_retries, report};
 use super::events::{instance_of, is_running, list, list_labelled};
 use super::instance::{Frozen, Instance};
 use super::{Shared, capture, create, volumes};
-use crate::id::InstanceId;
+use crate::base::id::InstanceId;
+use crate::base::time::Wall;
 use crate::runtime::{Found, Started};
-use crate::time::Wall;
 
 pub(super) async fn adopt(shared: &Arc<Shared>) -> Result<Vec<Found>, CallError> {
     let mut all = Vec::new();
@@ -176,7 +176,7 @@ async fn find_frozen(shared: &Shared, instance: &Instance, container: &str, paus
 /// Logs the last output of a container that ended while no daemon ran, then removes it.
 fn clear(shared: &Arc<Shared>, id: InstanceId, container: String) {
     let shared = Arc::clone(shared);
-    crate::telemetry::spawn("docker-clear", async move {
+    crate::base::telemetry::spawn("docker-clear", async move {
         // A log that cannot be read in time must not keep the container from being removed.
         drop(tokio::time::timeout(QUICK, capture::copy_rest(&shared, &id, &container)).await);
         remove_with_retries(&shared, &container).await;

@@ -14,10 +14,10 @@ use futures_util::StreamExt as _;
 use super::Shared;
 use super::instance::Instance;
 use super::retry::Retry;
-use crate::id::InstanceId;
-use crate::runtime::disk::on_disk;
+use crate::base::disk::on_disk;
+use crate::base::id::InstanceId;
+use crate::base::time::{Backoff, Wall};
 use crate::runtime::logs::{Line, Stream};
-use crate::time::{Backoff, Wall};
 
 /// Lines written to the log book at once. Docker delivers the lines that are there, so this bounds
 /// memory (16 KiB a line) and delays no line.

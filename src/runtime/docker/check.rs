@@ -10,7 +10,7 @@ use bollard::models::ExecConfig;
 use super::Shared;
 use super::client::{CallError, QUICK};
 use super::retry::Retry;
-use crate::time::Backoff;
+use crate::base::time::Backoff;
 
 /// The first and the longest pause between checks whether the command has ended.
 const POLL: Backoff = Backoff::new(Duration::from_millis(5), Duration::from_millis(200));

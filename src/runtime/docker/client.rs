@@ -20,7 +20,7 @@ use futures_util::StreamExt as _;
 use tokio::sync::watch;
 
 use super::super::RuntimeError;
-use crate::failure::Phase;
+use crate::model::failure::Phase;
 use crate::model::instance::Usage;
 
 /// Docker's default socket on Linux.
@@ -370,14 +370,16 @@ pub(super) mod engine {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::net::UnixListener;
 
-    pub(in super::super) struct Engine {
+    pub(in crate::runtime::docker) struct Engine {
         path: String,
         _dir: tempfile::TempDir,
     }
 
     impl Engine {
         /// `answer` gets the first line of a request and returns status and body.
-        pub(in super::super) fn start<F>(answer: impl Fn(&str) -> F + Send + Sync + 'static) -> Self
+        pub(in crate::runtime::docker) fn start<F>(
+            answer: impl Fn(&str) -> F + Send + Sync + 'static,
+        ) -> Self
         where
             F: Future<Output = (u16, String)> + Send + 'static,
         {
@@ -385,10 +387,10 @@ pub(super) mod engine {
             let path = format!("{}/docker.sock", dir.path().display());
             let listener = UnixListener::bind(&path).expect("a socket");
             let answer = Arc::new(answer);
-            crate::telemetry::spawn("engine", async move {
+            crate::base::telemetry::spawn("engine", async move {
                 while let Ok((mut stream, _)) = listener.accept().await {
                     let answer = Arc::clone(&answer);
-                    crate::telemetry::spawn("engine connection", async move {
+                    crate::base::telemetry::spawn("engine connection", async move {
                         let mut head = vec![0; 4096];
                         while let Ok(read @ 1..) = stream.read(&mut head).await {
                             let request = String::from_utf8_lossy(&head[..read]).into_owned();
@@ -408,7 +410,7 @@ pub(super) mod engine {
             Self { path, _dir: dir }
         }
 
-        pub(in super::super) fn host(&self) -> Option<&str> {
+        pub(in crate::runtime::docker) fn host(&self) -> Option<&str> {
             Some(&self.path)
         }
     }

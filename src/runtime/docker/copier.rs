@@ -21,10 +21,10 @@ use futures_util::{Stream, TryStreamExt as _};
 
 use super::client::{CallError, QUICK, SLOW};
 use super::{Shared, events, marker, own_image, pull, volumes};
+use crate::base::disk::on_disk;
 use crate::model::blob::VOLUMES;
 use crate::model::component::{Image, PullPolicy};
 use crate::runtime::OnProgress;
-use crate::runtime::disk::on_disk;
 
 /// The image of helpers.
 const EMPTY: &str = "maelstrom-empty:1";

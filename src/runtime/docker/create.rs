@@ -15,11 +15,11 @@ use super::super::files::SettingsFiles;
 use super::super::{InstanceSpec, Owner, RuntimeError, supervisor};
 use super::image::ImageMetadata;
 use super::marker;
-use crate::failure::Phase;
-use crate::id::InstanceId;
+use crate::base::id::InstanceId;
 use crate::model::cfg::DIRECTORY;
 use crate::model::component::{Component, Container, Image, Kind, Volume, VolumeKind, ulimit};
 use crate::model::component::{PORT, PORT_VARIABLE, STOP_SIGNAL};
+use crate::model::failure::Phase;
 
 /// The label with the id of the node that started a container.
 pub const LABEL_NODE: &str = "maelstrom.node";

@@ -17,11 +17,11 @@ use super::instance::Instance;
 use super::retry::Retry;
 use super::signals::{self, Listeners};
 use super::{Shared, thaw, volumes};
-use crate::failure::Phase;
-use crate::id::InstanceId;
+use crate::base::id::InstanceId;
+use crate::base::time::Backoff;
 use crate::model::component::STOP_SIGNAL;
+use crate::model::failure::Phase;
 use crate::runtime::{RuntimeError, RuntimeEvent};
-use crate::time::Backoff;
 
 /// How long the report of an end, and the removal of the container, wait for the last output. That
 /// takes some 10 ms, and longer if the machine or its disk is busy.
@@ -46,7 +46,7 @@ const TRIES: usize = 64;
 /// [`Instance::set_ended`] or [`Instance::set_started`] returned true.
 pub(super) fn report(shared: &Arc<Shared>, instance: Arc<Instance>) {
     let shared = Arc::clone(shared);
-    crate::telemetry::spawn("docker-end", async move {
+    crate::base::telemetry::spawn("docker-end", async move {
         if instance.exit().code == Some(137)
             && !instance.is_stopping()
             && !instance.exit().out_of_memory
@@ -336,7 +336,7 @@ async fn remove_or_retry(shared: &Arc<Shared>, container: &str) -> Result<(), Ca
         Err(error) => {
             tracing::warn!(container, %error, "cannot remove the container now; trying again in the background");
             let (shared, container) = (Arc::clone(shared), container.to_owned());
-            crate::telemetry::spawn("docker-remove", async move {
+            crate::base::telemetry::spawn("docker-remove", async move {
                 remove_with_retries(&shared, &container).await
             });
             Ok(())

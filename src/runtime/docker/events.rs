@@ -15,9 +15,9 @@ use super::create::{LABEL_INSTANCE, container_name, owner_filter};
 use super::ending::{remove_with_retries, report};
 use super::instance::{Frozen, Instance};
 use super::retry::Retry;
-use crate::id::InstanceId;
+use crate::base::id::InstanceId;
+use crate::base::time::Backoff;
 use crate::runtime::{Owner, RuntimeEvent};
-use crate::time::Backoff;
 
 /// How often the containers are listed. Docker drops an event if its reader is slow, and events
 /// between two subscriptions are lost. A list of our own containers costs Docker about 1 ms per ten
@@ -114,7 +114,7 @@ async fn listen(shared: &Arc<Shared>, lost: &mut bool, retry: &mut Retry) -> Str
             },
             () = &mut reconciling => {
                 let (shared, done) = (Arc::clone(shared), done.clone());
-                crate::telemetry::spawn_supervised("docker-reconcile", async move {
+                crate::base::telemetry::spawn_supervised("docker-reconcile", async move {
                     let result = reconcile(&shared).await;
                     // Fails if the stream has ended in the meantime; then nobody needs the result.
                     drop(done.send(result).await);
@@ -165,7 +165,7 @@ fn handle(shared: &Arc<Shared>, event: &EventMessage) {
             attribute("exitCode").and_then(|code| code.parse().ok()),
         ),
         Some("destroy") => ended(shared, instance, None),
-        Some("kill") if !instance.is_stopping() => drop(crate::telemetry::spawn(
+        Some("kill") if !instance.is_stopping() => drop(crate::base::telemetry::spawn(
             "docker-thaw",
             thaw_to_end(instance),
         )),
@@ -198,7 +198,7 @@ async fn thaw_to_end(instance: Arc<Instance>) {
 /// state, because events may come late.
 fn paused(shared: &Arc<Shared>, instance: Arc<Instance>) {
     let shared = Arc::clone(shared);
-    crate::telemetry::spawn("docker-paused", async move {
+    crate::base::telemetry::spawn("docker-paused", async move {
         let mut frozen = instance.frozen.lock().await;
         let Some(container) = instance.container() else {
             return;
@@ -308,7 +308,7 @@ pub(super) fn remove_stray(shared: &Arc<Shared>, stray: &ContainerSummary) {
     }
     tracing::info!(instance = %id, "removing a container that nobody knows");
     let shared = Arc::clone(shared);
-    crate::telemetry::spawn("docker-remove", async move {
+    crate::base::telemetry::spawn("docker-remove", async move {
         shared.thaw_unknown(&container).await;
         remove_with_retries(&shared, &container).await;
     });
@@ -332,7 +332,7 @@ mod tests {
     use super::super::client::engine::Engine;
     use super::super::{DockerRuntime, LogBook};
     use super::*;
-    use crate::id::{ClusterId, NodeId};
+    use crate::base::id::{ClusterId, NodeId};
 
     #[tokio::test]
     async fn an_engine_that_hangs_is_lost_although_its_connections_stay_open() {

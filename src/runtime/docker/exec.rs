@@ -16,10 +16,10 @@ use tokio_util::io::StreamReader;
 use super::Shared;
 use super::client::{QUICK, SLOW};
 use super::create::SUPERVISOR;
-use crate::id::InstanceId;
-use crate::runtime::disk::on_disk;
+use crate::base::disk::on_disk;
+use crate::base::id::InstanceId;
+use crate::model::session::Exec;
 use crate::runtime::exec::{Pipes, arguments, static_supervisor};
-use crate::session::Exec;
 
 /// The name of the supervisor in the root folder of a container. Every other folder may be a mount.
 const PROGRAM: &str = ".maelstrom-exec";

@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::super::Exit;
 use super::super::freezer::Freezer;
-use crate::id::InstanceId;
+use crate::base::id::InstanceId;
 
 /// How an instance was frozen. It must be thawed in the same way.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]

@@ -14,8 +14,8 @@ use serde_json::Value;
 use tokio::io::AsyncWriteExt as _;
 
 use super::pull::Reference;
+use crate::base::disk::on_disk;
 use crate::model::component::Image;
-use crate::runtime::disk::on_disk;
 
 /// The name under which `docker login` stores the login for Docker Hub.
 const HUB: &str = "https://index.docker.io/v1/";

@@ -15,8 +15,8 @@ use std::path::{Path, PathBuf};
 use bollard::models::{MountVolumeOptions, Volume};
 
 use super::client::{CallError, Client, SLOW};
+use crate::base::disk::on_disk;
 use crate::runtime::VolumeState;
-use crate::runtime::disk::on_disk;
 
 /// The name of both the label and the file.
 const MARKER: &str = "maelstrom.claimed";

@@ -10,7 +10,7 @@ use bollard::models::NetworkCreateRequest;
 use tokio::sync::Mutex;
 
 use super::client::{CallError, Client, QUICK, SLOW};
-use crate::time::Backoff;
+use crate::base::time::Backoff;
 
 const NAME: &str = "maelstrom";
 

@@ -5,7 +5,7 @@
 use std::path::Path;
 use std::{fs, io};
 
-use crate::id::NodeId;
+use crate::base::id::NodeId;
 use crate::runtime::freezer::write;
 
 const HIERARCHIES: &str = "/sys/fs/cgroup";

@@ -18,8 +18,8 @@ use super::client::Client;
 use super::login::{self, Login};
 use super::own_image;
 use super::stored;
-use crate::failure::Phase;
 use crate::model::component::{Image, PullPolicy};
+use crate::model::failure::Phase;
 use crate::model::image::ImageRef;
 
 /// A pull is given up if Docker reports nothing for this long. Docker reports several times a
@@ -93,7 +93,7 @@ impl Pulls {
         drop(pulls);
         let (all, client, image) = (Arc::clone(&self.running), Arc::clone(client), image.clone());
         let blobs = self.blobs();
-        crate::telemetry::spawn("docker-pull", async move {
+        crate::base::telemetry::spawn("docker-pull", async move {
             let result = match (image.pull, blobs) {
                 (PullPolicy::Cluster, Ok(blobs)) => {
                     let state = sender.clone();

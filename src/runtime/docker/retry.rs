@@ -1,6 +1,6 @@
 //! Waits between attempts to reach Docker.
 
-use crate::time::Backoff;
+use crate::base::time::Backoff;
 
 /// The failures of one task in a row, and how long it waits after them.
 #[derive(Debug)]

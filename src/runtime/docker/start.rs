@@ -14,14 +14,14 @@ use super::client::{CallError, SLOW};
 use super::ending::{find_own, remove, remove_with_retries, report};
 use super::instance::Instance;
 use super::{Shared, capture, create, own_image, pull, volumes};
-use crate::failure::Phase;
+use crate::base::disk::on_disk;
+use crate::base::time::Wall;
 use crate::model::blob::{Artifact, Digest};
 use crate::model::component::{Image, Kind, PullPolicy, VolumeKind, Workload};
-use crate::runtime::disk::on_disk;
+use crate::model::failure::Phase;
 use crate::runtime::files::{Reader, SettingsFiles};
 use crate::runtime::names::CALL_PORT;
 use crate::runtime::{InstanceSpec, OnProgress, Progress, RuntimeError, Started, supervisor};
-use crate::time::Wall;
 
 /// Starts an instance and sends the result to `reply`. If nobody waits for the result any more, the
 /// instance is removed again.
@@ -352,7 +352,7 @@ impl Shared {
     /// Copies the output of an instance into the log book from now on, as long as the daemon runs.
     pub(super) fn capture(self: &Arc<Self>, instance: &Arc<Instance>, new: bool, at: Wall) {
         let (shared, instance) = (Arc::clone(self), Arc::clone(instance));
-        crate::telemetry::spawn("docker-logs", async move {
+        crate::base::telemetry::spawn("docker-logs", async move {
             tokio::select! {
                 () = shared.closed.cancelled() => {}
                 () = capture::follow(&shared, &instance, new, at) => {}

@@ -12,10 +12,10 @@ use tokio_util::io::ReaderStream;
 
 use super::client::Client;
 use super::own_image;
-use crate::failure::Phase;
+use crate::base::disk::on_disk;
 use crate::model::blob::{Artifact, Digest};
 use crate::model::component::Image;
-use crate::runtime::disk::on_disk;
+use crate::model::failure::Phase;
 use crate::runtime::{Blobs, OnProgress, RuntimeError};
 
 /// How long Docker may take to unpack an image: tens of gigabytes on a slow disk.

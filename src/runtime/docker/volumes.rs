@@ -13,8 +13,8 @@ use bollard::query_parameters::{
 use super::client::{CallError, Client, SLOW};
 use super::create::{LABEL_CLUSTER, LABEL_VOLUMES, SUPERVISOR};
 use super::events::instance_of;
-use crate::hash::hash64;
-use crate::id::{ClusterId, ComponentName};
+use crate::base::hash::hash64;
+use crate::base::id::{ClusterId, ComponentName};
 use crate::model::Component;
 use crate::runtime::VolumeWriter;
 

@@ -13,8 +13,8 @@ use std::time::Duration;
 
 use super::segments::{self, Sealed};
 use super::{LogBook, LogKind, lock};
-use crate::id::ComponentName;
-use crate::time::Wall;
+use crate::base::id::ComponentName;
+use crate::base::time::Wall;
 
 /// The file with the running time in milliseconds.
 const RUNNING_TIME: &str = "running-time.ms";

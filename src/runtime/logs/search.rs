@@ -14,8 +14,8 @@ use tokio::sync::broadcast;
 
 use super::segments::{self, RawLine};
 use super::{Line, LogBook, LogKind, LogName, Stream, lock};
-use crate::id::{ComponentName, InstanceId};
-use crate::time::Wall;
+use crate::base::id::{ComponentName, InstanceId};
+use crate::base::time::Wall;
 
 /// How many lines a follower may lag behind. At 100 bytes a line this is 100 KiB for each follower. A
 /// terminal over ssh prints about 10,000 lines a second, so 1024 lines cover a stall of 100 ms.

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::{Line, LogName, Stream};
-use crate::time::Wall;
+use crate::base::time::Wall;
 
 /// The current file is sealed at this size in bytes: some 8,000 lines, which zstd compresses in 2 ms to a
 /// sixth. A larger file would compress no better, and a search reads each file as a whole.

@@ -315,7 +315,7 @@ fn find(logs: &LogBook, selection: Selection) -> Found {
 /// Writes the longest lines, which zstd can only halve.
 fn flood(logs: &LogBook, component: &ComponentName, times: std::ops::Range<u64>) {
     for n in times {
-        let mut rng = crate::rng::Rng::from_seed(n);
+        let mut rng = crate::base::rng::Rng::from_seed(n);
         let parts = (0..LINE_MAX / 16).map(|_| format!("{:016x}", rng.next_u64()));
         let text = parts.collect::<Vec<_>>().concat();
         logs.append(

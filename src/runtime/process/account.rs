@@ -10,8 +10,8 @@ use std::path::{Path, PathBuf};
 
 use serde_json::json;
 
-use crate::hash::hash64;
-use crate::id::ComponentName;
+use crate::base::hash::hash64;
+use crate::base::id::ComponentName;
 use crate::model::component::{Command, User};
 use crate::supervisor::user::{Account, first_closed, may_change};
 

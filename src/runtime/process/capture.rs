@@ -15,7 +15,7 @@ use std::sync::Arc;
 use rustix::fs::{FallocateFlags, fallocate};
 
 use super::record::InstanceDir;
-use crate::id::{ComponentName, InstanceId};
+use crate::base::id::{ComponentName, InstanceId};
 use crate::runtime::logs::{LINE_MAX, Line, LogBook, Stream};
 
 /// Bytes read at once: less than a millisecond of work.

@@ -10,7 +10,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use crate::id::{InstanceId, NodeId};
+use crate::base::id::{InstanceId, NodeId};
 use crate::runtime::freezer::{Freezer, write};
 
 /// The period of the processor quota in microseconds: the kernel's default.

@@ -8,10 +8,10 @@ use std::process::Stdio;
 use std::sync::Arc;
 
 use super::{Inner, command, file_limit, tree};
+use crate::base::disk::on_disk;
+use crate::model::session::Exec;
 use crate::runtime::InstanceSpec;
-use crate::runtime::disk::on_disk;
 use crate::runtime::exec::{Pipes, arguments};
-use crate::session::Exec;
 
 pub(super) async fn start(
     inner: &Arc<Inner>,

@@ -17,7 +17,7 @@ use rustix::fs::{Mode, OFlags};
 use serde::{Deserialize, Serialize};
 
 use super::{account, tree};
-use crate::id::InstanceId;
+use crate::base::id::InstanceId;
 use crate::runtime::Owner;
 use crate::supervisor::user::Account;
 

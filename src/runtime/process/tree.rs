@@ -14,8 +14,8 @@ use std::time::Duration;
 use rustix::process::{Pid, PidfdFlags, Resource, Rlimit, Signal, WaitId, WaitIdOptions};
 
 use super::cgroup::Group;
-use crate::hash::hash64;
-use crate::id::InstanceId;
+use crate::base::hash::hash64;
+use crate::base::id::InstanceId;
 use crate::model::instance::Usage;
 use crate::runtime::Owner;
 
@@ -316,8 +316,8 @@ mod tests {
      {
         let id: InstanceId = "api-abcdefgh".parse().expect("an id");
         let owner = Owner {
-            node: crate::id::NodeId(1),
-            cluster: crate::id::ClusterId(1),
+            node: crate::base::id::NodeId(1),
+            cluster: crate::base::id::ClusterId(1),
         };
         let script = "sleep 0.2; setsid env -i /bin/sleep 1000 & wait";
         let mut child = std::process::Command::new("/bin/sh");

@@ -16,8 +16,8 @@ use bytes::Bytes;
 
 use super::error::{Cause, SqsError};
 use super::inspect::{self, FoundQueue, Redrive};
-use crate::consumer::{Attribute, EntryResult, Message, ReceiveError};
-use crate::time::Wall;
+use crate::base::time::Wall;
+use crate::source::sqs::consumer::{Attribute, EntryResult, Message, ReceiveError};
 
 /// The parameters of a receive.
 pub(super) struct Receive {

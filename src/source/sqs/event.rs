@@ -13,13 +13,13 @@ use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, header};
 use serde_json::{Map, Value, json};
 
-use crate::consumer::{Attribute, Message, Outcome, read_answer};
-use crate::failure::{Failure, Phase};
-use crate::id::SourceName;
+use crate::base::id::SourceName;
+use crate::base::time::Wall;
+use crate::model::failure::{Failure, Phase};
 use crate::model::source::Sqs;
 use crate::proxy::EVENT;
 use crate::source::event_sender::{Answer, Event};
-use crate::time::Wall;
+use crate::source::sqs::consumer::{Attribute, Message, Outcome, read_answer};
 
 /// How many bytes of a response are read: enough for ten failed messages and whatever else a
 /// handler returns.
@@ -47,7 +47,7 @@ pub(super) struct Origin {
 /// functions, even a single one.
 pub(super) fn event(
     source: &SourceName,
-    component: &crate::id::ComponentName,
+    component: &crate::base::id::ComponentName,
     settings: &Sqs,
     origin: &Origin,
     messages: &[Arc<Message>],
@@ -419,7 +419,7 @@ mod tests {
 
     #[test]
     fn a_message_that_no_instance_got_has_not_failed() {
-        let component: crate::id::ComponentName = "api".parse().expect("a name");
+        let component: crate::base::id::ComponentName = "api".parse().expect("a name");
         let upstream = |sent| Failure::Upstream {
             component: component.clone(),
             sent,

@@ -15,8 +15,8 @@ use serde::Deserialize;
 use super::calls;
 use super::client::{Clients, Location};
 use super::error::SqsError;
-pub use crate::consumer::{FoundQueue, QueueAttributes, Redrive};
 use crate::model::source::Sqs;
+pub use crate::source::sqs::consumer::{FoundQueue, QueueAttributes, Redrive};
 
 /// The most locations whose clients are kept; a cluster has queues in a handful of regions.
 const LOCATIONS_MAX: usize = 16;

@@ -9,21 +9,23 @@ use futures_util::FutureExt as _;
 use tokio::task::{AbortHandle, JoinError, JoinSet};
 use tokio_util::sync::CancellationToken;
 
-use super::SqsSource;
 use super::calls::{self, Receive, is_lasting};
 use super::client::Clients;
 use super::error::{Cause, SqsError};
 use super::event::{self, Origin};
 use super::inspect;
 use super::status::{QueueStatus, StatusWriter};
-use crate::consumer::poller::{Listing, Output, Poller, Queue};
-use crate::consumer::{Effect, EntryResult, Message, Outcome, QueueAttributes, ReceiveError};
-use crate::id::{ComponentName, SourceName};
+use super::worker::SqsSource;
+use crate::base::id::{ComponentName, SourceName};
+use crate::base::rng::Rng;
+use crate::base::time::Mono;
 use crate::model::component::Kind;
 use crate::model::source::Trigger;
-use crate::rng::Rng;
+use crate::source::sqs::consumer::poller::{Listing, Output, Poller, Queue};
+use crate::source::sqs::consumer::{
+    Effect, EntryResult, Message, Outcome, QueueAttributes, ReceiveError,
+};
 use crate::source::worker::Partition;
-use crate::time::Mono;
 
 /// The wait before rejected credentials are loaded again. Replacing them takes a moment, and a
 /// chain that calls a service or starts a program must not do so all the time.

@@ -8,8 +8,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use arc_swap::ArcSwap;
 use tokio::sync::Notify;
 
-use crate::consumer::Counters;
-use crate::id::SourceName;
+use crate::base::id::SourceName;
+use crate::source::sqs::consumer::Counters;
 
 /// The status of one queue at one poller.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -67,7 +67,7 @@ fn one_process_answers_one_http_event_after_another() {
 #[test]
 fn no_event_is_lost_around_the_moments_in_which_a_function_freezes_and_thaws() {
     let function = function(json!({}));
-    let mut pauses = maelstrom::rng::Rng::from_seed(1);
+    let mut pauses = maelstrom::base::rng::Rng::from_seed(1);
     let (process, _) = state(&function);
     for number in 2..=10_000 {
         // An answer is on its way for less than that, and so is the signal that freezes.

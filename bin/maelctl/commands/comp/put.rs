@@ -568,7 +568,7 @@ fn password() -> Result<String, Failure> {
 #[cfg(test)]
 mod tests {
     use clap::Parser as _;
-    use maelstrom::id::ComponentName;
+    use maelstrom::base::id::ComponentName;
     use maelstrom::model::Component;
     use serde_json::json;
 

@@ -280,7 +280,7 @@ fn document(args: Args) -> Result<Document, Failure> {
 #[cfg(test)]
 mod tests {
     use clap::Parser as _;
-    use maelstrom::id::SourceName;
+    use maelstrom::base::id::SourceName;
     use maelstrom::model::Source;
 
     use super::*;

@@ -4,10 +4,10 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use maelstrom::admin::api::{Overview, ProblemView, Rates, Usage};
+use maelstrom::base::time::Wall;
 use maelstrom::model::instance::InstanceState;
 use maelstrom::model::node_mode::NodeMode;
 use maelstrom::model::terminal::sanitized;
-use maelstrom::time::Wall;
 
 use crate::output::{Style, Table, age, bytes, optional};
 

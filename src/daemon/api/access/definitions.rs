@@ -7,15 +7,15 @@ use http::Method;
 
 use super::Caller;
 use crate::admin::api::{ApiError, Role};
+use crate::base::id::{ComponentName, InstanceId};
 use crate::daemon::api::{ApiContext, change};
-use crate::daemon::registry::rows::Definitions;
-use crate::daemon::registry::rows::releases::Content;
-use crate::id::{ComponentName, InstanceId};
+use crate::deploy::release::Members;
 use crate::model::cfg::{CfgKey, CfgName};
 use crate::model::component::{Command, Kind, User, VolumeKind, Workload};
 use crate::model::source::Trigger;
 use crate::model::{Component, Source};
-use crate::rollout::release::Members;
+use crate::registry::rows::Definitions;
+use crate::registry::rows::releases::Content;
 
 /// Where the sockets of container engines usually are.
 const ENGINES: [&str; 3] = [

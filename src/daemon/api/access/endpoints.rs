@@ -9,11 +9,11 @@ use percent_encoding::percent_decode_str;
 use super::Caller;
 use crate::admin::api::Role::{Admin, Deploy, View};
 use crate::admin::api::{ApiError, Role};
+use crate::base::id::{ComponentName, InstanceId};
 use crate::daemon::api::ApiContext;
-use crate::daemon::cluster::event_log::EventLog;
-use crate::id::{ComponentName, InstanceId};
+use crate::daemon::monitor::event_log::EventLog;
 use crate::model::event_kind::EventKind;
-use crate::timeline::Subject;
+use crate::observe::events::Subject;
 use About::{Cluster, Component, Instance, Logs, Project, Session, Setting, Source};
 
 /// What a request is about. A token for some names reaches only what belongs to them.

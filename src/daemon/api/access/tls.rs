@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use rustls::server::{ClientHello, NoServerSessionStorage, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 
-use crate::daemon::registry::catalog::Catalog;
+use crate::registry::catalog::Catalog;
 use crate::transport::token::Secret;
 use crate::transport::trust::api_certificate;
 

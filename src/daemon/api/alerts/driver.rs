@@ -9,14 +9,14 @@ use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::admin::api::ProblemView;
-use crate::alerts::{Notifier, Problem, Undelivered};
+use crate::base::id::AlertName;
+use crate::base::rng::Rng;
+use crate::base::telemetry;
+use crate::base::time::Wall;
 use crate::crdt::Version;
 use crate::daemon::api::ApiContext;
-use crate::daemon::registry::rows::alert_ledgers;
-use crate::id::AlertName;
-use crate::rng::Rng;
-use crate::telemetry;
-use crate::time::Wall;
+use crate::observe::alerts::{Notifier, Problem, Undelivered};
+use crate::registry::rows::alert_ledgers;
 
 /// The longest pause between two turns of a notifier.
 const TURN: Duration = Duration::from_secs(1);

@@ -19,12 +19,12 @@ use hyper_util::rt::TokioExecutor;
 use percent_encoding::percent_decode_str;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-use crate::alerts::{Message, SEND_TIMEOUT, Undelivered};
+use crate::base::disk::on_disk;
+use crate::base::id::AlertName;
 use crate::daemon::api::client_tls::{self, cause};
-use crate::id::AlertName;
 use crate::model::alert::AlertFormat;
 use crate::model::terminal::sanitized;
-use crate::runtime::disk::on_disk;
+use crate::observe::alerts::{Message, SEND_TIMEOUT, Undelivered};
 
 /// The longest URL in bytes, as in most browsers and servers.
 const URL_MAX: usize = 2048;

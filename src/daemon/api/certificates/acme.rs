@@ -20,15 +20,15 @@ use rustls::pki_types::PrivatePkcs8KeyDer;
 use serde::{Deserialize, Serialize};
 
 use super::precheck;
-use crate::certificates::{Fault, Outcome};
-use crate::config::Acme;
+use crate::base::disk::on_disk;
+use crate::base::time::Backoff;
 use crate::daemon::api::ApiContext;
 use crate::daemon::api::client_tls::{self, cause};
-use crate::daemon::registry::rows::certificates::{seal, unseal};
-use crate::daemon::registry::rows::tls_keys::{AccountKey, TlsKey as _};
+use crate::daemon::config::Acme;
 use crate::model::terminal::sanitized;
-use crate::runtime::disk::on_disk;
-use crate::time::Backoff;
+use crate::pki::certificates::{Fault, Outcome};
+use crate::registry::rows::certificates::{seal, unseal};
+use crate::registry::rows::tls_keys::{AccountKey, TlsKey as _};
 
 /// For one request to the CA, and the most bytes of its answer.
 const CALL_TIMEOUT: Duration = Duration::from_secs(20);

@@ -7,14 +7,14 @@ use std::time::Duration;
 use ring::rand::SystemRandom;
 
 use super::acme;
-use crate::certificates::{self, Fault, Outcome, Step, TICKET_PERIOD};
-use crate::config::Acme;
+use crate::base::clock::Clock;
+use crate::base::time::Backoff;
 use crate::daemon::api::ApiContext;
-use crate::daemon::clock::Clock;
-use crate::daemon::registry::edit::EditError;
-use crate::daemon::registry::rows::certificates::{is_exposed, save};
-use crate::daemon::registry::rows::tls_keys::{TicketKeys, TlsKey as _};
-use crate::time::Backoff;
+use crate::daemon::config::Acme;
+use crate::pki::certificates::{self, Fault, Outcome, Step, TICKET_PERIOD};
+use crate::registry::edit::EditError;
+use crate::registry::rows::certificates::{is_exposed, save};
+use crate::registry::rows::tls_keys::{TicketKeys, TlsKey as _};
 
 /// The longest pause between two looks at the records.
 const TURN: Duration = Duration::from_secs(1);

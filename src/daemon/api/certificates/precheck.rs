@@ -7,7 +7,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpStream, lookup_host};
 use tokio::time::timeout;
 
-use crate::source::http::CHALLENGE;
+use crate::proxy::ingress::CHALLENGE;
 
 /// For DNS, and for the answer of one address.
 const TIMEOUT: Duration = Duration::from_secs(5);

@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use super::gather;
 use crate::admin::api::{ApiError, Code};
+use crate::base::id::{InstanceId, SourceName};
+use crate::base::time::Wall;
+use crate::daemon::agent::log_retention::{duration_of_run, end_of_run};
 use crate::daemon::api::ApiContext;
-use crate::daemon::node::log_keeper::{duration_of_run, end_of_run};
-use crate::id::{InstanceId, SourceName};
 use crate::model::component::Kind;
 use crate::runtime::logs::{Selection, Span, Stream};
-use crate::time::Wall;
 
 /// The most attempts of a run whose lines are shown.
 const ATTEMPTS_MAX: usize = 100;

@@ -12,8 +12,8 @@ use std::sync::Mutex;
 
 use super::lock;
 use crate::admin::api::{ProblemView, Usage};
-use crate::metrics::blocks::{Block, FORMAT, HOUR_MS, Range, Step};
-use crate::time::Wall;
+use crate::base::time::Wall;
+use crate::observe::metrics::blocks::{Block, FORMAT, HOUR_MS, Range, Step};
 
 /// So many hours are kept by minutes: two days, and the two hours at their ends.
 pub(super) const HOURS_BY_MINUTES: usize = 50;
@@ -187,8 +187,8 @@ impl Files {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::metrics::Sums;
-    use crate::metrics::blocks::{MINUTE_MS, Record};
+    use crate::observe::metrics::Sums;
+    use crate::observe::metrics::blocks::{MINUTE_MS, Record};
 
     fn append(files: &Files, hour: u64, minute: u64) {
         let sums = Sums {

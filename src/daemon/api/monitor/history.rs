@@ -10,13 +10,13 @@ use super::files::HOURS_BY_MINUTES;
 use super::lock;
 use crate::admin::api::{ApiError, History, HistoryPoint, HistoryQuery, Rates};
 use crate::admin::server::{Json, Query};
+use crate::base::clock::Clock;
+use crate::base::disk::on_disk;
+use crate::base::time::Wall;
 use crate::daemon::api::{Answer, ApiContext, Context};
-use crate::daemon::clock::Clock;
-use crate::daemon::cluster::peer_request::PeerRequest;
-use crate::metrics::Sums;
-use crate::metrics::blocks::{HOUR_MS, MINUTE_MS, Range, Step};
-use crate::runtime::disk::on_disk;
-use crate::time::Wall;
+use crate::daemon::rpc::request::PeerRequest;
+use crate::observe::metrics::Sums;
+use crate::observe::metrics::blocks::{HOUR_MS, MINUTE_MS, Range, Step};
 
 /// The most steps in one answer: two days by minutes.
 const STEPS_MAX: u64 = 3000;

@@ -10,9 +10,9 @@ use tokio::sync::{mpsc, watch};
 
 use crate::admin::api::Overview;
 use crate::admin::server::{Lasting, Query};
+use crate::base::telemetry;
 use crate::daemon::api::{ApiContext, Context};
-use crate::metrics::Span;
-use crate::telemetry;
+use crate::observe::metrics::Span;
 
 /// The pause between two messages, and between two samples of all nodes.
 const PAUSE: Duration = Duration::from_millis(250);

@@ -9,18 +9,18 @@ use tokio_util::sync::CancellationToken;
 
 use super::lock;
 use crate::admin::api::{QueueSummary, Usage};
+use crate::base::clock::Clock;
+use crate::base::id::{ComponentName, NodeId};
+use crate::base::time::{Mono, Now};
+use crate::daemon::agent::task::{InfoChange, Message};
 use crate::daemon::api::ApiContext;
-use crate::daemon::clock::Clock;
-use crate::daemon::cluster::peer_request::PeerRequest;
-use crate::daemon::node::task::{InfoChange, Message};
-use crate::id::{ComponentName, NodeId};
-use crate::metrics::Wave;
+use crate::daemon::rpc::request::PeerRequest;
 use crate::model::alert::{LocalProblem, ProblemKind};
 use crate::model::event_kind::EventKind;
 use crate::model::units::round_bytes;
 use crate::node::status::NodeInfo;
-use crate::time::{Mono, Now};
-use crate::timeline::Subject;
+use crate::observe::events::Subject;
+use crate::observe::metrics::Wave;
 
 /// So many problems fit into the status of a node.
 const PROBLEMS_MAX: usize = 64;

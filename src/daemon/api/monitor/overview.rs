@@ -11,15 +11,15 @@ use crate::admin::api::{
     RecentRates,
 };
 use crate::admin::server::{Json, Query};
+use crate::base::clock::Clock;
+use crate::base::id::{ComponentName, NodeId};
+use crate::base::time::{Mono, Wall};
 use crate::daemon::api::{ApiContext, Context, millis};
-use crate::daemon::clock::Clock;
 use crate::gossip::State as MemberState;
-use crate::id::{ComponentName, NodeId};
-use crate::metrics::{Span, Sums};
 use crate::model::instance::InstanceState;
 use crate::model::source::Trigger;
-use crate::time::{Mono, Wall};
-use crate::timeline::{EventRecord, Filter};
+use crate::observe::events::{EventRecord, Filter};
+use crate::observe::metrics::{Span, Sums};
 
 /// So many of the latest events are in the overview.
 const EVENTS: usize = 200;

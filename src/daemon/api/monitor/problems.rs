@@ -10,13 +10,13 @@ use std::time::Duration;
 use super::lock;
 use super::overview::event_summary;
 use crate::admin::api::{EventSummary, ProblemView};
+use crate::base::clock::Clock;
+use crate::base::time::Wall;
 use crate::daemon::api::ApiContext;
-use crate::daemon::clock::Clock;
 use crate::gossip::State;
 use crate::model::alert::{LocalProblem, ProblemKind};
 use crate::model::event_kind::EventKind;
-use crate::time::Wall;
-use crate::timeline::{Filter, Subject};
+use crate::observe::events::{Filter, Subject};
 
 /// For how long a crash or a rollback is a problem.
 const AFTERMATH: Duration = Duration::from_secs(300);

@@ -15,11 +15,11 @@ use http::header::CONTENT_TYPE;
 
 use super::lock;
 use crate::admin::api::QueueSummary;
+use crate::base::clock::Clock;
+use crate::base::id::ComponentName;
 use crate::daemon::api::{ApiContext, Context};
-use crate::daemon::clock::Clock;
-use crate::id::ComponentName;
-use crate::metrics::{Class, Levels, Sums};
 use crate::model::alert::ProblemKind;
+use crate::observe::metrics::{Class, Levels, Sums};
 
 /// The limits of the buckets in microseconds. Each is a limit of a bucket of the node's own histogram.
 const LIMITS: [u64; 15] = [

@@ -5,16 +5,16 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::admin::api::{RunSummary, ScheduleSummary};
+use crate::base::id::{ComponentName, SourceName};
+use crate::base::time::Wall;
 use crate::crdt::Version;
 use crate::daemon::api::millis;
-use crate::daemon::registry::rows::{Definitions, Entry};
-use crate::id::{ComponentName, SourceName};
 use crate::model::Source;
 use crate::model::alert::ProblemKind;
 use crate::model::source::{Cron, Trigger};
-use crate::schedule::Times;
-use crate::schedule::ledger::{Ended, Ledger, Status};
-use crate::time::Wall;
+use crate::registry::rows::{Definitions, Entry};
+use crate::source::cron::Times;
+use crate::source::cron::history::{Ended, Ledger, Status};
 
 /// A run is missing if it has not succeeded so long after its time, and twice its usual duration.
 const GRACE: Duration = Duration::from_secs(300);
@@ -229,8 +229,8 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::id::NodeId;
-    use crate::metrics::blocks::{HOUR_MS, MINUTE_MS};
+    use crate::base::id::NodeId;
+    use crate::observe::metrics::blocks::{HOUR_MS, MINUTE_MS};
 
     /// The problem of an hourly schedule, with the minute at which it begins. Each run has its hour, its attempt,
     /// and a status unless it is open. A run takes two minutes.

@@ -12,18 +12,18 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::health::Observer;
 use super::plan::dropped_sources;
+use crate::base::id::{ComponentName, NodeId, ProjectName};
+use crate::base::telemetry;
+use crate::base::time::Mono;
 use crate::crdt::Expect;
 use crate::daemon::api::ApiContext;
-use crate::daemon::registry::edit::{Edit, EditError};
-use crate::daemon::registry::rows::projects::Seen;
-use crate::daemon::registry::rows::releases::{Content, Side};
-use crate::daemon::registry::rows::{components, sources};
-use crate::id::{ComponentName, NodeId, ProjectName};
+use crate::deploy::release::{Health, Part, Problem, Stage, Step};
 use crate::model::component::Kind;
 use crate::model::{Component, Source};
-use crate::rollout::release::{Health, Part, Problem, Stage, Step};
-use crate::telemetry;
-use crate::time::Mono;
+use crate::registry::edit::{Edit, EditError};
+use crate::registry::rows::projects::Seen;
+use crate::registry::rows::releases::{Content, Side};
+use crate::registry::rows::{components, sources};
 
 /// How often a release is looked at. A new one waits as long, so that one which has begun on another node at
 /// the same moment shows before anything is changed.

@@ -4,19 +4,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::base::id::ComponentName;
+use crate::base::telemetry;
+use crate::base::time::Mono;
+use crate::daemon::agent::cron_store::WARM;
 use crate::daemon::api::ApiContext;
-use crate::daemon::node::cron_store::WARM;
-use crate::daemon::registry::rows::revisions;
-use crate::id::ComponentName;
+use crate::deploy::release::Health;
+use crate::deploy::{ChangeReason, Outcome, Revision, progress};
 use crate::model::Component;
 use crate::model::component::Kind;
 use crate::model::instance::InstanceState;
 use crate::model::units::format_duration;
 use crate::placement::scheduler::needs;
-use crate::rollout::release::Health;
-use crate::rollout::{ChangeReason, Outcome, Revision, progress};
-use crate::telemetry;
-use crate::time::Mono;
+use crate::registry::rows::revisions;
 
 /// How long a component waits for a node that can run it. A node that is restarted is back sooner.
 const NO_NODE: Duration = Duration::from_secs(20);

@@ -8,19 +8,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::Value;
 
 use crate::admin::api::{Action, ApiError, Code, PlannedChange, ProjectPlan};
+use crate::base::hash::hash64;
+use crate::base::id::{ComponentName, ProjectName, SourceName};
+use crate::base::time::Wall;
 use crate::daemon::api::ApiContext;
-use crate::daemon::registry::rows::Definitions;
-use crate::daemon::registry::rows::releases::{Content, Wanted};
-use crate::hash::hash64;
-use crate::id::{ComponentName, ProjectName, SourceName};
+use crate::deploy::release::{Members, Project};
 use crate::model::component::{Kind, RestartOrder, VolumeKind};
 use crate::model::event_kind::EventKind;
 use crate::model::source::Trigger;
 use crate::model::{Component, Source};
 use crate::placement::scheduler::needs;
-use crate::rollout::release::{Members, Project};
-use crate::router::table::conflict;
-use crate::time::Wall;
+use crate::proxy::router::table::conflict;
+use crate::registry::rows::Definitions;
+use crate::registry::rows::releases::{Content, Wanted};
 
 /// The fields whose values are shown, by their beginning.
 const SHOWN: [&str; 8] = [

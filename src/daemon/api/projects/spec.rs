@@ -9,17 +9,17 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use futures_util::future::try_join_all;
 
 use crate::admin::api::{ApiError, ComponentSpec, ProjectSpec};
+use crate::base::id::{ComponentName, ProjectName, SourceName};
 use crate::daemon::api::{ApiContext, change};
-use crate::daemon::registry::image_digest::pin;
-use crate::daemon::registry::rows::Rows as _;
-use crate::daemon::registry::rows::releases::{Content, SettingRow, Wanted};
-use crate::daemon::registry::rows::settings::{Setting, SettingRows};
-use crate::daemon::registry::workers;
-use crate::id::{ComponentName, ProjectName, SourceName};
+use crate::deploy::release::circle;
 use crate::model::cfg::CfgKey;
 use crate::model::component::{Kind, Workload};
 use crate::model::{Component, Source};
-use crate::rollout::release::circle;
+use crate::registry::image_digest::pin;
+use crate::registry::rows::Rows as _;
+use crate::registry::rows::releases::{Content, SettingRow, Wanted};
+use crate::registry::rows::settings::{Setting, SettingRows};
+use crate::registry::workers;
 
 /// The most components in a project. The largest of 98 real compose files has 57 services.
 const COMPONENTS_MAX: usize = 200;

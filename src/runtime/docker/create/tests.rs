@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bollard::models::NetworkSettings;
 
 use super::*;
-use crate::id::{ClusterId, NodeId};
+use crate::base::id::{ClusterId, NodeId};
 use crate::model::component::Workload;
 
 fn body_with(

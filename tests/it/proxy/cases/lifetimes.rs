@@ -189,7 +189,7 @@ async fn connections_without_a_first_request_do_not_delay_a_drain() {
     // Connections are accepted in order, so the silent ones are open once this one is answered.
     let health = format!(
         "GET {} HTTP/1.1\r\nHost: a\r\n\r\n",
-        maelstrom::source::HEALTH
+        maelstrom::proxy::ingress::HEALTH
     );
     has(&rig.ask(&health).await, "HTTP/1.1 200");
     rig.shutdown.cancel();

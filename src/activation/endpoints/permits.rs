@@ -1,0 +1,506 @@
+//! The permits of one instance and of all instances of a component, as atomics.
+//!
+//! In two places one thread writes an atomic and then reads another one, while a second thread does the
+//! reverse. A fence between the write and the read on both sides makes at least one thread see the
+//! write of the other. `tests/threads.rs` runs this file with the atomics of loom.
+
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use arc_swap::{ArcSwap, ArcSwapOption};
+
+use super::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering, fence};
+use crate::base::id::{ComponentName, InstanceId};
+use crate::base::time::Mono;
+use crate::observe::metrics::{Meter, Sums};
+
+/// When an instance passed each step of its start: what the event of a cold start waited for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct StartTimings {
+    /// The start was decided.
+    pub asked: Mono,
+    /// The image was available.
+    pub pulled: Mono,
+    /// The instance was running.
+    pub started: Mono,
+    /// The instance was ready.
+    pub ready: Mono,
+}
+
+/// The bit in the permit counter that marks an instance as closed.
+const CLOSED: u32 = 1 << 31;
+
+/// The bit that marks an instance which takes only clients that have been there before.
+const RETIRING: u32 = 1 << 30;
+
+const LIMIT_MAX: u32 = RETIRING - 1;
+
+/// How many requests the standby gets at once. To repeat all errors would double the load in an outage.
+const STANDBY_MAX: u32 = 5;
+
+/// The permits of one live instance.
+///
+/// Invariant: at most `limit` permits are held at any moment, and none is given while the instance
+/// is closed, except by [`EndpointSet::try_standby`].
+#[derive(Debug)]
+pub struct Endpoint {
+    pub instance: InstanceId,
+    pub address: SocketAddr,
+    pub timings: StartTimings,
+    /// The meter of its revision.
+    pub meter: Arc<Meter>,
+    /// The hard concurrency limit.
+    limit: AtomicU32,
+    /// The number of permits held, [`CLOSED`] and [`RETIRING`].
+    state: AtomicU32,
+    /// Open WebSockets and event streams. They hold no permit.
+    connections: AtomicU32,
+    served: AtomicU64,
+    last_release: AtomicU64,
+    held_until: AtomicU64,
+    disconnects_now: AtomicBool,
+    is_given_up: AtomicBool,
+    is_draining: AtomicBool,
+    is_taken: AtomicBool,
+    is_ended: AtomicBool,
+}
+
+impl Endpoint {
+    /// The endpoint of an instance that has just become ready.
+    pub fn new(instance: InstanceId, address: SocketAddr, limit: u32, now: Mono) -> Self {
+        Self::with_timings(
+            instance,
+            address,
+            limit,
+            StartTimings {
+                asked: now,
+                pulled: now,
+                started: now,
+                ready: now,
+            },
+        )
+    }
+
+    /// The same, with the steps of the start.
+    pub fn with_timings(
+        instance: InstanceId,
+        address: SocketAddr,
+        limit: u32,
+        timings: StartTimings,
+    ) -> Self {
+        let now = timings.ready;
+        Self {
+            instance,
+            address,
+            timings,
+            meter: Arc::default(),
+            limit: AtomicU32::new(limit.clamp(1, LIMIT_MAX)),
+            state: AtomicU32::new(0),
+            connections: AtomicU32::new(0),
+            served: AtomicU64::new(0),
+            last_release: AtomicU64::new(now.0),
+            held_until: AtomicU64::new(0),
+            disconnects_now: AtomicBool::new(false),
+            is_given_up: AtomicBool::new(false),
+            is_draining: AtomicBool::new(false),
+            is_taken: AtomicBool::new(false),
+            is_ended: AtomicBool::new(false),
+        }
+    }
+
+    /// The same endpoint, which counts in this meter.
+    #[must_use]
+    pub fn with_meter(self, meter: Arc<Meter>) -> Self {
+        Self { meter, ..self }
+    }
+
+    /// The endpoint of a job that was running before this daemon started.
+    pub fn of_running_job(instance: InstanceId, address: SocketAddr, now: Mono) -> Self {
+        let endpoint = Self::new(instance, address, 1, now);
+        endpoint.try_acquire();
+        endpoint.take();
+        endpoint
+    }
+
+    /// Acquires a permit if one is free and the instance takes new clients.
+    pub fn try_acquire(&self) -> bool {
+        self.acquire_unless(CLOSED | RETIRING)
+    }
+
+    /// The same for a client that has been at this instance before.
+    pub fn try_acquire_again(&self) -> bool {
+        self.acquire_unless(CLOSED)
+    }
+
+    fn acquire_unless(&self, marks: u32) -> bool {
+        self.state
+            .fetch_update(Ordering::AcqRel, Ordering::Relaxed, |state| {
+                (state & marks == 0 && state & !RETIRING < self.limit()).then_some(state + 1)
+            })
+            .is_ok()
+    }
+
+    /// The hard concurrency limit.
+    pub fn limit(&self) -> u32 {
+        self.limit.load(Ordering::Relaxed)
+    }
+
+    /// Changes the limit; permits already held beyond it stay valid.
+    pub fn set_limit(&self, limit: u32) {
+        self.limit
+            .store(limit.clamp(1, LIMIT_MAX), Ordering::Relaxed);
+    }
+
+    /// The job of this instance gets its only event. Its permit stays in use until the instance
+    /// ends, even if nobody waits for the answer any more.
+    pub fn take(&self) {
+        self.is_taken.store(true, Ordering::Release);
+    }
+
+    /// The event did not reach the job, which can take another one.
+    pub fn give_back(&self) {
+        self.is_taken.store(false, Ordering::Release);
+    }
+
+    /// An operator has ended the instance. The event that it has is not given to another one.
+    pub fn end(&self) {
+        self.is_ended.store(true, Ordering::Release);
+    }
+
+    /// Whether [`Self::end`] was called.
+    pub fn is_ended(&self) -> bool {
+        self.is_ended.load(Ordering::Acquire)
+    }
+
+    /// Releases one permit. Must follow each successful [`Endpoint::try_acquire`] exactly once.
+    pub fn release(&self, now: Mono) {
+        self.last_release.fetch_max(now.0, Ordering::AcqRel);
+        self.served.fetch_add(1, Ordering::Relaxed);
+        if self.is_taken.load(Ordering::Acquire) {
+            return;
+        }
+        let before = self.state.fetch_sub(1, Ordering::AcqRel);
+        // The caller now looks for waiting events; pairs with the fence in `set_waiting`.
+        fence(Ordering::SeqCst);
+        debug_assert!(
+            before & !(CLOSED | RETIRING) > 0,
+            "a permit was released that nobody held"
+        );
+    }
+
+    /// Opens a WebSocket or an event stream, which needs no permit, if fewer than `limit` are open
+    /// and the instance is.
+    pub fn try_connect(&self, limit: u32) -> bool {
+        let open = |count| (count < limit).then_some(count + 1);
+        let is_free = self
+            .connections
+            .fetch_update(Ordering::SeqCst, Ordering::SeqCst, open)
+            .is_ok();
+        // Pairs with the fence in `close_if_idle`, which looks for connections after it has closed.
+        fence(Ordering::SeqCst);
+        if is_free && self.is_ending() {
+            self.connections.fetch_sub(1, Ordering::SeqCst);
+            return false;
+        }
+        is_free
+    }
+
+    /// A long connection has ended. Must follow each successful [`Endpoint::try_connect`] once.
+    pub fn disconnect(&self, now: Mono) {
+        self.last_release.fetch_max(now.0, Ordering::AcqRel);
+        self.connections.fetch_sub(1, Ordering::SeqCst);
+    }
+
+    /// Open WebSockets and event streams.
+    pub fn connections(&self) -> u32 {
+        self.connections.load(Ordering::SeqCst)
+    }
+
+    /// Closes the instance if nobody uses it. Returns true if it was idle and is closed now.
+    pub fn close_if_idle(&self) -> bool {
+        if self.connections() > 0 {
+            return false;
+        }
+        let close = |state| (state & !RETIRING == 0).then_some(CLOSED);
+        let is_closed = self
+            .state
+            .fetch_update(Ordering::SeqCst, Ordering::Relaxed, close)
+            .is_ok();
+        // A connection may have been opened meanwhile; pairs with the fence in `try_connect`.
+        fence(Ordering::SeqCst);
+        if is_closed && self.connections() > 0 {
+            self.open();
+            return false;
+        }
+        is_closed
+    }
+
+    /// Takes only clients that have been there before, for as long as one of them is connected: their
+    /// pages need this instance. No new connections.
+    pub fn drain(&self) {
+        self.is_draining.store(true, Ordering::SeqCst);
+        self.set_retiring(true);
+    }
+
+    /// Whether open connections are to end soon.
+    pub fn is_ending(&self) -> bool {
+        self.is_draining.load(Ordering::SeqCst) || self.is_closed()
+    }
+
+    /// Gives no new permits; those already held stay valid.
+    pub fn close(&self) {
+        self.state.fetch_or(CLOSED, Ordering::AcqRel);
+    }
+
+    /// The same, and its open connections end at once, so that all clients move together.
+    pub fn close_and_disconnect(&self) {
+        self.disconnects_now.store(true, Ordering::Release);
+        self.close();
+    }
+
+    /// The same for an instance that is replaced because its health checks fail. It may never answer its
+    /// requests, so the proxy sends those that can be repeated to another instance.
+    pub fn give_up(&self) {
+        self.is_given_up.store(true, Ordering::Release);
+        self.close_and_disconnect();
+    }
+
+    /// Whether [`Self::give_up`] was called.
+    pub fn is_given_up(&self) -> bool {
+        self.is_given_up.load(Ordering::Acquire)
+    }
+
+    /// Whether its open connections end at once.
+    pub fn disconnects_now(&self) -> bool {
+        self.disconnects_now.load(Ordering::Acquire)
+    }
+
+    /// Opens the instance again.
+    pub fn open(&self) {
+        self.disconnects_now.store(false, Ordering::Release);
+        self.state.fetch_and(!CLOSED, Ordering::AcqRel);
+    }
+
+    /// Sets whether the instance takes only clients that have been there before.
+    pub fn set_retiring(&self, is_retiring: bool) {
+        if is_retiring == self.is_retiring() {
+            return;
+        }
+        if is_retiring {
+            self.state.fetch_or(RETIRING, Ordering::AcqRel);
+        } else {
+            self.state.fetch_and(!RETIRING, Ordering::AcqRel);
+        }
+    }
+
+    /// Whether it takes only clients that have been there before.
+    pub fn is_retiring(&self) -> bool {
+        self.state.load(Ordering::Acquire) & RETIRING != 0
+    }
+
+    /// Whether new permits are refused.
+    pub fn is_closed(&self) -> bool {
+        self.state.load(Ordering::SeqCst) & CLOSED != 0
+    }
+
+    /// The number of permits held.
+    pub fn in_flight(&self) -> u32 {
+        self.state.load(Ordering::Acquire) & !(CLOSED | RETIRING)
+    }
+
+    /// How many permits were released since the start.
+    pub fn served(&self) -> u64 {
+        self.served.load(Ordering::Relaxed)
+    }
+
+    /// Requests without a permit use the instance until then: its idle time begins at `end`.
+    pub fn use_until(&self, end: Mono) {
+        self.last_release.fetch_max(end.0, Ordering::AcqRel);
+    }
+
+    /// A permit may be held until `end`, which is later than the component's request timeout
+    /// allows.
+    pub fn hold_until(&self, end: Mono) {
+        self.held_until.fetch_max(end.0, Ordering::AcqRel);
+    }
+
+    /// The latest `end` given to [`Endpoint::hold_until`]; 0 if there was none.
+    pub fn held_until(&self) -> Mono {
+        Mono(self.held_until.load(Ordering::Acquire))
+    }
+
+    /// When the last permit was released, or the instance became ready.
+    pub fn last_release(&self) -> Mono {
+        Mono(self.last_release.load(Ordering::Acquire))
+    }
+}
+
+/// All open instances of one component, as the data plane sees them.
+#[derive(Debug)]
+pub struct EndpointSet {
+    pub component: ComponentName,
+    live: ArcSwap<Vec<Arc<Endpoint>>>,
+    waiting: AtomicU32,
+    /// The closed instance of the revision before, for requests that a revision on trial has failed.
+    standby: ArcSwapOption<Endpoint>,
+    meters: Mutex<Vec<Arc<Meter>>>,
+}
+
+impl EndpointSet {
+    /// A set without live instances.
+    pub fn new(component: ComponentName) -> Self {
+        Self {
+            component,
+            live: ArcSwap::from_pointee(Vec::new()),
+            waiting: AtomicU32::new(0),
+            standby: ArcSwapOption::empty(),
+            meters: Mutex::default(),
+        }
+    }
+
+    /// The meter of the revision with this fingerprint.
+    pub fn meter(&self, fingerprint: &str) -> Arc<Meter> {
+        let mut meters = self.meters.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(known) = meters.iter().find(|one| one.fingerprint == fingerprint) {
+            return Arc::clone(known);
+        }
+        let meter = Arc::new(Meter::new(fingerprint.to_owned()));
+        meters.push(Arc::clone(&meter));
+        meter
+    }
+
+    /// Empties all meters, and forgets those that nobody else holds. `each` gets the fingerprint and the sums.
+    pub fn take_sums(&self, mut each: impl FnMut(&str, Sums)) {
+        let mut meters = self.meters.lock().unwrap_or_else(PoisonError::into_inner);
+        meters.retain(|meter| {
+            let is_held = Arc::strong_count(meter) > 1;
+            each(&meter.fingerprint, meter.take());
+            is_held
+        });
+    }
+
+    pub fn set_standby(&self, standby: Option<&Arc<Endpoint>>) {
+        if self.standby.load().as_ref().map(Arc::as_ptr) != standby.map(Arc::as_ptr) {
+            self.standby.store(standby.cloned());
+        }
+    }
+
+    /// Acquires a permit of the standby, if there is one with room. It may stop at any moment.
+    pub fn try_standby(&self) -> Option<Arc<Endpoint>> {
+        let standby = self.standby.load_full()?;
+        let limit = standby.limit().min(STANDBY_MAX);
+        let acquire = |state: u32| (state & LIMIT_MAX < limit).then_some(state + 1);
+        let acquired = (standby.state).fetch_update(Ordering::AcqRel, Ordering::Relaxed, acquire);
+        acquired.is_ok().then_some(standby)
+    }
+
+    /// Replaces the list of live instances. Only for the core that owns them.
+    pub fn set_live(&self, live: Vec<Arc<Endpoint>>) {
+        self.live.store(Arc::new(live));
+    }
+
+    /// The live instances at this moment.
+    pub fn live(&self) -> Arc<Vec<Arc<Endpoint>>> {
+        self.live.load_full()
+    }
+
+    /// Sets how many events wait in the queue. While any does, [`EndpointSet::try_acquire`] gives
+    /// no permit, so that no new event overtakes the queue.
+    pub fn set_waiting(&self, waiting: u32) {
+        self.waiting.store(waiting, Ordering::SeqCst);
+        // The queue now looks for a free permit; pairs with the fence in `Endpoint::release`.
+        fence(Ordering::SeqCst);
+    }
+
+    /// How many events wait.
+    pub fn waiting(&self) -> u32 {
+        self.waiting.load(Ordering::SeqCst)
+    }
+
+    /// How many events wait, or are in flight on live instances.
+    pub fn events(&self) -> u32 {
+        let live = self.live.load();
+        let in_flight = live.iter().map(|endpoint| endpoint.in_flight());
+        in_flight.fold(self.waiting(), u32::saturating_add)
+    }
+
+    /// Acquires a permit on the warm path: from the less loaded of two instances drawn with
+    /// `random`, else from any that has one free. `None` if all are full or closed, if none is
+    /// live, or if other events already wait.
+    pub fn try_acquire(&self, random: u64) -> Option<Arc<Endpoint>> {
+        if self.waiting() > 0 {
+            return None;
+        }
+        self.acquire_any(random)
+    }
+
+    /// The live instance with this id.
+    pub fn find(&self, instance: &InstanceId) -> Option<Arc<Endpoint>> {
+        let live = self.live.load();
+        let found = live.iter().find(|endpoint| endpoint.instance == *instance);
+        found.map(Arc::clone)
+    }
+
+    /// Acquires a permit of the instance that a client had before. With `connections`, the client opens
+    /// a WebSocket, of which an instance may have so many. Also returns whether the client got such a
+    /// connection instead of a permit.
+    pub fn try_return(
+        &self,
+        instance: &InstanceId,
+        connections: Option<u32>,
+    ) -> Option<(Arc<Endpoint>, bool)> {
+        let endpoint = self.find(instance)?;
+        let is_connection = connections.is_some_and(|limit| endpoint.try_connect(limit));
+        let has_permit = is_connection || (self.waiting() == 0 && endpoint.try_acquire_again());
+        has_permit.then_some((endpoint, is_connection))
+    }
+
+    /// Opens the WebSocket of a new client at the instance that has the fewest, if that has fewer than
+    /// `limit` and is not in `avoid`.
+    pub fn try_connect(&self, avoid: &[InstanceId], limit: u32) -> Option<Arc<Endpoint>> {
+        let live = self.live.load();
+        let usable = live
+            .iter()
+            .filter(|endpoint| !endpoint.is_retiring() && !avoid.contains(&endpoint.instance));
+        let endpoint = usable.min_by_key(|endpoint| endpoint.connections())?;
+        endpoint.try_connect(limit).then(|| Arc::clone(endpoint))
+    }
+
+    /// Like [`EndpointSet::try_acquire`], but for the queue itself. An event waits on this node if
+    /// no other one takes it, so an instance that takes no new clients is better than none.
+    pub fn acquire_waiting(&self, random: u64) -> Option<Arc<Endpoint>> {
+        self.acquire_any(random).or_else(|| {
+            let live = self.live.load();
+            let mut live = live.iter().filter(|endpoint| !endpoint.is_ending());
+            let found = live.find(|endpoint| endpoint.try_acquire_again());
+            found.map(Arc::clone)
+        })
+    }
+
+    fn acquire_any(&self, random: u64) -> Option<Arc<Endpoint>> {
+        let live = self.live.load();
+        let count = live.len();
+        if count == 0 {
+            return None;
+        }
+        let first = (random & 0xffff_ffff) as usize % count;
+        if count > 1 {
+            // A second, different choice; the instance with fewer permits held is tried first.
+            let second = (first + 1 + (random >> 32) as usize % (count - 1)) % count;
+            let (better, worse) = if live[second].in_flight() < live[first].in_flight() {
+                (second, first)
+            } else {
+                (first, second)
+            };
+            for index in [better, worse] {
+                if live[index].try_acquire() {
+                    return Some(Arc::clone(&live[index]));
+                }
+            }
+        }
+        (0..count)
+            .map(|step| &live[(first + step) % count])
+            .find(|endpoint| endpoint.try_acquire())
+            .map(Arc::clone)
+    }
+}

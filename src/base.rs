@@ -1,0 +1,18 @@
+//! Foundations without domain logic: identifiers, time, randomness, hashing and the wire codec. With the feature
+//! `daemon`, also the system clock, blocking file IO, connection handling and task supervision.
+
+pub mod hash;
+pub mod id;
+pub mod mutants;
+pub mod rng;
+pub mod time;
+pub mod wire;
+
+#[cfg(feature = "daemon")]
+pub(crate) mod clock;
+#[cfg(feature = "daemon")]
+pub mod connections;
+#[cfg(feature = "daemon")]
+pub(crate) mod disk;
+#[cfg(feature = "daemon")]
+pub mod telemetry;

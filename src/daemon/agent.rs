@@ -1,0 +1,26 @@
+//! The node task, and everything that carries out what the node decides.
+
+pub(crate) mod admission;
+pub(crate) mod blobs;
+pub(crate) mod cron_store;
+pub(crate) mod deliveries;
+pub mod fencing;
+pub(crate) mod global_jobs;
+pub(crate) mod host_ports;
+pub(crate) mod images;
+pub(crate) mod instance_worker;
+pub(crate) mod log_retention;
+pub(crate) mod memory;
+pub(crate) mod moves;
+pub(crate) mod orphans;
+pub(crate) mod runtime_events;
+pub(crate) mod sessions;
+pub(crate) mod source_workers;
+mod start;
+pub(crate) mod streams;
+pub(crate) mod task;
+pub(crate) mod volume_guard;
+pub(crate) mod volumes;
+
+pub(crate) use runtime_events::open_runtime;
+pub(crate) use start::{Running, Services, start};

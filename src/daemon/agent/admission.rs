@@ -1,0 +1,251 @@
+//! Connects the data plane to the node task: asks it for a permit with a message and waits for the
+//! reply.
+//!
+//! A request that finds a free permit does not get here: [`crate::proxy::admission::Permit::acquire`]
+//! takes it without a message.
+
+use std::future::Future;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+use tokio::sync::{mpsc, oneshot};
+
+use super::task::{MESSAGES, Message};
+use crate::activation::Fact;
+use crate::activation::queue::Waiter;
+use crate::base::clock::Clock;
+use crate::base::id::{ComponentName, InstanceId, NodeId};
+use crate::base::time::Mono;
+use crate::model::Component;
+use crate::model::failure::Failure;
+use crate::model::node_mode::NodeMode;
+use crate::node::ClusterView;
+use crate::placement::scheduler;
+use crate::proxy::admission::{Admission, Destination, Outstanding, PermitRequest, WaitResult};
+use crate::proxy::components::Components as _;
+use crate::registry::catalog::Catalog;
+
+/// The data plane's handle to the node task.
+#[derive(Debug)]
+pub(crate) struct AdmissionHandle {
+    messages: mpsc::Sender<Message>,
+    /// Set when a message found the node task's queue full. The node task then checks every
+    /// component with waiting events, because the message may have said that a permit is free.
+    missed: Arc<AtomicBool>,
+    clock: Clock,
+    tickets: AtomicU64,
+    random: AtomicU64,
+    view: Arc<ClusterView>,
+    catalog: Arc<Catalog>,
+}
+
+impl AdmissionHandle {
+    pub(crate) fn new(
+        messages: mpsc::Sender<Message>,
+        missed: Arc<AtomicBool>,
+        clock: Clock,
+        seed: u64,
+        view: Arc<ClusterView>,
+        catalog: Arc<Catalog>,
+    ) -> Self {
+        let (tickets, random) = (AtomicU64::new(1), AtomicU64::new(seed));
+        Self {
+            messages,
+            missed,
+            clock,
+            tickets,
+            random,
+            view,
+            catalog,
+        }
+    }
+
+    /// An event may wait here only if this node runs an instance or could run one.
+    fn check_can_run(&self, component: &Component) -> Result<(), Failure> {
+        // Its volume may have moved here since the event arrived.
+        let can_now = || {
+            let live = self.catalog.live(&component.name);
+            live.is_some_and(|(current, _)| self.view.can_wait(&current))
+        };
+        if self.view.can_wait(component) || can_now() {
+            return Ok(());
+        }
+        Err(Failure::Nowhere {
+            component: component.name.clone(),
+            reason: self
+                .view
+                .placement()
+                .explain_no_fit(&scheduler::needs(component)),
+        })
+    }
+
+    fn send(&self, component: &ComponentName, fact: Fact) {
+        let message = Message::Fact(component.clone(), fact);
+        if self.messages.try_send(message).is_err() {
+            self.missed.store(true, Ordering::Release);
+        }
+    }
+}
+
+/// A queued request for a permit. It leaves the queue when it is dropped before the answer.
+struct QueuedRequest<'a> {
+    core: &'a AdmissionHandle,
+    component: &'a ComponentName,
+    ticket: u64,
+    answer: oneshot::Receiver<WaitResult>,
+    is_answered: bool,
+}
+
+impl Drop for QueuedRequest<'_> {
+    fn drop(&mut self) {
+        if self.is_answered {
+            return;
+        }
+        self.answer.close();
+        match self.answer.try_recv() {
+            // The permit was granted at the same moment, so it must be given back.
+            Ok(Ok(Some(endpoint))) => {
+                endpoint.release(self.core.now());
+                self.core.freed(self.component);
+            }
+            Ok(Ok(None)) => self.core.forward_ended(self.component),
+            Ok(Err(_)) => {}
+            // If the node task's queue is full, a later grant finds no receiver, and the
+            // node task takes the permit back.
+            Err(_) => self.core.send(self.component, Fact::Cancel(self.ticket)),
+        }
+    }
+}
+
+impl Admission for AdmissionHandle {
+    fn now(&self) -> Mono {
+        self.clock.mono()
+    }
+
+    fn current_since(&self) -> Option<Mono> {
+        self.view.current_since(self.clock.now())
+    }
+
+    fn random(&self) -> u64 {
+        // SplitMix64 over a shared counter: good enough to choose an instance, at the cost of one
+        // relaxed addition.
+        let mut x = self
+            .random
+            .fetch_add(0x9e37_79b9_7f4a_7c15, Ordering::Relaxed);
+        x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        x = (x ^ (x >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+        x ^ (x >> 31)
+    }
+
+    fn wait(
+        &self,
+        request: PermitRequest,
+    ) -> Pin<Box<dyn Future<Output = WaitResult> + Send + '_>> {
+        Box::pin(async move {
+            let component = &request.endpoints.component;
+            self.check_can_run(&request.component)?;
+            let ticket = self.tickets.fetch_add(1, Ordering::Relaxed);
+            let PermitRequest {
+                deadline,
+                bytes,
+                must_not_forward,
+                waits_for_memory,
+                is_internal,
+                instance,
+                client,
+                ..
+            } = request;
+            let waiter = Waiter {
+                ticket,
+                since: self.clock.mono(),
+                deadline,
+                bytes,
+                must_not_forward,
+                waits_for_memory,
+                is_internal,
+                instance,
+                client,
+            };
+            let (reply, answer) = oneshot::channel();
+            let message = Message::Wait {
+                component: component.clone(),
+                waiter,
+                reply,
+            };
+            if let Err(error) = self.messages.try_send(message) {
+                return Err(match error {
+                    mpsc::error::TrySendError::Full(_) => Failure::QueueFull {
+                        component: component.clone(),
+                        what: format!("{} requests are about to enter it", MESSAGES),
+                        retry_after: Duration::from_secs(1),
+                    },
+                    mpsc::error::TrySendError::Closed(_) => Failure::Draining,
+                });
+            }
+            let mut queued = QueuedRequest {
+                core: self,
+                component,
+                ticket,
+                answer,
+                is_answered: false,
+            };
+            let answer = (&mut queued.answer).await;
+            queued.is_answered = true;
+            answer.unwrap_or(Err(Failure::Draining))
+        })
+    }
+
+    fn node(&self) -> Option<NodeId> {
+        Some(self.view.me())
+    }
+
+    fn is_drained(&self) -> bool {
+        let status = self.view.status();
+        let info = status.nodes.get(&self.view.me());
+        info.is_some_and(|info| info.mode == NodeMode::Draining)
+    }
+
+    fn destination(
+        &self,
+        component: &ComponentName,
+        avoid: &[NodeId],
+        is_sent: bool,
+    ) -> Destination {
+        let Some((definition, _)) = self.catalog.live(component) else {
+            return Destination::Local;
+        };
+        self.view
+            .destination(&definition, avoid, is_sent, self.random())
+    }
+
+    fn begin_hop(&self, component: &ComponentName, node: NodeId) -> Option<Outstanding> {
+        Some(self.view.status().routes.begin(component, node))
+    }
+
+    fn host_of(&self, instance: &InstanceId) -> Option<NodeId> {
+        self.view.status().host_of(instance)
+    }
+
+    fn other_version(&self, instance: &InstanceId) -> Option<InstanceId> {
+        self.view.status().other_version(instance)
+    }
+
+    fn forward_ended(&self, component: &ComponentName) {
+        self.send(component, Fact::ForwardEnded);
+    }
+
+    fn too_large(&self, component: &ComponentName) {
+        self.send(component, Fact::TooLarge);
+    }
+
+    fn freed(&self, component: &ComponentName) {
+        self.send(component, Fact::Freed);
+    }
+
+    fn suspect(&self, instance: &InstanceId, reason: &str) {
+        tracing::info!(%instance, reason, "cannot reach an instance");
+        self.send(&instance.component(), Fact::Suspect(instance.clone()));
+    }
+}

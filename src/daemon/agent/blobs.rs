@@ -1,0 +1,224 @@
+//! The blob store of the cluster, as one node takes part in it: the node fetches blobs that it lacks from
+//! the others, and gives them its own. `repair` keeps the copies complete.
+//!
+//! A blob travels on a stream of its own: its size as eight bytes, then its bytes. A node that does not have
+//! it closes the stream.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
+
+use super::moves::{STALL, within};
+use crate::base::clock::Clock;
+use crate::base::disk::on_disk;
+use crate::base::id::NodeId;
+use crate::daemon::cluster::Cluster;
+use crate::daemon::rpc::request::PeerRequest;
+use crate::daemon::rpc::stream::StreamRequest;
+use crate::gossip::Peer;
+use crate::model::blob::{Artifact, Digest};
+use crate::model::failure::Phase;
+use crate::node::ClusterView;
+use crate::placement::replicas;
+use crate::proxy::PeerStream;
+use crate::registry::catalog::Catalog;
+use crate::runtime::blobs::{BlobError, BlobStore};
+use crate::runtime::{Blobs, BoxFuture, OnProgress, Progress, RuntimeError};
+
+pub(crate) mod repair;
+
+/// How many bytes are written to the disk at once.
+const CHUNK: u64 = 1 << 20;
+
+/// How long another node may take to look for blobs on its disk.
+const ASK_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// It has no handle of the registry writer. Errors are sentences.
+#[derive(Debug)]
+pub(crate) struct ClusterBlobs {
+    store: BlobStore,
+    cluster: Cluster,
+    catalog: Arc<Catalog>,
+    view: Arc<ClusterView>,
+    /// A lock for each blob that is being fetched, so that it is fetched once.
+    fetching: Mutex<BTreeMap<Digest, Weak<tokio::sync::Mutex<()>>>>,
+}
+
+impl Blobs for ClusterBlobs {
+    fn store(&self) -> &BlobStore {
+        &self.store
+    }
+
+    fn fetch(
+        &self,
+        artifact: Artifact,
+        progress: OnProgress,
+    ) -> BoxFuture<'_, Result<(), RuntimeError>> {
+        Box::pin(async move {
+            let fetched = self.fetch_all(artifact, &progress).await;
+            fetched.map_err(|why| RuntimeError::new(Phase::Pull, why))
+        })
+    }
+}
+
+impl ClusterBlobs {
+    pub(crate) fn new(
+        store: BlobStore,
+        cluster: &Cluster,
+        catalog: &Arc<Catalog>,
+        view: &Arc<ClusterView>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            store,
+            cluster: cluster.clone(),
+            catalog: Arc::clone(catalog),
+            view: Arc::clone(view),
+            fetching: Mutex::default(),
+        })
+    }
+
+    async fn on_disk<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&BlobStore) -> Result<T, BlobError> + Send + 'static,
+    ) -> Result<T, String> {
+        let store = self.store.clone();
+        match on_disk(move || work(&store)).await {
+            Some(done) => done.map_err(|error| error.to_string()),
+            None => Err("the blob store failed, see the log of maelstromd".to_owned()),
+        }
+    }
+
+    /// Those of these blobs that are here. They count as needed now.
+    pub(crate) async fn here(&self, mut digests: Vec<Digest>) -> Vec<Digest> {
+        let found = self.on_disk(move |store| {
+            digests.retain(|digest| store.touch(*digest, Clock::wall()));
+            Ok(digests)
+        });
+        found.await.unwrap_or_default()
+    }
+
+    /// Which of these blobs each live node has, this one included. A node that does not answer is left out.
+    pub(crate) async fn locate(&self, digests: &[Digest]) -> BTreeMap<NodeId, BTreeSet<Digest>> {
+        let question = PeerRequest::Blobs(digests.to_vec()).encode();
+        let ask = async |peer: Peer| {
+            let transport = &self.cluster.transport;
+            let answer = transport.call(peer.node, peer.address, question.clone(), ASK_TIMEOUT);
+            Some((peer.node, serde_json::from_slice(&answer.await.ok()?).ok()?))
+        };
+        let others = join_all(self.cluster.live_peers().into_iter().map(ask)).await;
+        let own = BTreeSet::from_iter(self.here(digests.to_vec()).await);
+        let all = others.into_iter().flatten();
+        all.chain([(self.view.me(), own)]).collect()
+    }
+
+    /// Makes sure that the disk has room for this many bytes. What nothing names may go for it.
+    pub(crate) async fn make_room(&self, bytes: u64) -> Result<(), String> {
+        let check = || self.on_disk(move |store| store.check_room(bytes));
+        if check().await.is_err() {
+            self.sweep(crate::runtime::blobs::KEPT_AT_LEAST).await;
+        }
+        check().await
+    }
+
+    /// Stores a blob of this size. It is durable when this returns. `arrived` gets the size of each part.
+    pub(crate) async fn receive(
+        &self,
+        (digest, size): (Digest, u64),
+        from: &mut (impl AsyncRead + Unpin),
+        mut arrived: impl FnMut(u64),
+    ) -> Result<(), String> {
+        self.make_room(size).await?;
+        let (mut new, mut left) = (self.on_disk(move |store| store.create(size)).await?, size);
+        while left > 0 {
+            let (mut bytes, mut filled) = (vec![0; left.min(CHUNK) as usize], 0);
+            while filled < bytes.len() {
+                let read = async { from.read(&mut bytes[filled..]).await.map_err(lost) };
+                match within(STALL, "a part of a blob", read).await? {
+                    0 => return Err(format!("{digest} has ended early")),
+                    read => filled += read,
+                }
+            }
+            left -= filled as u64;
+            arrived(filled as u64);
+            new = (self.on_disk(move |_| new.write(&bytes).map(|()| new))).await?;
+        }
+        self.on_disk(move |store| store.keep(new, digest)).await
+    }
+
+    /// Returns when all blobs of an artifact are here.
+    async fn fetch_all(&self, artifact: Artifact, progress: &OnProgress) -> Result<(), String> {
+        let mut done = 0;
+        let mut arrived = |bytes| {
+            done += bytes;
+            progress(Progress::Pulling(done, None));
+        };
+        self.fetch_one(artifact.digest(), &mut arrived).await?;
+        let all = self.on_disk(move |store| Ok(store.blobs(artifact))).await?;
+        for digest in all.ok_or_else(|| format!("{} is no manifest", artifact.digest()))? {
+            self.fetch_one(digest, &mut arrived).await?;
+        }
+        Ok(())
+    }
+
+    async fn fetch_one(&self, digest: Digest, arrived: &mut impl FnMut(u64)) -> Result<(), String> {
+        let lock = {
+            let mut all = self.fetching.lock().unwrap_or_else(PoisonError::into_inner);
+            all.retain(|_, lock| lock.strong_count() > 0);
+            let lock = all.get(&digest).and_then(Weak::upgrade).unwrap_or_default();
+            all.insert(digest, Arc::downgrade(&lock));
+            lock
+        };
+        let _fetching = lock.lock().await;
+        if !self.here(vec![digest]).await.is_empty() {
+            return Ok(());
+        }
+        let mut problem = format!(
+            "no live node has {digest}; start the nodes that are down, or send it again with `maelctl \
+             apply`"
+        );
+        let peers = self.cluster.live_peers();
+        let ranked = replicas::ranked(digest, peers.iter().map(|peer| peer.node)).into_iter();
+        for peer in ranked.filter_map(|node| peers.iter().find(|peer| peer.node == node)) {
+            let offered = async {
+                let request = StreamRequest::Blob(digest);
+                let mut stream = request.send(&self.cluster.transport, *peer).await?;
+                Ok((stream.receive.read_u64().await.map_err(lost)?, stream))
+            };
+            let Ok((size, mut stream)) = within(STALL, "the answer", offered).await else {
+                continue;
+            };
+            let received = self.receive((digest, size), &mut stream.receive, &mut *arrived);
+            match received.await {
+                Ok(()) => return Ok(()),
+                Err(why) => {
+                    let from = self.cluster.name(peer.node);
+                    problem = format!("this node cannot get a blob from node {from}: {why}");
+                }
+            }
+        }
+        Err(problem)
+    }
+
+    /// Sends a blob to the node that has asked for it.
+    pub(crate) async fn serve(&self, digest: Digest, mut stream: PeerStream) {
+        let sent = async {
+            let mut file = tokio::fs::File::open(self.store.path(digest)).await?;
+            stream.send.write_u64(file.metadata().await?.len()).await?;
+            let mut buffer = vec![0; CHUNK as usize / 4];
+            while let read @ 1.. = file.read(&mut buffer).await? {
+                tokio::time::timeout(STALL, stream.send.write_all(&buffer[..read])).await??;
+            }
+            stream.send.shutdown().await
+        };
+        if let Err(error) = sent.await {
+            tracing::debug!(%digest, %error, "a blob was not sent");
+        }
+    }
+}
+
+fn lost(error: std::io::Error) -> String {
+    format!("the connection was lost ({error})")
+}

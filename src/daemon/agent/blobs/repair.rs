@@ -1,0 +1,186 @@
+//! Keeps the blobs that definitions name on two nodes, and removes the others. `placement::copies` decides
+//! who makes a missing copy, and where.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio_util::sync::CancellationToken;
+
+use super::{ClusterBlobs, lost};
+use crate::base::clock::Clock;
+use crate::base::id::NodeId;
+use crate::daemon::agent::moves::within;
+use crate::daemon::rpc::stream::StreamRequest;
+use crate::model::blob::{Artifact, Digest};
+use crate::placement::replicas::{self, Shortage};
+use crate::proxy::PeerStream;
+use crate::runtime::OnProgress;
+use crate::runtime::blobs::KEPT_FOR;
+
+/// How often the copies are counted while the nodes stay the same.
+const INTERVAL: Duration = Duration::from_secs(60);
+
+/// How often to look whether the nodes have changed.
+const LOOK: Duration = Duration::from_secs(1);
+
+/// How long another node may take to fetch an artifact. It notices by itself if no bytes come.
+const COPY_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
+
+/// The answer of a node that has made a copy. Any other one says why it has not.
+const COPIED: &str = "copied";
+
+/// The longest answer in bytes.
+const ANSWER_MAX: u64 = 4096;
+
+/// Runs until `stop`.
+pub(crate) async fn run(blobs: Arc<ClusterBlobs>, clock: Clock, stop: CancellationToken) {
+    let work = async {
+        loop {
+            let (nodes, due) = (blobs.staying(), clock.mono().after(INTERVAL));
+            if blobs.on_disk(|store| Ok(store.exists())).await == Ok(true) {
+                blobs.repair().await;
+                blobs.sweep(KEPT_FOR).await;
+            }
+            while blobs.staying() == nodes && clock.mono() < due {
+                tokio::time::sleep(LOOK).await;
+            }
+        }
+    };
+    stop.run_until_cancelled(work).await;
+}
+
+impl ClusterBlobs {
+    /// The live nodes that are not being drained.
+    fn staying(&self) -> BTreeSet<NodeId> {
+        let placement = self.view.placement();
+        let nodes = self.cluster.live_peers().into_iter().map(|peer| peer.node);
+        let nodes = nodes.chain([self.view.me()]);
+        nodes.filter(|node| placement.takes_work(*node)).collect()
+    }
+
+    /// What definitions and releases name, each with its blobs as far as this node knows them.
+    async fn needed(&self) -> Result<Vec<(Artifact, Vec<Digest>)>, String> {
+        let catalog = Arc::clone(&self.catalog);
+        self.on_disk(move |store| {
+            let all = catalog.artifacts().into_iter();
+            Ok(Vec::from_iter(
+                all.filter_map(|one| Some((one, store.blobs(one)?))),
+            ))
+        })
+        .await
+    }
+
+    /// Removes the blobs that nothing has named for this long.
+    pub(super) async fn sweep(&self, after: Duration) {
+        let Ok(needed) = self.needed().await else {
+            return;
+        };
+        let needed = self.here(needed.into_iter().flat_map(|one| one.1).collect());
+        let needed = BTreeSet::from_iter(needed.await);
+        let swept = self.on_disk(move |store| Ok(store.sweep(&needed, after, Clock::wall())));
+        if let Ok(count @ 1..) = swept.await {
+            tracing::info!(count, "removed blobs that no definition needs");
+        }
+    }
+
+    async fn repair(&self) {
+        let needed = self.needed().await.unwrap_or_default();
+        for (artifact, shortage) in self.shortages(&needed).await {
+            if shortage.asker == Some(self.view.me())
+                && let Some(problem) = self.copy(artifact, shortage).await
+            {
+                tracing::warn!(?artifact, problem, "a copy is missing in the blob store");
+            }
+        }
+    }
+
+    async fn shortages(&self, all: &[(Artifact, Vec<Digest>)]) -> Vec<(Artifact, Shortage)> {
+        let digests = BTreeSet::from_iter(all.iter().flat_map(|(_, blobs)| blobs).copied());
+        if digests.is_empty() {
+            return Vec::new();
+        }
+        let (found, staying) = (self.locate(&Vec::from_iter(digests)).await, self.staying());
+        let shortage = |(artifact, blobs): &(Artifact, Vec<Digest>)| {
+            let holders = found.iter();
+            let holders = holders.filter(|(_, has)| blobs.iter().all(|one| has.contains(one)));
+            let holders = holders.map(|(node, _)| *node).collect();
+            let shortage = replicas::shortage(artifact.digest(), &holders, &staying);
+            (*artifact, shortage)
+        };
+        all.iter().map(shortage).collect()
+    }
+
+    /// Makes sure that two nodes have an artifact before a release names it. Returns a warning if only one
+    /// has.
+    ///
+    /// # Errors
+    /// No node has all of it.
+    pub(crate) async fn secure(&self, artifact: Artifact) -> Result<Option<String>, String> {
+        if let Artifact::Image(manifest) = artifact {
+            self.fetch_one(manifest, &mut |_| {}).await?;
+        }
+        let blobs = self.on_disk(move |store| Ok(store.blobs(artifact))).await?;
+        let blobs = blobs.ok_or_else(|| format!("{} is no manifest", artifact.digest()))?;
+        let all = [(artifact, blobs)];
+        let mut problem = None;
+        for (_, shortage) in self.shortages(&all).await {
+            problem = self.copy(artifact, shortage).await;
+        }
+        let is_held = |(_, shortage): &(_, Shortage)| shortage.asker.is_some();
+        match problem {
+            Some(problem) if !self.shortages(&all).await.iter().any(is_held) => Err(problem),
+            warning => Ok(warning),
+        }
+    }
+
+    /// Asks one node after the other for the missing copies. Returns the last refusal if they are too few.
+    async fn copy(&self, artifact: Artifact, shortage: Shortage) -> Option<String> {
+        let (mut missing, mut problem) = (shortage.count, None);
+        for node in shortage.candidates {
+            if missing == 0 {
+                break;
+            }
+            match within(COPY_TIMEOUT, "the copy", self.ask_to_keep(node, artifact)).await {
+                Ok(()) => missing -= 1,
+                Err(why) => {
+                    problem = Some(format!(
+                        "node {}: {why}",
+                        self.view.status().node_name(node)
+                    ));
+                }
+            }
+        }
+        problem.filter(|_| missing > 0)
+    }
+
+    async fn ask_to_keep(&self, node: NodeId, artifact: Artifact) -> Result<(), String> {
+        let peers = self.cluster.live_peers();
+        match peers.into_iter().find(|peer| peer.node == node) {
+            Some(peer) => {
+                let request = StreamRequest::KeepBlobs(artifact);
+                let stream = request.send(&self.cluster.transport, peer).await?;
+                let (mut answer, mut from) = (String::new(), stream.receive.take(ANSWER_MAX));
+                from.read_to_string(&mut answer).await.map_err(lost)?;
+                (answer == COPIED).then_some(()).ok_or(answer)
+            }
+            None if node == self.view.me() => self.fetch_quietly(artifact).await,
+            None => Err("it is gone".to_owned()),
+        }
+    }
+
+    async fn fetch_quietly(&self, artifact: Artifact) -> Result<(), String> {
+        let progress: OnProgress = Arc::new(|_| {});
+        self.fetch_all(artifact, &progress).await
+    }
+
+    /// Makes the copy that another node asks for.
+    pub(crate) async fn keep(&self, artifact: Artifact, mut stream: PeerStream) {
+        let answer = self.fetch_quietly(artifact).await.err();
+        let answer = answer.unwrap_or_else(|| COPIED.to_owned());
+        // The copy is there even if nobody learns of it.
+        let _ = stream.send.write_all(answer.as_bytes()).await;
+        let _ = stream.send.shutdown().await;
+    }
+}

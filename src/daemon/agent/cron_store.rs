@@ -1,0 +1,217 @@
+//! What the workers of schedules need from the rest of the daemon: the recorded runs in the registry,
+//! the state of other nodes, and their votes.
+//!
+//! Decides nothing: `schedule` does.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use serde_json::json;
+use tokio::sync::{oneshot, watch};
+use tokio_util::sync::CancellationToken;
+
+use crate::base::clock::Clock;
+use crate::base::hash::hash64;
+use crate::base::id::{ComponentName, NodeId, SourceName};
+use crate::crdt::Expect;
+use crate::daemon::cluster::Cluster;
+use crate::daemon::rpc::request::{GRANTED, PeerRequest};
+use crate::model::Source;
+use crate::model::component::Kind;
+use crate::model::source::Request;
+use crate::proxy::admission::Destination;
+use crate::registry::catalog::Catalog;
+use crate::registry::edit::EditError;
+use crate::registry::rows::runs::RunClaim;
+use crate::registry::rows::{runs, sources};
+use crate::registry::writer::RegistryWriter;
+use crate::source::cron::Ledger;
+use crate::source::cron::driver::{BoxFuture, CronRecords};
+use crate::source::cron::history::RunId;
+use crate::source::cron::worker::{Call, Facts, Input};
+use crate::source::event_sender::EventSender;
+
+/// How long a peer may take to grant a planned time or to send its recorded runs: a write to its
+/// disk and many round trips.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How long an instance that is started ahead of a run may take to become ready.
+pub(crate) const WARM: Duration = Duration::from_secs(60);
+
+/// The registry and the other nodes, as the workers of schedules see them.
+#[derive(Debug)]
+pub(crate) struct CronStore {
+    pub(crate) clock: Clock,
+    pub(crate) catalog: Arc<Catalog>,
+    pub(crate) registry_writer: RegistryWriter,
+    pub(crate) cluster: Cluster,
+    pub(crate) event_sender: EventSender,
+    /// Cancelled when the node begins to stop.
+    pub(crate) stop: CancellationToken,
+}
+
+impl CronStore {
+    /// The answer of another node, if it can be reached and answers in time.
+    async fn ask(
+        &self,
+        node: NodeId,
+        request: PeerRequest,
+        limit: Duration,
+    ) -> Result<Bytes, String> {
+        let mut peers = self.cluster.live_peers().into_iter();
+        let peer = peers.find(|peer| peer.node == node);
+        let peer = peer.ok_or_else(|| format!("node {node} cannot be reached"))?;
+        let transport = &self.cluster.transport;
+        let answer = transport.call(peer.node, peer.address, request.encode(), limit);
+        answer.await.map_err(|error| error.to_string())
+    }
+
+    /// Grants a planned time, if this node may and has not granted it before.
+    pub(crate) async fn grant(&self, claim: RunClaim) -> bool {
+        let members = self.cluster.members.load();
+        let may_grant = members.known.may_grant(claim.planned, Clock::wall());
+        may_grant && self.registry_writer.grant(claim).await
+    }
+
+    /// Replaces the recorded runs, unless they have changed.
+    async fn record(&self, source: &SourceName, old: Ledger, new: Ledger) -> Input {
+        let (sender, is_current) = oneshot::channel();
+        let act = move |ledger: &mut Ledger| {
+            let is_current = *ledger == old;
+            if is_current {
+                *ledger = new;
+            }
+            let _ = sender.send(is_current);
+        };
+        let edit = runs::change(source.clone(), act);
+        match self.registry_writer.edit(edit).await {
+            Ok(_) => Input::Recorded(is_current.await.unwrap_or(false)),
+            Err(error) => {
+                tracing::warn!(%source, %error, "cannot record runs of this schedule; retrying");
+                Input::NotRecorded
+            }
+        }
+    }
+
+    /// Starts an instance if none could take an event at once: here, or on the node to which the
+    /// next event would go.
+    pub(crate) async fn warm(
+        &self,
+        component: &ComponentName,
+        limit: Duration,
+    ) -> Result<(), String> {
+        match self.event_sender.destination(component) {
+            Destination::Local => {
+                let ready = self.event_sender.warm(component, limit).await;
+                ready.map_err(|failure| failure.to_string())
+            }
+            Destination::Node(node) | Destination::First(node) => {
+                let deadline = self.clock.mono().after(limit);
+                let ask = || {
+                    let left = deadline.since(self.clock.mono());
+                    self.ask(node, PeerRequest::Warm(component.clone()), left)
+                };
+                // Two nodes that dial each other close one of the connections, and the request with it.
+                let answer = match ask().await {
+                    Err(_) if self.clock.mono() < deadline => ask().await,
+                    answer => answer,
+                };
+                match answer? {
+                    answer if answer == GRANTED => Ok(()),
+                    problem => Err(String::from_utf8_lossy(&problem).into_owned()),
+                }
+            }
+        }
+    }
+}
+
+impl CronRecords for CronStore {
+    fn facts(&self, source: &Source) -> Facts {
+        let cluster = self.cluster.members.load();
+        let members = cluster.all.iter().map(|member| {
+            let start = member.state.is_live().then_some(member.peer.start);
+            (member.peer.node, start)
+        });
+        let component = self.event_sender.component(&source.component);
+        let now = self.clock.now();
+        Facts {
+            now,
+            // After the time, so that no standstill can be between them.
+            current_since: self.event_sender.current_since(),
+            ledger: self.catalog.read().ledger(&source.name),
+            members: members.collect(),
+            known: cluster.known.others.clone(),
+            kind: component.map_or(Kind::Service, |component| component.kind),
+            is_stopping: self.stop.is_cancelled(),
+        }
+    }
+
+    fn changes(&self, source: &SourceName) -> watch::Receiver<u64> {
+        self.catalog.run_news(source)
+    }
+
+    fn store_dead_letter<'a>(
+        &'a self,
+        run: &'a str,
+        to: &'a ComponentName,
+        request: Request,
+    ) -> BoxFuture<'a, ()> {
+        Box::pin(async move {
+            let once = json!({
+                "at": Clock::wall().to_string(),
+                "give_up_after": "14d",
+                "method": request.method,
+                "path": request.path,
+                "headers": request.headers,
+                "body": request.body,
+            });
+            let Ok(name) = format!("dead-letter-{:016x}", hash64(run.as_bytes())).parse() else {
+                return;
+            };
+            let source = Source::parse(&name, &json!({"component": to, "once": once}));
+            let stored = match source {
+                Ok(source) => {
+                    self.registry_writer
+                        .edit(sources::put(source, Expect::Absent))
+                        .await
+                }
+                Err(invalid) => Err(EditError::Invalid(invalid)),
+            };
+            match stored {
+                Ok(_) | Err(EditError::Stale(_)) => {}
+                Err(error) => {
+                    tracing::warn!(run, component = %to, %error, "cannot store a dead letter");
+                }
+            }
+        })
+    }
+
+    fn call(self: Arc<Self>, source: Arc<Source>, call: Call) -> BoxFuture<'static, Input> {
+        Box::pin(async move {
+            let claim = |id: RunId| RunClaim {
+                source: source.name.clone(),
+                is_manual: id.is_manual,
+                planned: id.planned,
+            };
+            match call {
+                Call::FetchRuns(node) => {
+                    let request = PeerRequest::Runs(source.name.clone());
+                    let answer = self.ask(node, request, ANSWER_TIMEOUT).await;
+                    Input::Fetched(answer.ok().and_then(|row| Ledger::parse(&row)))
+                }
+                Call::Record { old, new } => self.record(&source.name, old, new).await,
+                Call::Grant(id) => Input::Vote(id, self.grant(claim(id)).await),
+                Call::RequestGrant(node, id) => {
+                    let request = PeerRequest::Grant(claim(id));
+                    let answer = self.ask(node, request, ANSWER_TIMEOUT).await;
+                    Input::Vote(id, answer.is_ok_and(|answer| answer == GRANTED))
+                }
+                Call::StartInstance => {
+                    let result = self.warm(&source.component, WARM).await;
+                    Input::InstanceReady(result.is_ok())
+                }
+            }
+        })
+    }
+}

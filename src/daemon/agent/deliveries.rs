@@ -1,0 +1,177 @@
+//! Finds the job that has an event, on this node and on the others.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::{BoxFuture, join_all};
+use futures_util::stream::{self, StreamExt as _};
+use http::{HeaderMap, StatusCode};
+use serde::{Deserialize, Serialize};
+
+use crate::base::clock::Clock;
+use crate::base::id::{ComponentName, InstanceId, NodeId};
+use crate::base::time::Mono;
+use crate::daemon::cluster::Cluster;
+use crate::daemon::rpc::request::{DeliveryCall, PeerRequest};
+use crate::model::component::Kind;
+use crate::proxy::Timing;
+use crate::proxy::components::Components as _;
+use crate::registry::catalog::Catalog;
+use crate::runtime::delivery::{self, EndSignal, JobState};
+use crate::source::delivery::{Deliveries, Found, SEARCH};
+use crate::source::event_sender::Answer;
+
+/// How long another node may take to ask its jobs.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// How many jobs of a node are asked at the same time. Each needs a connection, and answers within a
+/// millisecond.
+const ASKED_AT_ONCE: usize = 64;
+
+/// A job that has the event in question.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct FoundJob {
+    pub(crate) instance: InstanceId,
+    pub(crate) state: JobState,
+    /// An operator has ended it.
+    #[serde(default)]
+    pub(crate) is_stopped: bool,
+}
+
+impl FoundJob {
+    pub(crate) fn is_running(&self) -> bool {
+        self.state == JobState::Running
+    }
+}
+
+/// Asks jobs for their events.
+#[derive(Debug)]
+pub(crate) struct JobSearch {
+    pub(crate) node: NodeId,
+    pub(crate) clock: Clock,
+    pub(crate) catalog: Arc<Catalog>,
+    pub(crate) cluster: Cluster,
+}
+
+impl JobSearch {
+    /// Asks the jobs of this node.
+    pub(crate) async fn find_here(&self, call: &DeliveryCall) -> Option<FoundJob> {
+        let names: Vec<ComponentName> = match &call.component {
+            Some(name) => vec![name.clone()],
+            None => {
+                let definitions = self.catalog.read();
+                let all = definitions.components().map(|entry| &entry.value);
+                let jobs = all.filter(|component| component.kind == Kind::Job);
+                jobs.map(|component| component.name.clone()).collect()
+            }
+        };
+        let live = names.iter().filter_map(|name| self.catalog.live(name));
+        let endpoints: Vec<_> = live.map(|(_, endpoints)| endpoints.live()).collect();
+        let asked: Vec<_> = endpoints
+            .iter()
+            .flat_map(|list| list.iter())
+            .map(|endpoint| async move {
+                let state = delivery::ask(endpoint.address, &call.id, call.end).await?;
+                Some(FoundJob {
+                    instance: endpoint.instance.clone(),
+                    state,
+                    is_stopped: endpoint.is_ended(),
+                })
+            })
+            .collect();
+        let answers = stream::iter(asked).buffer_unordered(ASKED_AT_ONCE);
+        let answers: Vec<_> = answers.collect().await;
+        answers.into_iter().flatten().next()
+    }
+
+    /// Asks all nodes. Returns also whether one that may have the job did not answer.
+    pub(crate) async fn find(&self, call: &DeliveryCall) -> (Option<FoundJob>, bool) {
+        let here = self.find_here(call).await;
+        if here.is_some() {
+            return (here, false);
+        }
+        let members = self.cluster.members.load_full();
+        let question = PeerRequest::Delivery(call.clone()).encode();
+        let now = self.clock.mono();
+        let question = &question;
+        let asked = members.all.iter().map(|member| async move {
+            if !member.state.is_live() {
+                return Err(now.since(member.since) < SEARCH);
+            }
+            let (peer, question) = (member.peer, question.clone());
+            let transport = &self.cluster.transport;
+            let answer = transport.call(peer.node, peer.address, question, ANSWER_TIMEOUT);
+            match answer.await {
+                Ok(answer) => serde_json::from_slice::<FoundJob>(&answer).map_err(|_| false),
+                Err(_) => Err(true),
+            }
+        });
+        let answers = join_all(asked).await;
+        // After our own start, others that we know may not have been met yet.
+        let is_met = |node: &NodeId| members.all.iter().any(|member| member.peer.node == *node);
+        let mut known = members.known.others.iter();
+        let is_any_unmet = known.any(|node| *node != self.node && !is_met(node));
+        let mut is_unclear = is_any_unmet && now.since(Mono(0)) < SEARCH;
+        for answer in answers {
+            match answer {
+                Ok(found) => return (Some(found), false),
+                Err(may_have_it) => is_unclear |= may_have_it,
+            }
+        }
+        (None, is_unclear)
+    }
+}
+
+impl Deliveries for JobSearch {
+    fn find<'a>(&'a self, component: &'a ComponentName, id: &'a str) -> BoxFuture<'a, Found> {
+        let call = DeliveryCall {
+            component: Some(component.clone()),
+            id: id.to_owned(),
+            end: None,
+        };
+        Box::pin(async move {
+            match self.find(&call).await {
+                (None, true) => Found::Unclear,
+                (None, false) => Found::Nowhere,
+                (Some(found), _) => match found.state {
+                    // A job that was stopped may have done its work all the same.
+                    JobState::Ended(code, output) if code == 0 || !found.is_stopped => {
+                        Found::Ended(Box::new(answer(found.instance, code, output)))
+                    }
+                    JobState::Running if !found.is_stopped => Found::Running,
+                    JobState::Running | JobState::Ended(..) => Found::Stopped,
+                },
+            }
+        })
+    }
+
+    fn end<'a>(&'a self, component: &'a ComponentName, id: &'a str) -> BoxFuture<'a, ()> {
+        let call = DeliveryCall {
+            component: Some(component.clone()),
+            id: id.to_owned(),
+            end: Some(EndSignal::Terminate),
+        };
+        Box::pin(async move { drop(self.find(&call).await) })
+    }
+}
+
+/// What the job would have answered to the sender of its event.
+fn answer(instance: InstanceId, code: i32, output: String) -> Answer {
+    Answer {
+        status: match code {
+            0 => StatusCode::OK,
+            _ => StatusCode::INTERNAL_SERVER_ERROR,
+        },
+        headers: HeaderMap::new(),
+        body: output.into(),
+        is_cut: false,
+        timing: Some(Timing {
+            wait: Duration::ZERO,
+            connect: Duration::ZERO,
+            first_byte: Duration::ZERO,
+            tries: 1,
+            instance,
+        }),
+        exit_code: Some(code),
+    }
+}

@@ -1,0 +1,244 @@
+//! Guards of strict singletons: a process next to each instance, which kills the instance when its
+//! singleton lease has ended and the daemon has not extended it.
+//!
+//! A daemon that is killed leaves its instances running. An instance that must never run twice may
+//! then only run until the lease ends, because another node may start it afterwards. The daemon
+//! writes to the stdin of the guard how many milliseconds the lease still lasts. The end of that
+//! stream only says that the daemon is gone; it does not end the lease. A daemon that starts again
+//! stops such an instance itself.
+
+use std::collections::BTreeMap;
+use std::io::{BufRead as _, BufReader, Read, Write as _};
+use std::os::unix::process::CommandExt as _;
+use std::path::PathBuf;
+use std::process::{Child, ChildStdin, Command, Stdio};
+use std::sync::mpsc::{RecvTimeoutError, sync_channel};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use crate::base::clock::Clock;
+use crate::base::id::{ClusterId, ComponentName, InstanceId, NodeId};
+use crate::base::time::Mono;
+use crate::daemon::DaemonError;
+use crate::placement::lease::{HOLD, TERM};
+use crate::runtime::docker::DockerRuntime;
+use crate::runtime::logs::LogBook;
+use crate::runtime::process::{self, ProcessRuntime};
+use crate::runtime::{Owner, Runtime as _, RuntimeEvent};
+
+/// The command of `maelstromd` that runs a guard.
+pub const COMMAND: &str = "guard";
+
+/// The arguments of a guard, in their order.
+#[derive(Debug, Clone)]
+pub struct GuardConfig {
+    pub data_dir: PathBuf,
+    /// `docker` or `process`.
+    pub runtime: String,
+    /// Docker's address, or empty for the default.
+    pub docker_host: String,
+    /// The node that owns the instance.
+    pub node: NodeId,
+    pub cluster: ClusterId,
+}
+
+impl GuardConfig {
+    fn owner(&self) -> Owner {
+        Owner {
+            node: self.node,
+            cluster: self.cluster,
+        }
+    }
+}
+
+/// How often a failed kill is repeated, and the pause before each attempt: Docker may be
+/// restarting.
+const KILL_RETRY: (u32, Duration) = (600, Duration::from_millis(500));
+
+/// How many messages of the daemon can be queued. Only the last one counts.
+const MESSAGES: usize = 4;
+
+/// How many runtime events can be queued. Nobody reads them.
+const EVENTS: usize = 1024;
+
+#[derive(Debug)]
+pub(crate) struct Guards {
+    post: GuardConfig,
+    clock: Clock,
+    state: Mutex<State>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    guards: BTreeMap<InstanceId, (Child, ChildStdin)>,
+    /// When the instance of each component must begin to stop, unless its lease is extended.
+    until: BTreeMap<ComponentName, Mono>,
+}
+
+impl Guards {
+    pub(crate) fn new(post: GuardConfig, clock: Clock) -> Arc<Self> {
+        Arc::new(Self {
+            post,
+            clock,
+            state: Mutex::default(),
+        })
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Starts a guard for an instance that is about to be started.
+    pub(crate) fn begin(&self, id: &InstanceId) -> std::io::Result<()> {
+        let GuardConfig {
+            data_dir,
+            runtime,
+            docker_host,
+            node,
+            cluster,
+        } = &self.post;
+        // The running program, even if its file was replaced by that of a later release.
+        let mut command = Command::new("/proc/self/exe");
+        command
+            .arg(COMMAND)
+            .arg(data_dir)
+            .args([runtime, docker_host]);
+        command.args([node.to_string(), cluster.to_string(), id.to_string()]);
+        // A signal to the process group of the daemon must not end the guard.
+        command
+            .process_group(0)
+            .stdin(Stdio::piped())
+            .stdout(Stdio::null())
+            .stderr(Stdio::inherit());
+        let mut child = command.spawn()?;
+        let Some(input) = child.stdin.take() else {
+            return Err(std::io::Error::other("it has no stdin"));
+        };
+        // The daemon must not block on a guard that does not read.
+        rustix::io::ioctl_fionbio(&input, true)?;
+        let mut state = self.state();
+        let until = state
+            .until
+            .get(&id.component())
+            .copied()
+            .unwrap_or_default();
+        send_time_left(&input, until, self.clock.mono())?;
+        state.guards.insert(id.clone(), (child, input));
+        Ok(())
+    }
+
+    /// Extends the lease of a component until `until`, when its instance must begin to stop.
+    pub(crate) fn extend(&self, component: &ComponentName, until: Mono) {
+        let now = self.clock.mono();
+        let mut state = self.state();
+        state.until.insert(component.clone(), until);
+        for (id, (_, input)) in state
+            .guards
+            .iter()
+            .filter(|(id, _)| id.component() == *component)
+        {
+            if let Err(error) = send_time_left(input, until, now) {
+                tracing::warn!(
+                    instance = %id, %error,
+                    "cannot reach the guard of a strict singleton"
+                );
+            }
+        }
+    }
+
+    /// Ends the guard of an instance that is gone.
+    pub(crate) fn end(&self, id: &InstanceId) {
+        if let Some((mut child, input)) = self.state().guards.remove(id) {
+            drop(input);
+            // The guard has already ended if it had to kill the instance.
+            let _ = child.kill();
+            let _ = child.wait();
+        }
+    }
+
+    /// Lets the guard do its work although the start of its instance has failed: the runtime did not
+    /// answer, and may still carry the start out.
+    pub(crate) fn leave(&self, id: &InstanceId) {
+        if let Some((mut child, input)) = self.state().guards.remove(id) {
+            drop(input);
+            std::thread::spawn(move || child.wait());
+        }
+    }
+}
+
+fn send_time_left(mut input: &ChildStdin, until: Mono, now: Mono) -> std::io::Result<()> {
+    let left = until.after(TERM.saturating_sub(HOLD)).since(now);
+    input.write_all(format!("{}\n", left.as_millis()).as_bytes())
+}
+
+/// Runs a guard: waits until the lease has ended, then kills the instance. Blocks the thread.
+///
+/// # Errors
+/// The instance could not be killed.
+pub fn guard(
+    post: &GuardConfig,
+    id: &InstanceId,
+    daemon: impl Read + Send + 'static,
+) -> Result<(), DaemonError> {
+    let clock = Clock::new();
+    let (sender, receiver) = sync_channel(MESSAGES);
+    std::thread::spawn(move || {
+        for line in BufReader::new(daemon).lines().map_while(Result::ok) {
+            let left = line.parse().map(Duration::from_millis).unwrap_or_default();
+            if sender.send(clock.mono().after(left)).is_err() {
+                return;
+            }
+        }
+    });
+    let mut until = clock.mono().after(TERM);
+    loop {
+        let left = until.since(clock.mono());
+        match receiver.recv_timeout(left) {
+            Ok(later) => until = later,
+            Err(RecvTimeoutError::Timeout) => break,
+            Err(RecvTimeoutError::Disconnected) => {
+                std::thread::sleep(until.since(clock.mono()));
+                break;
+            }
+        }
+    }
+    let failed = DaemonError::io(format!(
+        "kill instance {id}, whose singleton lease has ended"
+    ));
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .map_err(&failed)?;
+    let mut last = std::io::Error::other("not tried");
+    for _ in 0..KILL_RETRY.0 {
+        match runtime.block_on(kill(post, id)) {
+            Ok(()) => return Ok(()),
+            Err(error) => last = std::io::Error::other(error),
+        }
+        std::thread::sleep(KILL_RETRY.1);
+    }
+    Err(failed(last))
+}
+
+async fn kill(post: &GuardConfig, id: &InstanceId) -> Result<(), String> {
+    let text = |error: &dyn std::fmt::Display| error.to_string();
+    let logs = Arc::new(LogBook::open(&post.data_dir).map_err(|error| text(&error))?);
+    let (events, _receiver) = tokio::sync::mpsc::channel::<RuntimeEvent>(EVENTS);
+    if post.runtime != "docker" {
+        let opened = ProcessRuntime::open(&post.data_dir, post.owner(), logs, events)
+            .map_err(|error| text(&error))?;
+        return opened.kill(id).await.map_err(|error| text(&error));
+    }
+    // An engine that hangs must not keep the instance alive. It is still asked, because only root sees
+    // all processes.
+    let (owner, instance) = (post.owner(), id.clone());
+    let killed = tokio::task::spawn_blocking(move || process::kill(&instance, &owner));
+    killed.await.map_err(|error| text(&error))?;
+    let host = Some(&*post.docker_host).filter(|host| !host.is_empty());
+    let connected = DockerRuntime::connect(host, &post.data_dir, post.owner(), logs, events).await;
+    let docker = connected.map_err(|error| text(&error))?;
+    docker
+        .stop(id, "SIGKILL", Duration::ZERO)
+        .await
+        .map_err(|error| text(&error))
+}

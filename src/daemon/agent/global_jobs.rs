@@ -1,0 +1,99 @@
+//! Runs each global job once on this node, and again after its definition has changed. A run that fails is
+//! repeated. What has succeeded is noted in the data directory, so a restart of the daemon repeats nothing.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio_util::sync::CancellationToken;
+
+use super::Services;
+use super::task::{InfoChange, Message};
+use crate::base::disk::on_disk;
+use crate::base::id::ComponentName;
+use crate::base::time::{Backoff, Mono};
+use crate::model::Component;
+use crate::node::status::GlobalRun;
+use crate::placement::scheduler::needs;
+
+/// How often to look whether a job has to run.
+const LOOK: Duration = Duration::from_millis(500);
+
+/// The pauses after runs that failed.
+const RETRY: Backoff = Backoff::new(Duration::from_secs(5), Duration::from_secs(600));
+
+/// Runs until `stop`. `file` has the runs that earlier daemons have made.
+pub(crate) async fn run(services: Arc<Services>, file: PathBuf, stop: CancellationToken) {
+    let work = async {
+        let path = file.clone();
+        let read = on_disk(move || serde_json::from_slice(&std::fs::read(path).ok()?).ok());
+        let mut ran: BTreeMap<ComponentName, GlobalRun> = read.await.flatten().unwrap_or_default();
+        let (mut told, mut failures) = (BTreeMap::new(), BTreeMap::<_, (u32, Mono)>::new());
+        loop {
+            if ran != told {
+                services.publish_runs(&ran, file.clone()).await;
+                told.clone_from(&ran);
+            }
+            tokio::time::sleep(LOOK).await;
+            let jobs = services.global_jobs();
+            ran.retain(|name, _| jobs.iter().any(|(job, _)| job.name == *name));
+            failures.retain(|name, _| ran.get(name).is_some_and(|run| run.problem.is_some()));
+            let now = services.clock.mono();
+            let is_due = |(job, version): &(Arc<Component>, String)| {
+                let last = ran.get(&job.name).filter(|last| last.version == *version);
+                let may_repeat = failures.get(&job.name).is_none_or(|(_, at)| *at <= now);
+                last.is_none_or(|last| last.problem.is_some() && may_repeat)
+                    && services.may_run(job)
+            };
+            let Some((job, version)) = jobs.into_iter().find(is_due) else {
+                continue;
+            };
+            let delivery = format!("global/{}/{version}", services.me.node);
+            let problem = services
+                .event_sender
+                .run_job(&job.name, delivery, true)
+                .await
+                .err();
+            let (count, at) = failures.entry(job.name.clone()).or_default();
+            *count += 1;
+            *at = (services.clock.mono()).after(RETRY.pause(*count, services.admission.random()));
+            ran.insert(job.name.clone(), GlobalRun { version, problem });
+        }
+    };
+    stop.run_until_cancelled(work).await;
+}
+
+impl Services {
+    /// Each with its fingerprint.
+    fn global_jobs(&self) -> Vec<(Arc<Component>, String)> {
+        let definitions = self.catalog.read();
+        let jobs = definitions.global_jobs().map(|job| &job.value);
+        let jobs = jobs.map(|job| (Arc::clone(job), definitions.fingerprint(job)));
+        jobs.collect()
+    }
+
+    fn may_run(&self, job: &Component) -> bool {
+        let is_current = self.view.current_since(self.clock.now()).is_some();
+        let refusal = self.view.placement().refusal(self.me.node, &needs(job));
+        is_current && refusal.is_none() && !job.orders.is_stopped
+    }
+
+    /// Writes the runs to the disk, and tells the other nodes of them.
+    async fn publish_runs(&self, ran: &BTreeMap<ComponentName, GlobalRun>, file: PathBuf) {
+        let bytes = serde_json::to_vec(ran).unwrap_or_default();
+        let written = on_disk(move || {
+            let new = file.with_extension("new");
+            std::fs::write(&new, bytes)?;
+            std::fs::File::open(&new)?.sync_all()?;
+            std::fs::rename(new, file)
+        });
+        if let Some(Err(error)) = written.await {
+            tracing::warn!(%error, "global jobs will run again after a restart of this daemon");
+        }
+        let ran = ran.clone();
+        let change = InfoChange(Box::new(move |info| info.ran = ran));
+        // The channel is only closed when the daemon stops.
+        let _ = self.messages.send(Message::UpdateInfo(change)).await;
+    }
+}

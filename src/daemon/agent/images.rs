@@ -1,0 +1,154 @@
+//! The images on this node. The cluster is told which there are, so that a component starts where its
+//! image is. Those that this node has fetched are removed when nothing needs them any more.
+//!
+//! Touches no image that somebody else has built, loaded or fetched.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::mpsc;
+use tokio_util::sync::CancellationToken;
+
+use super::task::{InfoChange, Message};
+use crate::base::clock::Clock;
+use crate::base::id::ComponentName;
+use crate::base::time::Mono;
+use crate::model::component::Workload;
+use crate::model::image::ImageRef;
+use crate::node::status::image_mark;
+use crate::registry::catalog::Catalog;
+use crate::runtime::Runtime;
+
+/// How often the images are listed, if no definition changes. Docker needs some 100 ms for hundreds
+/// of them.
+const INTERVAL: Duration = Duration::from_secs(30);
+
+/// The least time between two lists. Who has built an image puts its component right afterwards.
+const PAUSE: Duration = Duration::from_secs(1);
+
+/// The most images that the cluster is told of. They take up to 11 bytes each in a row of 64 KiB.
+const TOLD_MAX: usize = 4096;
+
+/// How often the definitions are searched for images that are still needed.
+const CLEANUP_INTERVAL: Duration = Duration::from_secs(3600);
+
+/// How long an image is kept after the last definition that named it is gone.
+const KEPT_FOR: Duration = Duration::from_secs(24 * 3600);
+
+/// Runs until `leave` is cancelled.
+pub(crate) async fn watch(
+    runtime: Arc<dyn Runtime>,
+    catalog: Arc<Catalog>,
+    messages: mpsc::Sender<Message>,
+    clock: Clock,
+    leave: CancellationToken,
+) {
+    let work = async {
+        let (mut changes, mut leftovers) = (catalog.changes(), Leftovers::default());
+        let mut next_cleanup = clock.mono();
+        loop {
+            if let Some(names) = runtime.images().await {
+                let marks: BTreeSet<u32> =
+                    names.iter().filter_map(|name| image_mark(name)).collect();
+                let marks = marks.into_iter().take(TOLD_MAX).collect();
+                let change = InfoChange(Box::new(move |info| info.images = marks));
+                // The channel is only closed when the daemon stops.
+                let _ = messages.send(Message::UpdateInfo(change)).await;
+                let now = clock.mono();
+                if next_cleanup <= now {
+                    next_cleanup = now.after(CLEANUP_INTERVAL);
+                    let catalog = Arc::clone(&catalog);
+                    let needed = tokio::task::spawn_blocking(move || needed(&catalog)).await;
+                    for name in needed
+                        .map_or_else(|_| Vec::new(), |needed| leftovers.due(&names, &needed, now))
+                    {
+                        remove(&*runtime, &name).await;
+                    }
+                }
+            }
+            tokio::time::sleep(PAUSE).await;
+            // The sender lives as long as the catalog.
+            _ = tokio::time::timeout(INTERVAL, changes.changed()).await;
+        }
+    };
+    leave.run_until_cancelled(work).await;
+}
+
+async fn remove(runtime: &dyn Runtime, name: &str) {
+    match runtime.remove_image(name).await {
+        Ok(()) => tracing::info!(image = name, "removed an image that no definition needs"),
+        Err(error) => tracing::debug!(image = name, %error, "cannot remove an image yet"),
+    }
+}
+
+/// The names under which nodes keep the images of all definitions, the earlier ones included. Blocks
+/// for some milliseconds per hundred components.
+fn needed(catalog: &Catalog) -> BTreeSet<String> {
+    let names: Vec<ComponentName> = catalog.read().names().cloned().collect();
+    let mut references = Vec::new();
+    for name in names {
+        // Locked for one component at a time, because changes wait for it.
+        let definitions = catalog.read();
+        let component = definitions.component(&name).map(|entry| &entry.value);
+        if let Some(Workload::Image(image)) = component.map(|component| &component.workload) {
+            references.push(image.resolved_reference());
+        }
+        let revisions = definitions.revisions(&name).unwrap_or_default();
+        let docs = revisions
+            .iter()
+            .filter_map(|revision| revision.doc.as_ref());
+        references.extend(docs.filter_map(|doc| {
+            let pinned = doc.get("pinned").and_then(|name| name.as_str());
+            let name = pinned.or_else(|| doc.get("image")?.as_str());
+            name.map(str::to_owned)
+        }));
+    }
+    let references = references.iter();
+    let images = references.filter_map(|name| ImageRef::parse(name).ok()?.kept());
+    images.map(|image| image.to_string()).collect()
+}
+
+/// The images that this node fetched and that nothing needs, and since when that is known.
+#[derive(Debug, Default)]
+struct Leftovers(BTreeMap<String, Mono>);
+
+impl Leftovers {
+    /// Returns the images to remove.
+    fn due(&mut self, names: &[String], needed: &BTreeSet<String>, now: Mono) -> Vec<String> {
+        let is_left = |name: &&String| {
+            ImageRef::parse(name).is_ok_and(|image| image.is_kept()) && !needed.contains(*name)
+        };
+        let left = names.iter().filter(is_left);
+        let since = |name: &String| self.0.get(name).copied().unwrap_or(now);
+        self.0 = left.map(|name| (name.clone(), since(name))).collect();
+        let due = self.0.iter();
+        let due = due.filter(|(_, since)| now.since(**since) >= KEPT_FOR);
+        due.map(|(name, _)| name.clone()).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_image_that_we_fetched_is_removed_a_day_after_the_last_definition_that_named_it() {
+        let names = [
+            "app:maelstrom-0000000000000000000000000000000a",
+            "app:maelstrom-0000000000000000000000000000000b",
+            "app:1",
+        ];
+        let names = names.map(str::to_owned);
+        let hours = |hours: u64| Mono(0).after(Duration::from_secs(hours * 3600));
+        let (both, one) = (names.clone().into(), [names[0].clone()].into());
+        let mut leftovers = Leftovers::default();
+        assert!(leftovers.due(&names, &both, hours(0)).is_empty());
+        assert!(leftovers.due(&names, &one, hours(100)).is_empty());
+        assert!(leftovers.due(&names, &one, hours(123)).is_empty());
+        assert_eq!(leftovers.due(&names, &one, hours(124)), [names[1].clone()]);
+        // A definition went back to it.
+        assert!(leftovers.due(&names, &both, hours(125)).is_empty());
+        assert!(leftovers.due(&names, &one, hours(126)).is_empty());
+    }
+}

@@ -1,0 +1,891 @@
+//! Carries out what the node task decides for one instance, in order, and reports the results.
+//! Each instance has its own task, because a start can take minutes and must not delay other
+//! instances.
+
+use std::collections::BTreeMap;
+use std::net::{Ipv6Addr, SocketAddr};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use tokio::net::TcpStream;
+use tokio::sync::{mpsc, oneshot};
+use tokio::task::JoinHandle;
+use tokio_util::sync::CancellationToken;
+
+use super::blobs::ClusterBlobs;
+use super::fencing::Guards;
+use super::host_ports::{self, HostPorts};
+use super::moves::Moves;
+use super::task::Message;
+use super::volume_guard::VolumeGuard;
+use crate::activation::Fact;
+use crate::base::clock::Clock;
+use crate::base::disk::on_disk;
+use crate::base::id::{ComponentName, InstanceId};
+use crate::base::telemetry;
+use crate::base::time::{Backoff, Mono};
+use crate::daemon::monitor::audit;
+use crate::daemon::monitor::event_log::EventLog;
+use crate::model::Component;
+use crate::model::blob::Artifact;
+use crate::model::component::{Kind, PORT_VARIABLE, Singleton, Workload};
+use crate::model::failure::Phase;
+use crate::model::instance::InstanceState;
+use crate::model::volume_move::{Access, VolumeMove};
+use crate::node::ClusterView;
+use crate::proxy::Forwarder;
+use crate::registry::catalog::Catalog;
+use crate::registry::edit::{Edit, EditError};
+use crate::registry::rows::{components, image_volumes};
+use crate::registry::writer::RegistryWriter;
+use crate::runtime::listening::{Advice, advise, first_port};
+use crate::runtime::logs::LogBook;
+use crate::runtime::probe::Subject;
+use crate::runtime::{
+    Blobs as _, InstanceSpec, OnProgress, Progress, Runtime, RuntimeError, probe,
+};
+
+/// How many commands can wait for one worker. The node task sends the next command only after the
+/// last was answered, except for a stop, so two would do.
+const COMMANDS: usize = 8;
+
+/// How many of an instance's last log lines are reported when it fails: enough for the end of a
+/// stack trace.
+pub(crate) const LAST_LINES: usize = 20;
+
+/// How long they may take: milliseconds, unless the disk hangs. The failure must be reported then too.
+const LAST_LINES_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The maximum length of each of these lines in characters. Together they must fit into what one
+/// node sends to another (64 KiB).
+const LAST_LENGTH: usize = 500;
+
+/// The time to stop for an instance that never became ready, or whose component is gone: it handles
+/// no event.
+const SHORT_GRACE: Duration = Duration::from_secs(2);
+
+/// The pause between attempts to stop an instance that is being created, and their number. It
+/// cannot be stopped before the call that creates it has returned, which takes a minute at most.
+const CLEAR_RETRY: Duration = Duration::from_millis(250);
+const CLEAR_TRIES: u32 = 300;
+
+/// The pauses after failed stops: a container engine that restarts is back within seconds.
+const STOP_RETRY: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(60));
+
+/// How long a worker must run to count as ready. Most that cannot work end within a few seconds, after
+/// they have loaded their code and tried to reach what they need.
+const STEADY_AFTER: Duration = Duration::from_secs(5);
+
+/// How often the ports of an instance that does not answer are checked.
+const PORT_CHECK: Duration = Duration::from_millis(500);
+
+/// After this time without an answer, requests go to another port on which the instance listens, if
+/// that is the only one.
+const OTHER_PORT_AFTER: Duration = Duration::from_secs(3);
+
+/// After this time the owner is told of a port that nobody can reach. Some programs open that of a
+/// debugger first.
+const TOLD_AFTER: Duration = Duration::from_secs(10);
+
+/// The pauses between health checks of an image while it starts.
+const HEALTH_CHECK: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
+
+/// The pauses between looks whether an instance accepts connections.
+const ACCEPT_CHECK: Backoff = Backoff::new(Duration::from_millis(1), Duration::from_millis(100));
+
+/// Time for the last check of an instance whose start timeout has passed, and as much again to find
+/// out where it listens.
+const LAST_CHECK: Duration = Duration::from_secs(2);
+
+/// A command to the worker of an instance.
+#[derive(Debug)]
+pub(crate) enum WorkerCommand {
+    Start {
+        component: Arc<Component>,
+        fingerprint: String,
+    },
+    Watch {
+        component: Arc<Component>,
+        address: SocketAddr,
+    },
+    Freeze,
+    Thaw,
+    /// With the definition that says how to stop, if it still exists.
+    Stop(Option<Arc<Component>>),
+}
+
+/// What all instance workers share.
+#[derive(Debug)]
+pub(crate) struct WorkerContext {
+    pub(crate) runtime: Arc<dyn Runtime>,
+    pub(crate) catalog: Arc<Catalog>,
+    pub(crate) view: Arc<ClusterView>,
+    pub(crate) logs: Arc<LogBook>,
+    pub(crate) forwarder: Arc<Forwarder>,
+    pub(crate) messages: mpsc::Sender<Message>,
+    pub(crate) guards: Arc<Guards>,
+    pub(crate) registry_writer: RegistryWriter,
+    pub(crate) event_log: Arc<EventLog>,
+    pub(crate) host_ports: Arc<HostPorts>,
+    pub(crate) blobs: Arc<ClusterBlobs>,
+    pub(crate) moves: Arc<Moves>,
+    pub(crate) volume_guard: Arc<VolumeGuard>,
+}
+
+impl WorkerContext {
+    /// Reports a fact to the node task. Waits if its queue is full, because no fact may be lost.
+    pub(crate) async fn report(&self, id: &InstanceId, fact: Fact) {
+        // The channel is only closed when the daemon stops.
+        let _ = self
+            .messages
+            .send(Message::Fact(id.component(), fact))
+            .await;
+    }
+
+    /// Runs one health check in its own task, so that a slow one does not delay a thaw.
+    pub(crate) fn check(
+        self: &Arc<Self>,
+        id: InstanceId,
+        component: Arc<Component>,
+        address: SocketAddr,
+    ) {
+        let worker_context = Arc::clone(self);
+        telemetry::spawn("health check", async move {
+            let subject = worker_context.subject(&component, address);
+            let _no_idle_connections = worker_context.forwarder.pool().pause(&id);
+            let result = async {
+                if component.kind != Kind::Worker {
+                    let result = probe::check(subject.clone()).await;
+                    result.map_err(|error| error.to_string())?;
+                }
+                worker_context.run_check(&id, &component, &subject).await
+            };
+            let result = result.await;
+            worker_context
+                .report(&id, Fact::Checked(id.clone(), result))
+                .await;
+            // Afterwards: a container engine that hangs must not delay the result.
+            if let Some(usage) = worker_context.runtime.usage(&id).await {
+                let fact = Fact::Used(id.clone(), usage);
+                worker_context.report(&id, fact).await;
+            }
+        });
+    }
+
+    /// Runs the command that checks an instance, if its component has one.
+    async fn run_check(
+        &self,
+        id: &InstanceId,
+        component: &Arc<Component>,
+        subject: &Subject,
+    ) -> Result<(), String> {
+        let health = &subject.health;
+        if !health.has_command() {
+            return Ok(());
+        }
+        let cfg = self.catalog.decrypted_settings(component)?;
+        let version = self.catalog.read().fingerprint(component);
+        let spec = InstanceSpec::new(id.clone(), Arc::clone(component), version, cfg);
+        let command = &spec.component.health.command;
+        let check = self
+            .runtime
+            .run_beside(&spec, subject.address, command, health.timeout);
+        check.await
+    }
+
+    /// Whether the volumes of a component may be mounted now. A move may have begun since the node task
+    /// decided to start an instance.
+    fn may_mount(&self, component: &Component) -> bool {
+        let moves = self.catalog.read().volume_moves.of(component);
+        let is_open = |last: &Arc<VolumeMove>| last.access(self.view.me()) == Access::Open;
+        moves.iter().all(is_open)
+    }
+
+    /// Fills the new volumes of a component with what a release has brought for them.
+    async fn fill_volumes(
+        &self,
+        component: &Component,
+        progress: &OnProgress,
+    ) -> Result<(), RuntimeError> {
+        for name in component.named_volumes().map(|volume| &volume.source) {
+            let Some(digest) = self.catalog.read().seed(name) else {
+                continue;
+            };
+            (self
+                .blobs
+                .fetch(Artifact::Archive(digest), Arc::clone(progress)))
+            .await?;
+            let filled = self
+                .moves
+                .fill(name, &self.blobs.store().path(digest))
+                .await;
+            let failed = |why| format!("cannot fill volume {name}: {why}");
+            filled.map_err(|why| RuntimeError::new(Phase::Pull, failed(why)))?;
+        }
+        Ok(())
+    }
+
+    /// The kind of a component according to its current definition.
+    fn kind(&self, name: &ComponentName) -> Option<Kind> {
+        let definitions = self.catalog.read();
+        Some(definitions.component(name)?.value.kind)
+    }
+
+    /// What a health check of an instance asks for now: the definition that it was started with may
+    /// have got other health settings since, and its component a route.
+    fn subject(&self, component: &Component, address: SocketAddr) -> Subject {
+        let definitions = self.catalog.read();
+        let current = definitions.component(&component.name);
+        let current = current.map(|entry| &*entry.value).filter(|current| {
+            std::ptr::eq(*current, component)
+                || current.fingerprint(None) == component.fingerprint(None)
+        });
+        Subject {
+            address,
+            health: current.unwrap_or(component).health.clone(),
+            host: definitions.sources.host(&component.name).map(str::to_owned),
+        }
+    }
+
+    /// Tells the cluster of volumes that belong to a component, so that it stays with its data.
+    pub(crate) async fn declare_volumes(
+        &self,
+        name: &ComponentName,
+        volumes: BTreeMap<String, String>,
+    ) -> Result<(), EditError> {
+        self.edit(image_volumes::declare(name.clone(), volumes))
+            .await
+    }
+
+    async fn edit(&self, edit: Edit) -> Result<(), EditError> {
+        let (writer, catalog) = (&self.registry_writer, &self.catalog);
+        let edited = audit::edit(edit, writer, catalog, &self.event_log);
+        edited.await.map(drop)
+    }
+
+    pub(crate) fn note(
+        &self,
+        component: &ComponentName,
+        instance: Option<&InstanceId>,
+        text: &str,
+    ) {
+        match instance {
+            Some(instance) => {
+                tracing::info!(%instance, "{text}");
+                self.logs.system(Clock::wall(), instance, text);
+            }
+            None => tracing::info!(%component, "{text}"),
+        }
+    }
+
+    pub(crate) fn forget(&self, id: &InstanceId) {
+        self.forwarder.pool().forget(id);
+        self.guards.end(id);
+        self.host_ports.forget(id);
+    }
+
+    /// Answers `done` when all these workers have carried out their commands.
+    pub(crate) fn finish(
+        &self,
+        workers: impl IntoIterator<Item = InstanceWorker>,
+        done: oneshot::Sender<()>,
+    ) {
+        let tasks: Vec<_> = workers.into_iter().map(|worker| worker.task).collect();
+        telemetry::spawn("stop all", async move {
+            for task in tasks {
+                // The panic of a worker has already been logged by `telemetry::spawn`.
+                let _ = task.await;
+            }
+            let _ = done.send(());
+        });
+    }
+
+    /// The last log lines of an instance, to be reported with its failure. None if the disk hangs.
+    pub(crate) async fn last_lines(&self, id: &InstanceId) -> Vec<String> {
+        let (logs, id) = (Arc::clone(&self.logs), id.clone());
+        let read = on_disk(move || logs.last_lines(&id, LAST_LINES));
+        let lines = tokio::time::timeout(LAST_LINES_TIMEOUT, read).await;
+        lines
+            .ok()
+            .flatten()
+            .into_iter()
+            .flatten()
+            .map(|line| line.chars().take(LAST_LENGTH).collect())
+            .collect()
+    }
+}
+
+/// Handle to the task of one instance. When it is dropped, the task carries out the commands that
+/// it has and ends.
+#[derive(Debug)]
+pub(crate) struct InstanceWorker {
+    commands: mpsc::Sender<WorkerCommand>,
+    abandoned: CancellationToken,
+    task: JoinHandle<()>,
+}
+
+impl InstanceWorker {
+    pub(crate) fn start(id: InstanceId, worker_context: Arc<WorkerContext>) -> Self {
+        let (commands, receiver) = mpsc::channel(COMMANDS);
+        let abandoned = CancellationToken::new();
+        let work = Work {
+            id,
+            worker_context,
+            abandoned: abandoned.clone(),
+        };
+        let task = telemetry::spawn_supervised("instance worker", work.run(receiver));
+        Self {
+            commands,
+            abandoned,
+            task,
+        }
+    }
+
+    pub(crate) fn order(&self, command: WorkerCommand) {
+        if let Err(error) = self.commands.try_send(command) {
+            tracing::error!(%error, "lost a command, because an instance worker does not react");
+        }
+    }
+
+    /// Ends the wait for readiness. The instance is stopped without a report.
+    pub(crate) fn abandon(&self) {
+        self.abandoned.cancel();
+    }
+}
+
+/// The advice for a program that listens on another port than the expected one.
+fn other_port(found: SocketAddr, expected: SocketAddr) -> String {
+    let (found, expected) = (found.port(), expected.port());
+    format!(
+        "the program listens on port {found}, not on {expected}: set --port {found} on the component"
+    )
+}
+
+struct Work {
+    id: InstanceId,
+    worker_context: Arc<WorkerContext>,
+    abandoned: CancellationToken,
+}
+
+impl Work {
+    async fn run(self, mut commands: mpsc::Receiver<WorkerCommand>) {
+        while let Some(command) = commands.recv().await {
+            match command {
+                WorkerCommand::Start {
+                    component,
+                    fingerprint,
+                } => self.start(component, fingerprint).await,
+                // It was running when this daemon started, and may have its event.
+                WorkerCommand::Watch { component, address } if component.kind == Kind::Job => {
+                    if probe::waits_for_event(address).await {
+                        self.report(Fact::Ready(self.id.clone())).await;
+                    }
+                }
+                WorkerCommand::Watch { component, .. } if component.kind == Kind::Worker => {
+                    self.report(Fact::Ready(self.id.clone())).await;
+                }
+                WorkerCommand::Watch { component, address } => {
+                    self.watch(&component, address, component.start_timeout)
+                        .await
+                }
+                WorkerCommand::Freeze => {
+                    let result = self
+                        .worker_context
+                        .runtime
+                        .freeze(&self.id)
+                        .await
+                        .map_err(|error| error.reason);
+                    self.report(Fact::Frozen(self.id.clone(), result)).await;
+                }
+                WorkerCommand::Thaw => {
+                    let result = self
+                        .worker_context
+                        .runtime
+                        .thaw(&self.id)
+                        .await
+                        .map_err(|error| error.reason);
+                    self.report(Fact::Thawed(self.id.clone(), result)).await;
+                }
+                WorkerCommand::Stop(component) => {
+                    let (signal, grace) = match &component {
+                        Some(component) => (&*component.stop.signal, component.stop_grace()),
+                        None => ("SIGTERM", SHORT_GRACE),
+                    };
+                    // Many servers end when all their connections are closed.
+                    let _no_idle_connections = self.worker_context.forwarder.pool().pause(&self.id);
+                    let is_worker =
+                        (component.as_ref()).is_some_and(|one| one.kind == Kind::Worker);
+                    self.stop_until_gone(signal, grace, is_worker).await;
+                }
+            }
+        }
+    }
+
+    async fn start(&self, component: Arc<Component>, fingerprint: String) {
+        if !self.worker_context.may_mount(&component) {
+            // The node task is about to learn of the move, and decides anew.
+            return self.report(Fact::Stopped(self.id.clone(), Ok(()))).await;
+        }
+        // These settings are at least as new as the fingerprint. If they are newer, the next
+        // fingerprint replaces this instance.
+        let cfg = match self.worker_context.catalog.decrypted_settings(&component) {
+            Ok(cfg) => cfg,
+            Err(reason) => return self.start_failed(Phase::Start, reason).await,
+        };
+        if component.singleton == Singleton::Strict
+            && let Err(error) = self.worker_context.guards.begin(&self.id)
+        {
+            return self
+                .start_failed(
+                    Phase::Start,
+                    format!("cannot start the guard of a strict singleton: {error}"),
+                )
+                .await;
+        }
+        let with_login = self
+            .worker_context
+            .catalog
+            .with_login(Arc::clone(&component));
+        let spec = InstanceSpec::new(self.id.clone(), with_login, fingerprint, cfg);
+        self.worker_context.host_ports.starts(&self.id);
+        // In its own task, so that the node task gets an answer even if the runtime panics.
+        let (context, progress) = (Arc::clone(&self.worker_context), self.progress());
+        let mut starting = telemetry::spawn("start", async move {
+            context.volume_guard.check(&spec.component).await?;
+            context.fill_volumes(&spec.component, &progress).await?;
+            context.runtime.start(&spec, progress).await
+        });
+        let started = tokio::select! {
+            biased;
+            () = self.abandoned.cancelled() => {
+                // A runtime whose caller goes away begins no further step, and removes what it has
+                // created.
+                starting.abort();
+                // The current step still runs to its end. Only then is there something to stop.
+                let _ = (&mut starting).await;
+                return self.clear(SHORT_GRACE, false).await;
+            }
+            started = &mut starting => started,
+        };
+        let started = match started {
+            Ok(Ok(started)) => started,
+            Ok(Err(error)) if !error.undeclared.is_empty() => {
+                let declared = self
+                    .worker_context
+                    .declare_volumes(&component.name, error.undeclared);
+                let fact = match declared.await {
+                    // Nothing was started. What may start now, and where, is decided anew.
+                    Ok(()) => Fact::Stopped(self.id.clone(), Ok(())),
+                    Err(error) => Fact::NoRuntime(self.id.clone(), Phase::Start, error.to_string()),
+                };
+                return self.report(fact).await;
+            }
+            Ok(Err(error)) if error.unavailable => {
+                self.worker_context.guards.leave(&self.id);
+                return self
+                    .report(Fact::NoRuntime(self.id.clone(), error.phase, error.reason))
+                    .await;
+            }
+            Ok(Err(error)) => return self.start_failed(error.phase, error.reason).await,
+            Err(_) => {
+                return self
+                    .start_failed(
+                        Phase::Start,
+                        "the runtime failed, see the log of maelstromd".into(),
+                    )
+                    .await;
+            }
+        };
+        self.report(Fact::Started(
+            self.id.clone(),
+            started.address,
+            started.handle,
+        ))
+        .await;
+        // Before the instance becomes ready, so that the claim is durable before the first request.
+        let context = &self.worker_context;
+        let claim = context
+            .volume_guard
+            .claim(component.writable_volumes(), &context.registry_writer);
+        self.abandoned.run_until_cancelled(claim).await;
+        self.watch(&component, started.address, component.start_timeout)
+            .await;
+    }
+
+    /// Waits until the instance is ready, and reports that or the failure. Stops the instance if it
+    /// is abandoned.
+    async fn watch(&self, component: &Arc<Component>, address: SocketAddr, limit: Duration) {
+        let ready = self.until_ready(component, address, limit);
+        match self.abandoned.run_until_cancelled(ready).await {
+            Some(Ok(())) => {
+                self.report(Fact::Ready(self.id.clone())).await;
+                let (context, id) = (Arc::clone(&self.worker_context), self.id.clone());
+                let component = Arc::clone(component);
+                telemetry::spawn("host ports", async move {
+                    host_ports::inspect(&context, &id, &component, address).await;
+                });
+            }
+            // The node task answers with a command to stop the instance.
+            Some(Err(reason)) => self.start_failed(Phase::Ready, reason).await,
+            None => {
+                // What needs no port may have begun to work.
+                let may_work = component.kind == Kind::Worker || component.as_worker().is_some();
+                let grace = may_work.then(|| component.stop_grace());
+                self.clear(grace.unwrap_or(SHORT_GRACE), may_work).await;
+            }
+        }
+    }
+
+    /// Gives up after `limit` and one last check. The error says why the instance is not ready, and
+    /// what its owner can do.
+    async fn until_ready(
+        &self,
+        component: &Arc<Component>,
+        mut address: SocketAddr,
+        limit: Duration,
+    ) -> Result<(), String> {
+        if component.kind == Kind::Worker {
+            return self.until_steady(component, address, limit).await;
+        }
+        let clock = Clock::new();
+        let left = || limit.saturating_sub(clock.mono().since(Mono(0)));
+        let seen = loop {
+            let subject = || self.worker_context.subject(component, address);
+            let tell = |error: &probe::ProbeError| {
+                // Of a port that nobody opens, `found_elsewhere` knows more.
+                if component.health.path.is_some() {
+                    let fact = Fact::Obstacle(self.id.clone(), error.to_string());
+                    // It is only shown to users, so a lost report does no harm.
+                    let message = Message::Fact(self.id.component(), fact);
+                    let _ = self.worker_context.messages.try_send(message);
+                }
+            };
+            let left = left().max(LAST_CHECK.min(limit));
+            let found = tokio::select! {
+                biased;
+                seen = probe::wait_ready(subject, left, TOLD_AFTER, tell) => break seen,
+                found = self.found_elsewhere(component, address) => found,
+                () = self.until_worker(component) => return Ok(()),
+            };
+            let text =
+                format!("the program listens on {found}, not on {address}, so requests go there");
+            tracing::warn!(instance = %self.id, "{text}");
+            self.worker_context
+                .logs
+                .system(Clock::wall(), &self.id, &text);
+            self.report(Fact::Moved(self.id.clone(), found)).await;
+            address = found;
+        };
+        if let Err(error) = seen {
+            if self.is_worker(component).await {
+                return Ok(());
+            }
+            let advice = tokio::time::timeout(LAST_CHECK, self.advise(component, address)).await;
+            return Err(match advice {
+                Ok(Advice::Tell(text)) if component.kind == Kind::Function => text,
+                Ok(Advice::Tell(text) | Advice::Refuse(text)) => format!("{error}; {text}"),
+                Ok(Advice::Use(found)) => format!("{error}; {}", other_port(found, address)),
+                Ok(Advice::Wait) | Err(_) => error.to_string(),
+            });
+        }
+        // Jobs and functions have our supervisor in front of them, which accepts at once.
+        let is_server = component.kind == Kind::Service && component.health.path.is_none();
+        if is_server && self.has_other_ready(component) {
+            self.until_accepting(address, &left).await?;
+        }
+        let mut failures = 0;
+        while let Err(problem) = self.last_checks(component, address).await {
+            if left().is_zero() {
+                return Err(problem);
+            }
+            tracing::debug!(instance = %self.id, problem, "not ready yet");
+            failures += 1;
+            tokio::time::sleep(HEALTH_CHECK.pause(failures, fastrand::u64(..))).await;
+        }
+        Ok(())
+    }
+
+    /// The checks of an instance that has opened its port: the command of its definition, or else what its
+    /// image or its kind of server offers.
+    async fn last_checks(
+        &self,
+        component: &Arc<Component>,
+        address: SocketAddr,
+    ) -> Result<(), String> {
+        let context = &self.worker_context;
+        context.runtime.check_port(&self.id, address).await?;
+        if !component.health.command.is_empty() {
+            let subject = context.subject(component, address);
+            return context.run_check(&self.id, component, &subject).await;
+        }
+        if component.health.path.is_some() {
+            return Ok(());
+        }
+        if probe::is_postgres(component, address) {
+            probe::postgres(address).await?;
+        }
+        context.runtime.check(&self.id).await.unwrap_or(Ok(()))
+    }
+
+    /// Waits until a worker has run for a while, or until the command that checks it succeeds.
+    async fn until_steady(
+        &self,
+        component: &Arc<Component>,
+        address: SocketAddr,
+        limit: Duration,
+    ) -> Result<(), String> {
+        if !component.health.has_command() {
+            tokio::time::sleep(STEADY_AFTER.min(limit)).await;
+            return Ok(());
+        }
+        let (clock, context) = (Clock::new(), &self.worker_context);
+        for failures in 1.. {
+            let subject = context.subject(component, address);
+            let result = context.run_check(&self.id, component, &subject).await;
+            if result.is_ok() || clock.mono().since(Mono(0)) >= limit {
+                return result;
+            }
+            tokio::time::sleep(HEALTH_CHECK.pause(failures, fastrand::u64(..))).await;
+        }
+        Ok(())
+    }
+
+    /// Waits until the definition says that the instance is a worker.
+    async fn until_worker(&self, component: &Component) {
+        loop {
+            tokio::time::sleep(PORT_CHECK).await;
+            if self.worker_context.kind(&component.name) == Some(Kind::Worker) {
+                return;
+            }
+        }
+    }
+
+    /// Whether a service that did not become ready in time is a worker, which needs no port. If nothing
+    /// shows a server, its definition is changed.
+    async fn is_worker(&self, component: &Component) -> bool {
+        let context = &self.worker_context;
+        // If its sockets cannot be seen, it may be a server that is slow or has another port.
+        if component.kind != Kind::Service
+            || context.runtime.listening(&self.id).await != Some(Vec::new())
+        {
+            return false;
+        }
+        for failures in 1.. {
+            let edit = components::take_for_worker(component.name.clone());
+            match context.edit(edit).await {
+                Ok(()) => break,
+                // The program may be in the middle of its work, so it is not ended for that.
+                Err(EditError::Disk(_) | EditError::Busy) => {}
+                Err(_) => return false,
+            }
+            tokio::time::sleep(STOP_RETRY.pause(failures, fastrand::u64(..))).await;
+        }
+        context.kind(&component.name) == Some(Kind::Worker)
+    }
+
+    /// Whether another instance serves while this one starts.
+    fn has_other_ready(&self, component: &Component) -> bool {
+        let status = self.worker_context.view.status();
+        let loads = status.loads.get(&component.name).into_iter().flatten();
+        let mut instances = loads.flat_map(|(_, load)| &load.instances);
+        instances.any(|instance| instance.state == InstanceState::Ready)
+    }
+
+    /// Waits until the instance accepts connections. Servers with worker processes, such as gunicorn,
+    /// open their port before they load the application, and the system holds connections until then.
+    async fn until_accepting(
+        &self,
+        address: SocketAddr,
+        left: &impl Fn() -> Duration,
+    ) -> Result<(), String> {
+        let Ok(_connection) = TcpStream::connect(address).await else {
+            return Ok(());
+        };
+        let (mut is_held, mut checks) = (false, 0);
+        loop {
+            tokio::time::sleep(ACCEPT_CHECK.pause(checks, fastrand::u64(..))).await;
+            checks += 1;
+            let runtime = &self.worker_context.runtime;
+            match runtime.queued(&self.id, address.port()).await {
+                Some(0) => return Ok(()),
+                // The runtime cannot see its sockets.
+                None if !is_held => return Ok(()),
+                // It is ending: that is reported elsewhere.
+                None => {}
+                Some(_) => is_held = true,
+            }
+            if left().is_zero() {
+                return Err(format!(
+                    "the program listens on {address}, but accepts no connection"
+                ));
+            }
+        }
+    }
+
+    /// Returns another address once it is certain that the instance listens there.
+    async fn found_elsewhere(&self, component: &Component, address: SocketAddr) -> SocketAddr {
+        let (mut waited, mut is_told) = (Duration::ZERO, component.kind != Kind::Service);
+        let mut is_refused = false;
+        loop {
+            tokio::time::sleep(PORT_CHECK).await;
+            waited += PORT_CHECK;
+            let is_free = !component.port_variable && component.named_port().is_none();
+            if is_free && waited >= OTHER_PORT_AFTER {
+                let listening = self.worker_context.runtime.listening(&self.id).await;
+                if let Some(found) = first_port(address, &listening.unwrap_or_default()) {
+                    return found;
+                }
+            }
+            match self.advise(component, address).await {
+                Advice::Use(found) if found.port() == address.port() => return found,
+                // A program may open the port of a debugger or of its metrics first.
+                Advice::Use(found)
+                    if waited >= OTHER_PORT_AFTER && probe::speaks_http(found).await =>
+                {
+                    return found;
+                }
+                Advice::Wait
+                    if waited >= OTHER_PORT_AFTER
+                        && self.is_only_on_ipv6(component, address).await =>
+                {
+                    return (Ipv6Addr::LOCALHOST, address.port()).into();
+                }
+                Advice::Tell(text) if waited >= TOLD_AFTER && !is_told => {
+                    is_told = true;
+                    self.report(Fact::Obstacle(self.id.clone(), text)).await;
+                }
+                // It does not speak HTTP, as a database does not.
+                Advice::Use(found) if waited >= TOLD_AFTER && !is_told => {
+                    is_told = true;
+                    let text = other_port(found, address);
+                    self.report(Fact::Obstacle(self.id.clone(), text)).await;
+                }
+                Advice::Refuse(text) if waited >= OTHER_PORT_AFTER && !is_refused => {
+                    is_refused = true;
+                    self.report(Fact::Unreachable(self.id.clone(), text)).await;
+                }
+                Advice::Use(_) | Advice::Wait | Advice::Tell(_) | Advice::Refuse(_) => {}
+            }
+        }
+    }
+
+    /// Whether a program listens on all IPv6 addresses without also accepting IPv4, as most such
+    /// programs do.
+    async fn is_only_on_ipv6(&self, component: &Component, address: SocketAddr) -> bool {
+        let [any, local] =
+            [Ipv6Addr::UNSPECIFIED, Ipv6Addr::LOCALHOST].map(|ip| (ip, address.port()).into());
+        matches!(component.workload, Workload::Command(_))
+            && self
+                .worker_context
+                .runtime
+                .listening(&self.id)
+                .await
+                .is_some_and(|listening| listening.contains(&any))
+            && !probe::speaks_http(address).await
+            && probe::speaks_http(local).await
+    }
+
+    async fn advise(&self, component: &Component, address: SocketAddr) -> Advice {
+        if component.kind == Kind::Function {
+            // Its supervisor only listens after the function has asked for an event.
+            return Advice::Tell(
+                "it runs, but has asked for no event: start it with a Lambda runtime client, or \
+                 leave out kind: function"
+                    .to_owned(),
+            );
+        }
+        let listening = self.worker_context.runtime.listening(&self.id).await;
+        let listening = listening.unwrap_or_default();
+        let is_container = matches!(component.workload, Workload::Image(_));
+        // If the variable PORT is given as well, either may be meant.
+        let is_chosen = component.port.is_some() && !component.env.contains_key(PORT_VARIABLE);
+        advise(address, &listening, is_chosen, is_container)
+    }
+
+    /// Removes the instance, even if it is still being created. A later stop command finds nothing,
+    /// which is fine.
+    async fn clear(&self, grace: Duration, may_work: bool) {
+        for _ in 0..CLEAR_TRIES {
+            match self.stop("SIGTERM", grace, may_work).await {
+                Ok(()) => return,
+                Err(error) => {
+                    tracing::debug!(instance = %self.id, %error, "cannot remove an instance yet")
+                }
+            }
+            tokio::time::sleep(CLEAR_RETRY).await;
+        }
+        tracing::warn!(instance = %self.id, "cannot remove an instance");
+    }
+
+    /// Repeats the stop until the instance is gone: Docker may not answer for a while, and a
+    /// running instance holds memory, ports and possibly a singleton lease. A daemon that is
+    /// stopping tries only once.
+    async fn stop_until_gone(&self, signal: &str, grace: Duration, is_worker: bool) {
+        for failures in 1.. {
+            let result = self.stop(signal, grace, is_worker).await;
+            let result = result.map_err(|error| error.reason);
+            let is_gone = result.is_ok();
+            let pause = STOP_RETRY.pause(failures, fastrand::u64(..));
+            self.report(Fact::Stopped(self.id.clone(), result)).await;
+            if is_gone
+                || self
+                    .abandoned
+                    .run_until_cancelled(tokio::time::sleep(pause))
+                    .await
+                    .is_none()
+            {
+                return;
+            }
+        }
+    }
+
+    async fn start_failed(&self, phase: Phase, reason: String) {
+        let log = self.worker_context.last_lines(&self.id).await;
+        self.report(Fact::StartFailed {
+            id: self.id.clone(),
+            phase,
+            reason,
+            log,
+        })
+        .await;
+    }
+
+    /// Stops the instance. Of a worker, only the first process gets the signal: the processes of a pool,
+    /// such as Celery's, would end in the middle of a task.
+    async fn stop(
+        &self,
+        signal: &str,
+        grace: Duration,
+        is_worker: bool,
+    ) -> Result<(), RuntimeError> {
+        let runtime = &self.worker_context.runtime;
+        if is_worker {
+            runtime.stop_first(&self.id, signal, grace).await
+        } else {
+            runtime.stop(&self.id, signal, grace).await
+        }
+    }
+
+    async fn report(&self, fact: Fact) {
+        self.worker_context.report(&self.id, fact).await;
+    }
+
+    /// Reports to the node task when the phase of the start changes. The bytes of a pull are only
+    /// for the log.
+    fn progress(&self) -> OnProgress {
+        let (id, worker_context) = (self.id.clone(), Arc::clone(&self.worker_context));
+        let pulling = AtomicBool::new(false);
+        Arc::new(move |progress| {
+            let fact = match progress {
+                Progress::Pulling(..) if pulling.swap(true, Ordering::Relaxed) => return,
+                Progress::Pulling(..) => Fact::Pulling(id.clone()),
+                Progress::Creating => Fact::Creating(id.clone()),
+            };
+            // Progress is only shown to users, so a lost report does no harm.
+            let _ = worker_context
+                .messages
+                .try_send(Message::Fact(id.component(), fact));
+        })
+    }
+}

@@ -1,0 +1,255 @@
+//! The side of a move that has the volumes. It writes each stage to the registry, and only then acts on
+//! it. A move does not outlive its daemon: the next one finds the row, and gives the volumes back.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::TryStreamExt as _;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::sync::oneshot;
+
+use super::{FRAME_MAX, LOOK, STALL, STEP_TIMEOUT, read_frame, within, write_frame};
+use crate::base::id::ComponentName;
+use crate::base::telemetry;
+use crate::base::time::Backoff;
+use crate::daemon::agent::Services;
+use crate::daemon::agent::task::Message;
+use crate::daemon::rpc::stream::{StreamRequest, VolumeOffer};
+use crate::gossip::Peer;
+use crate::model::event_kind::EventKind;
+use crate::model::volume_move::{Stage, VolumeMove};
+use crate::observe::events::Subject;
+use crate::registry::rows::homes::Group;
+use crate::registry::rows::volume_moves::{self, Numbers};
+
+/// How long Docker may take to remove the containers of instances that have ended.
+const REMOVE_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// The pauses between two looks for moves that nobody carries out.
+const REPAIR: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(5));
+
+/// Begins to move a group from this node. The move goes on without the caller.
+///
+/// # Errors
+/// A sentence that says why nothing was begun.
+pub(crate) async fn begin(services: &Arc<Services>, group: Group, to: Peer) -> Result<(), String> {
+    let turn = services.moves.take_turn().await;
+    let turn = turn.map_err(|why| format!("node {}: {why}", services.own_name()))?;
+    let (services, (reply, begun)) = (Arc::clone(services), oneshot::channel());
+    telemetry::spawn("volume move", async move {
+        let edit = volume_moves::begin(group.volumes.clone(), services.me.node, to.node);
+        let edited = services.registry_writer.edit(edit).await;
+        let is_begun = edited.is_ok();
+        let sending = &services.moves.sending;
+        sending.send_replace((group.volumes.clone(), 0));
+        // The move goes on if nobody waits for this.
+        let _ = reply.send(edited.map(drop).map_err(|error| error.to_string()));
+        if is_begun {
+            let stop = &services.moves.stop;
+            stop.run_until_cancelled(services.carry_out(&group, to))
+                .await;
+        }
+        sending.send_replace(Default::default());
+        drop(turn);
+    });
+    let failed = |_| Err("the move failed, see the log of maelstromd".to_owned());
+    begun.await.unwrap_or_else(failed)
+}
+
+/// Cleans up after the daemon before this one, and repairs rows, until this one stops.
+pub(crate) async fn look_after(services: Arc<Services>) {
+    let moves = &services.moves;
+    let work = async {
+        let mut is_clear = false;
+        for round in 1.. {
+            let turn = moves.turn.lock().await;
+            services
+                .repair("the daemon of its node was stopped or replaced")
+                .await;
+            if let Some(copier) = moves.copier.as_ref().filter(|_| !is_clear) {
+                is_clear = copier.clear().await.is_ok();
+            }
+            drop(turn);
+            tokio::time::sleep(REPAIR.pause(round, services.admission.random())).await;
+        }
+    };
+    moves.stop.run_until_cancelled(work).await;
+}
+
+impl Services {
+    async fn carry_out(&self, group: &Group, to: Peer) {
+        let target = self.cluster.name(to.node);
+        let volumes = Vec::from_iter(group.volumes.iter().cloned()).join(", ");
+        let note = |what, text: String| {
+            for name in group.components.keys() {
+                let subject = Subject::Component(name.to_string());
+                self.event_log.note(what, subject, Some(name), &text);
+            }
+            tracing::info!("{text}");
+        };
+        let result = tokio::select! {
+            result = self.copy(group, to, &target) => result,
+            () = self.moves.gone(to.node) => Err(format!("node {target} is gone")),
+        };
+        // Outside the race above, so that the result says whether the home has changed.
+        let result = match result {
+            Ok(numbers) => self.advance(numbers, Stage::Copying, &target).await,
+            Err(problem) => Err(problem),
+        };
+        match result {
+            Ok(()) => note(
+                EventKind::Moved,
+                format!("volume {volumes} moved to node {target}"),
+            ),
+            Err(problem) => {
+                self.repair(&problem).await;
+                let text = format!("volume {volumes} was not moved to node {target}: {problem}");
+                note(EventKind::Failed, text);
+            }
+        }
+        self.moves.clear().await;
+    }
+
+    /// Returns when the target has a durable copy.
+    async fn copy(&self, group: &Group, to: Peer, target: &str) -> Result<Numbers, String> {
+        let copier = self.moves.copier()?;
+        let names = Vec::from_iter(group.volumes.iter().cloned());
+        let number = |name: &String| {
+            let number = self.catalog.read().volume_moves.get(name)?.number;
+            Some((name.clone(), number))
+        };
+        let numbers: Numbers = names.iter().filter_map(number).collect();
+        copier.clear().await?;
+        for name in &names {
+            let checked = self.volume_guard.check_not_missing(name).await;
+            checked.map_err(|error| error.to_string())?;
+            // One that no instance has mounted yet is missing, and arrives empty.
+            copier.has(name).await?;
+        }
+        let at_target = |why| format!("node {target}: {why}");
+        let offer = StreamRequest::Volumes(VolumeOffer {
+            from: self.me.node,
+            volumes: numbers.clone(),
+        });
+        let stream = offer.send(&self.cluster.transport, to).await;
+        let mut stream = stream.map_err(at_target)?;
+        let prepared = read_answer(&mut stream.receive);
+        let prepared = within(STEP_TIMEOUT, "fetching the images", prepared).await;
+        prepared.map_err(at_target)?;
+
+        self.advance(numbers.clone(), Stage::Preparing, target)
+            .await?;
+        let mut answer = pin!(read_answer(&mut stream.receive));
+        let sent = async {
+            self.until_unused(&numbers).await?;
+            self.send(&names, &mut stream.send).await
+        };
+        tokio::select! {
+            biased;
+            sent = sent => match sent {
+                Ok(()) => {}
+                // If the target has closed the stream, it has also said why.
+                Err(problem) => return Err(match tokio::time::timeout(LOOK, answer).await {
+                    Ok(Err(why)) => at_target(why),
+                    Ok(Ok(())) | Err(_) => problem,
+                }),
+            },
+            early = &mut answer => {
+                return Err(at_target(early.err().unwrap_or_else(|| "it answered too early".into())));
+            }
+        }
+        let kept = within(STEP_TIMEOUT, "flushing the copy", answer).await;
+        kept.map_err(at_target)?;
+        Ok(numbers)
+    }
+
+    async fn advance(&self, numbers: Numbers, stage: Stage, target: &str) -> Result<(), String> {
+        let edit = volume_moves::advance(numbers, stage, target.to_owned());
+        let edited = self.registry_writer.edit(edit).await;
+        edited.map(drop).map_err(|error| error.to_string())
+    }
+
+    /// Waits until nothing can write to the volumes. The instances come first, because one that began to
+    /// start before the move may have no container yet.
+    async fn until_unused(&self, numbers: &Numbers) -> Result<(), String> {
+        let stopped = async {
+            loop {
+                let group = self.catalog.read().group(numbers.keys().cloned());
+                let mut instances = 0;
+                for name in group.components.into_keys() {
+                    instances += self.count_instances(name).await?;
+                }
+                let may_read = |last: &_, _| VolumeMove::may_read(last, instances);
+                if self.catalog.read().volume_moves.all(numbers, may_read) {
+                    return Ok(());
+                }
+                tokio::time::sleep(LOOK).await;
+            }
+        };
+        within(STEP_TIMEOUT, "the stop of the instances", stopped).await?;
+        let end = self.clock.mono().after(REMOVE_TIMEOUT);
+        loop {
+            let uses = self.runtime.volume_uses().await;
+            let uses = uses.map_err(|error| error.reason)?;
+            match numbers.keys().find(|name| uses.get(*name) == Some(&true)) {
+                None => return Ok(()),
+                Some(name) if self.clock.mono() > end => {
+                    return Err(format!(
+                        "another container uses volume {name}; `docker ps -a --filter volume={name}` \
+                         on node {} shows it",
+                        self.own_name()
+                    ));
+                }
+                Some(_) => tokio::time::sleep(LOOK).await,
+            }
+        }
+    }
+
+    async fn count_instances(&self, name: ComponentName) -> Result<usize, String> {
+        let (component, (reply, answer)) = (Some(name), oneshot::channel());
+        // The reply is dropped if the node task has ended.
+        let _ = self.messages.send(Message::Look { component, reply }).await;
+        let statuses = answer.await.map_err(|_| "its node is stopping")?;
+        Ok(statuses.iter().map(|status| status.instances.len()).sum())
+    }
+
+    async fn send(
+        &self,
+        names: &[String],
+        to: &mut (impl AsyncWrite + Unpin),
+    ) -> Result<(), String> {
+        let mut archive = pin!(self.moves.copier()?.export(names).await?);
+        let what = "reading a part of the volume";
+        while let Some(bytes) = within(STALL, what, archive.try_next()).await? {
+            for frame in bytes.chunks(FRAME_MAX) {
+                write_frame(to, frame).await?;
+            }
+            let sending = &self.moves.sending;
+            sending.send_modify(|(_, sent)| *sent += bytes.len() as u64);
+        }
+        write_frame(to, &[]).await
+    }
+
+    /// Only with the turn. If the disk refuses the edit, [`look_after`] tries again.
+    async fn repair(&self, problem: &str) {
+        let name = self.own_name();
+        let edit = volume_moves::repair(&self.catalog.read(), self.me.node, &name, problem);
+        if let Some(edit) = edit
+            && let Err(error) = self.registry_writer.edit(edit).await
+        {
+            tracing::info!(%error, "cannot end the move of a volume yet");
+        }
+    }
+
+    fn own_name(&self) -> String {
+        self.homes.name(self.me.node)
+    }
+}
+
+async fn read_answer(receive: &mut (impl AsyncRead + Unpin)) -> Result<(), String> {
+    match read_frame(receive).await? {
+        answer if answer.is_empty() => Ok(()),
+        answer => Err(String::from_utf8_lossy(&answer).into_owned()),
+    }
+}

@@ -1,0 +1,143 @@
+//! The side of a move that gets the volumes. It decides nothing and writes no row: it only says whether
+//! its copy is durable.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::io::AsyncRead;
+use tokio::sync::mpsc;
+
+use super::{LOOK, Moves, STALL, STEP_TIMEOUT, read_frame, within, write_frame};
+use crate::daemon::rpc::stream::VolumeOffer;
+use crate::model::component::Workload;
+use crate::model::volume_move::{Access, VolumeMove};
+use crate::proxy::PeerStream;
+
+/// How long a row of the source may take to get here: milliseconds, or until the next comparison of the
+/// registries if it was lost.
+const ROW_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// How many frames wait for Docker. The stream has a buffer too.
+const FRAMES: usize = 8;
+
+/// Takes the volumes that another node offers.
+pub(crate) async fn serve(
+    moves: Arc<Moves>,
+    offer: VolumeOffer,
+    mut stream: PeerStream,
+    abandoned: impl Future<Output = ()>,
+) {
+    let turn = moves.take_turn().await;
+    let result = match &turn {
+        Ok(_) => {
+            let result = tokio::select! {
+                result = moves.receive(&offer, &mut stream) => result,
+                () = abandoned => Err("the other node has given up".to_owned()),
+                () = moves.gone(offer.from) => Err("the other node is gone".to_owned()),
+                () = moves.stop.cancelled() => Err("it is stopping".to_owned()),
+            };
+            moves.clear().await;
+            result
+        }
+        Err(busy) => Err(busy.clone()),
+    };
+    drop(turn);
+    let answer = result.err().unwrap_or_default();
+    if let Err(error) = write_frame(&mut stream.send, answer.as_bytes()).await {
+        tracing::info!(answer, error, "cannot answer the source of a volume");
+    }
+}
+
+impl Moves {
+    async fn receive(&self, offer: &VolumeOffer, stream: &mut PeerStream) -> Result<(), String> {
+        let (copier, me) = (self.copier()?, self.view.me());
+        let names: Vec<String> = offer.volumes.keys().cloned().collect();
+        copier.clear().await?;
+        self.until_known(offer, |last, number| last.number == number)
+            .await?;
+        self.check_absent(&names).await?;
+        let group = self.catalog.read().group(names.clone());
+        for component in group.components.values() {
+            if let Workload::Image(image) = &component.workload {
+                let fetched = copier.fetch(image).await;
+                fetched.map_err(|why| format!("it cannot run {}: {why}", component.name))?;
+            }
+        }
+        write_frame(&mut stream.send, &[]).await?;
+
+        let first = read_frame(&mut stream.receive);
+        let first = within(STEP_TIMEOUT, "the stop of the instances", first).await?;
+        self.until_known(offer, |last, number| last.may_write(me, number))
+            .await?;
+        self.check_absent(&names).await?;
+        let (frames, mut archive) = mpsc::channel(FRAMES);
+        let archive = futures_util::stream::poll_fn(move |task| archive.poll_recv(task));
+        let import = copier.import(&names, archive);
+        let (imported, ()) = tokio::try_join!(import, pass(first, &mut stream.receive, frames))?;
+        copier.keep(imported).await
+    }
+
+    /// Waits until `check` holds for the rows of all volumes.
+    async fn until_known(
+        &self,
+        offer: &VolumeOffer,
+        check: impl Fn(&VolumeMove, u64) -> bool,
+    ) -> Result<(), String> {
+        let is_known = || self.catalog.read().volume_moves.all(&offer.volumes, &check);
+        let wait = async {
+            while !is_known() {
+                tokio::time::sleep(LOOK / 10).await;
+            }
+            Ok(())
+        };
+        within(ROW_TIMEOUT, "the update of its registry", wait).await
+    }
+
+    /// A move never replaces data.
+    async fn check_absent(&self, names: &[String]) -> Result<(), String> {
+        for name in names {
+            if !self.copier()?.has(name).await? {
+                continue;
+            }
+            let me = self.view.me();
+            let node = self
+                .view
+                .status()
+                .nodes
+                .get(&me)
+                .map(|info| info.name.clone());
+            let node = node.unwrap_or_else(|| me.to_string());
+            let definitions = self.catalog.read();
+            let last = definitions.volume_moves.get(name);
+            return Err(match last.map(|last| last.access(me)) {
+                Some(Access::Stale) => format!(
+                    "it has an old copy of volume {name}; `maelctl volume rm {name} --on {node}` removes \
+                     that"
+                ),
+                Some(Access::Open | Access::Paused) | None => format!(
+                    "it has a volume {name} already: either another one with this name, or both \
+                     nodes use one Docker engine"
+                ),
+            });
+        }
+        Ok(())
+    }
+}
+
+/// Passes frames on until the empty one. Without that one, the archive is not complete.
+async fn pass(
+    mut frame: Bytes,
+    receive: &mut (impl AsyncRead + Unpin),
+    frames: mpsc::Sender<Bytes>,
+) -> Result<(), String> {
+    while !frame.is_empty() {
+        let next = async {
+            // If Docker reads no more, the import says why.
+            let _ = frames.send(frame).await;
+            read_frame(receive).await
+        };
+        frame = within(STALL, "writing a part of the copy", next).await?;
+    }
+    Ok(())
+}

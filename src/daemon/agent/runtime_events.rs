@@ -1,0 +1,226 @@
+//! Opens the runtime, and reports to the node task what it finds out about instances.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::mpsc;
+
+use super::instance_worker::WorkerContext;
+use super::sessions;
+use super::task::{InfoChange, Message};
+use crate::activation::Fact;
+use crate::base::id::{ComponentName, InstanceId};
+use crate::base::telemetry;
+use crate::base::time::{Backoff, Mono};
+use crate::daemon::DaemonError;
+use crate::daemon::config::{Config, RuntimeChoice};
+use crate::daemon::lifecycle::standalone;
+use crate::proxy::components::Components as _;
+use crate::registry::edit::EditError;
+use crate::runtime::docker::DockerRuntime;
+use crate::runtime::logs::{LogBook, Retention};
+use crate::runtime::process::ProcessRuntime;
+use crate::runtime::{Found, Owner, Runtime, RuntimeEvent};
+
+/// The pause between attempts to list the instances of a runtime that is reachable again.
+const ADOPT_RETRY: Duration = Duration::from_secs(2);
+
+/// The pauses between attempts to store which volumes have data. The disk may be full, or the registry
+/// busy after a start.
+const DECLARE_RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
+
+/// How many runtime events can be queued. Each becomes one message to the node task.
+const RUNTIME_EVENTS: usize = 1024;
+
+/// The runtime, with what it finds of an earlier process.
+pub(crate) struct OpenRuntime {
+    pub(super) runtime: Arc<dyn Runtime>,
+    pub(super) owner: Owner,
+    pub(super) logs: Arc<LogBook>,
+    pub(super) events: mpsc::Receiver<RuntimeEvent>,
+    pub(super) found: Vec<Found>,
+    /// For how long a predecessor may still send requests to these instances.
+    pub(super) shared_for: Duration,
+}
+
+/// # Errors
+/// The logs or the runtime cannot be used.
+pub(crate) async fn open_runtime(
+    config: &Config,
+    owner: Owner,
+    has_predecessor: bool,
+) -> Result<OpenRuntime, DaemonError> {
+    let retention = Retention {
+        age: config.log_retention,
+        bytes: config.log_max_size,
+    };
+    let logs = LogBook::open_with(&config.data_dir, retention);
+    let logs = Arc::new(logs.map_err(DaemonError::io("open the logs in the data directory"))?);
+    let (sender, events) = mpsc::channel(RUNTIME_EVENTS);
+    let runtime = connect(config, owner, &logs, sender).await?;
+    runtime.confine(crate::runtime::Confinement {
+        has_users: config.has_users(),
+        memory: config.memory,
+    });
+    if config.alone {
+        standalone::check_machine(&*runtime).await?;
+    }
+    let (name, found) = (runtime.name(), sessions::adopt(&runtime).await);
+    Ok(OpenRuntime {
+        found: found.map_err(|source| DaemonError::Runtime { name, source })?,
+        shared_for: config.drain_timeout * u32::from(has_predecessor),
+        runtime,
+        owner,
+        logs,
+        events,
+    })
+}
+
+async fn connect(
+    config: &Config,
+    owner: Owner,
+    logs: &Arc<LogBook>,
+    events: mpsc::Sender<RuntimeEvent>,
+) -> Result<Arc<dyn Runtime>, DaemonError> {
+    let host = config.docker_host.as_deref();
+    let docker = match config.runtime {
+        RuntimeChoice::Docker => true,
+        RuntimeChoice::Process => false,
+        RuntimeChoice::Auto => match DockerRuntime::ping(host).await {
+            Ok(()) => true,
+            Err(error) => {
+                tracing::info!(
+                    %error,
+                    "Docker does not answer, so this node only runs programs (runtime auto)"
+                );
+                false
+            }
+        },
+    };
+    let failed = |name| move |source| DaemonError::Runtime { name, source };
+    Ok(if docker {
+        let connected =
+            DockerRuntime::connect(host, &config.data_dir, owner, Arc::clone(logs), events).await;
+        Arc::new(connected.map_err(failed("docker"))?)
+    } else {
+        Arc::new(
+            ProcessRuntime::open(&config.data_dir, owner, Arc::clone(logs), events)
+                .map_err(failed("process"))?,
+        )
+    })
+}
+
+/// The facts about instances that an earlier process has started. Until `used_until` a predecessor
+/// may also send them requests.
+pub(crate) fn adopted(found: Vec<Found>, used_until: Mono) -> Vec<(InstanceId, Fact)> {
+    let fact = |found: Found| Fact::Found {
+        id: found.id,
+        fingerprint: found.version,
+        address: found.started.address,
+        handle: found.started.handle,
+        frozen: found.frozen,
+        used_until,
+    };
+    let found = found.into_iter();
+    found.map(|found| (found.id.clone(), fact(found))).collect()
+}
+
+/// The volumes without a name in which instances of an earlier release have the data of their
+/// components.
+pub(crate) fn earlier_volumes(found: &[Found]) -> Vec<(ComponentName, BTreeMap<String, String>)> {
+    let with = found.iter().filter(|found| !found.volumes.is_empty());
+    with.map(|found| (found.id.component(), found.volumes.clone()))
+        .collect()
+}
+
+/// Keeps these volumes for their components.
+pub(crate) async fn declare_volumes(
+    volumes: Vec<(ComponentName, BTreeMap<String, String>)>,
+    worker_context: Arc<WorkerContext>,
+) {
+    for (name, volumes) in volumes {
+        for failures in 1.. {
+            match worker_context.declare_volumes(&name, volumes.clone()).await {
+                Ok(()) => break,
+                Err(EditError::Disk(_) | EditError::Busy) => {}
+                Err(error) => {
+                    tracing::warn!(
+                        component = %name, ?volumes, %error,
+                        "the next instance will not find the data of this one, which stay in these volumes"
+                    );
+                    break;
+                }
+            }
+            tokio::time::sleep(DECLARE_RETRY.pause(failures, fastrand::u64(..))).await;
+        }
+    }
+}
+
+/// Reports the events of the runtime to the node task.
+pub(crate) async fn follow_runtime(
+    mut events: mpsc::Receiver<RuntimeEvent>,
+    worker_context: Arc<WorkerContext>,
+) {
+    while let Some(event) = events.recv().await {
+        match event {
+            RuntimeEvent::Exited(id, exit) => {
+                let log = worker_context.last_lines(&id).await;
+                if let Some((component, _)) = worker_context.catalog.live(&id.component()) {
+                    worker_context.host_ports.exited(&component, &log);
+                }
+                worker_context
+                    .report(
+                        &id,
+                        Fact::Exited {
+                            id: id.clone(),
+                            how: exit.to_string(),
+                            is_success: exit.code == Some(0),
+                            log,
+                        },
+                    )
+                    .await;
+            }
+            RuntimeEvent::Lost(reason) => {
+                tracing::warn!(
+                    reason,
+                    "the runtime does not answer; instances may still be running"
+                );
+                set_lost(&worker_context, true).await;
+            }
+            RuntimeEvent::Back => {
+                tracing::info!("the runtime answers again");
+                set_lost(&worker_context, false).await;
+                telemetry::spawn("adopt again", adopt_again(Arc::clone(&worker_context)));
+            }
+        }
+    }
+}
+
+/// Tells the cluster whether this node can start instances.
+async fn set_lost(worker_context: &WorkerContext, is_lost: bool) {
+    let change = InfoChange(Box::new(move |info| info.is_runtime_lost = is_lost));
+    // The channel is only closed when the daemon stops.
+    let _ = worker_context
+        .messages
+        .send(Message::UpdateInfo(change))
+        .await;
+}
+
+/// Retries until the runtime lists its instances.
+async fn adopt_again(worker_context: Arc<WorkerContext>) {
+    // The number of attempts is limited: if the runtime is lost and comes back again, this task is
+    // started again.
+    for _ in 0..30 {
+        match sessions::adopt(&worker_context.runtime).await {
+            Ok(found) => {
+                let found = Message::Adopt(adopted(found, Mono(0)));
+                // The channel is only closed when the daemon stops.
+                let _ = worker_context.messages.send(found).await;
+                return;
+            }
+            Err(error) => tracing::warn!(%error, "cannot list the instances of the runtime yet"),
+        }
+        tokio::time::sleep(ADOPT_RETRY).await;
+    }
+}

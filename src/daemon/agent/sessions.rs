@@ -1,0 +1,359 @@
+//! The sessions of `maelctl exec` in the instances of this node: finds or starts the instance, keeps it
+//! awake, and copies bytes between the client and the supervisor of the command.
+//!
+//! Knows nothing of how the client has reached this node.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+use super::task::Message;
+use super::volume_guard::VolumeGuard;
+use crate::activation::InstanceView;
+use crate::base::id::{ComponentName, InstanceId};
+use crate::base::telemetry;
+use crate::daemon::monitor::event_log::EventLog;
+use crate::daemon::rpc::stream::ExecRequest;
+use crate::model::component::Kind;
+use crate::model::event_kind::EventKind;
+use crate::model::instance::InstanceState;
+use crate::model::session::{CHUNK, Exec, Frame, HEAD, SILENCE, START_TIMEOUT};
+use crate::model::volume_move::Access;
+use crate::proxy::admission::{Admission, Admitted, Permit, PermitRequest};
+use crate::proxy::components::Components as _;
+use crate::registry::catalog::Catalog;
+use crate::runtime::exec::Pipes;
+use crate::runtime::{Found, InstanceSpec, Runtime, RuntimeError};
+
+/// How often a session looks at its instance. A rollout waits so much longer for it.
+const CHECK: Duration = Duration::from_millis(100);
+
+/// How long a frozen instance may take to thaw. It takes milliseconds.
+const THAW_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How long a supervisor may take to end its command: the 2 s after SIGHUP, and time to kill it.
+const END_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// How long the stop of the daemon waits for sessions to end. The next daemon removes what is left.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+
+const REMOVED: &str = "its node does not know the component";
+
+/// Serves sessions.
+#[derive(Debug)]
+pub(crate) struct Sessions {
+    runtime: Arc<dyn Runtime>,
+    catalog: Arc<Catalog>,
+    admission: Arc<dyn Admission>,
+    messages: mpsc::Sender<Message>,
+    event_log: Arc<EventLog>,
+    volume_guard: Arc<VolumeGuard>,
+    /// Cancelled when the daemon stops or gives way to a successor.
+    closed: CancellationToken,
+    tasks: TaskTracker,
+}
+
+/// A command that runs.
+struct Running {
+    instance: InstanceId,
+    supervisor: Pipes,
+    /// Keeps the instance from being frozen or stopped as idle.
+    permit: Option<Permit>,
+}
+
+impl Sessions {
+    pub(crate) fn new(
+        runtime: &Arc<dyn Runtime>,
+        catalog: &Arc<Catalog>,
+        admission: &Arc<dyn Admission>,
+        messages: &mpsc::Sender<Message>,
+        event_log: &Arc<EventLog>,
+        volume_guard: &Arc<VolumeGuard>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            runtime: Arc::clone(runtime),
+            catalog: Arc::clone(catalog),
+            admission: Arc::clone(admission),
+            messages: messages.clone(),
+            event_log: Arc::clone(event_log),
+            volume_guard: Arc::clone(volume_guard),
+            closed: CancellationToken::new(),
+            tasks: TaskTracker::new(),
+        })
+    }
+
+    /// Serves a session to its end. It has a task of its own, so it cleans up also if the caller is
+    /// cancelled.
+    pub(crate) async fn serve(self: &Arc<Self>, request: ExecRequest, client: Pipes) {
+        let session = Arc::clone(self).run(request, client);
+        // A panic has been logged.
+        let _ = telemetry::spawn("exec", self.tasks.track_future(session)).await;
+    }
+
+    /// Ends all sessions, and refuses new ones.
+    pub(crate) async fn close(&self) {
+        self.closed.cancel();
+        self.tasks.close();
+        let _ = timeout(CLOSE_TIMEOUT, self.tasks.wait()).await;
+    }
+
+    async fn run(self: Arc<Self>, request: ExecRequest, mut client: Pipes) {
+        let new = || InstanceId::new(&request.component, self.admission.random());
+        let temporary = request.exec.new.then(new);
+        let started = tokio::select! {
+            biased;
+            () = self.closed.cancelled() => Err("its node is stopping; try again".to_owned()),
+            // A client is silent until the start, unless it leaves.
+            _ = client.receive.read_u8() => Err("the client has left".to_owned()),
+            () = sleep(START_TIMEOUT) => Err(format!("no instance was there within {START_TIMEOUT:?}")),
+            started = self.start(&request, temporary.as_ref()) => started,
+        };
+        match started {
+            Ok(mut running) => {
+                let relayed = relay(&mut client, &mut running.supervisor, SILENCE, &self.closed);
+                tokio::select! {
+                    () = relayed => {}
+                    () = self.keep_awake(&running.instance, running.permit), if temporary.is_none() => {}
+                }
+            }
+            Err(reason) => refuse(&mut client, &request.component, &reason).await,
+        }
+        if let Some(id) = temporary {
+            remove(&*self.runtime, &id).await;
+        }
+        // The client waits for this, so nothing is left when `maelctl` ends.
+        let _ = client.send.shutdown().await;
+    }
+
+    async fn start(
+        &self,
+        request: &ExecRequest,
+        temporary: Option<&InstanceId>,
+    ) -> Result<Running, String> {
+        let (spec, address, permit) = if let Some(id) = temporary {
+            let spec = self.spec(id)?.into_temporary()?;
+            self.check_volumes(&request.component)?;
+            let checked = self.volume_guard.check(&spec.component).await;
+            checked.map_err(|error| error.to_string())?;
+            let started = self.runtime.start(&spec, Arc::new(|_| {})).await;
+            let started = started.map_err(|error| explain(error, &request.component))?;
+            // Again: a move that begins after this sees the container, and copies nothing.
+            self.check_volumes(&request.component)?;
+            (spec, started.address, None)
+        } else {
+            let id = match &request.instance {
+                Some(id) => id.clone(),
+                None => self.wake(&request.component, None, START_TIMEOUT).await?,
+            };
+            let (address, permit) = self.enter(&id).await?;
+            (self.spec(&id)?, address, permit)
+        };
+        let supervisor = self.runtime.exec(&spec, address, &request.exec).await?;
+        let supervisor = until_started(supervisor).await?;
+        let text = describe(&request.exec);
+        self.event_log
+            .note_instance(EventKind::Exec, &spec.id, &text);
+        Ok(Running {
+            instance: spec.id,
+            supervisor,
+            permit,
+        })
+    }
+
+    /// Refuses a temporary instance whose volumes are being moved, or have moved away.
+    fn check_volumes(&self, name: &ComponentName) -> Result<(), String> {
+        let (component, _) = self.catalog.live(name).ok_or(REMOVED)?;
+        match self.admission.node().map(|node| component.access(node)) {
+            Some(Access::Open) | None => Ok(()),
+            Some(Access::Paused | Access::Stale) => {
+                Err("its volume is moving to another node; try again after the move".to_owned())
+            }
+        }
+    }
+
+    fn spec(&self, id: &InstanceId) -> Result<InstanceSpec, String> {
+        let (component, _) = self.catalog.live(&id.component()).ok_or(REMOVED)?;
+        let cfg = self.catalog.decrypted_settings(&component)?;
+        let version = self.catalog.read().fingerprint(&component);
+        Ok(InstanceSpec::new(
+            id.clone(),
+            self.catalog.with_login(component),
+            version,
+            cfg,
+        ))
+    }
+
+    /// Waits like an event, so that an instance is started or thawed. Returns that instance.
+    async fn wake(
+        &self,
+        name: &ComponentName,
+        instance: Option<&InstanceId>,
+        limit: Duration,
+    ) -> Result<InstanceId, String> {
+        let (component, endpoints) = self.catalog.live(name).ok_or(REMOVED)?;
+        let request = PermitRequest {
+            endpoints,
+            component,
+            deadline: self.admission.now().after(limit),
+            bytes: 0,
+            must_not_forward: true,
+            waits_for_memory: false,
+            is_internal: true,
+            client: None,
+            instance: instance.cloned(),
+        };
+        match Permit::acquire(&self.admission, request).await {
+            Ok(Admitted::Permit(permit)) => Ok(permit.endpoint().instance.clone()),
+            Ok(Admitted::Elsewhere(_)) => {
+                Err("its instances have just moved; try again".to_owned())
+            }
+            Err(failure) => Err(failure.to_string()),
+        }
+    }
+
+    /// Waits until an instance runs and is not frozen. Returns its address, and a permit if it may become
+    /// idle. The permit is that of a WebSocket, so that events get all others.
+    async fn enter(&self, id: &InstanceId) -> Result<(SocketAddr, Option<Permit>), String> {
+        let name = id.component();
+        loop {
+            let (component, endpoints) = self.catalog.live(&name).ok_or(REMOVED)?;
+            let instance = self.look(id).await;
+            match instance.map(|instance| (instance.state, instance.address)) {
+                None | Some((InstanceState::Stopping, _)) => {
+                    return Err(format!("instance {id} has ended"));
+                }
+                Some((_, None)) => {}
+                Some((InstanceState::Frozen, _)) => {
+                    if self.wake(&name, Some(id), THAW_TIMEOUT).await? != *id {
+                        return Err(format!("instance {id} was not thawed; try again"));
+                    }
+                    continue;
+                }
+                Some((InstanceState::Ready, Some(address))) if component.kind != Kind::Job => {
+                    let any = Some(u32::MAX);
+                    if let Some(permit) = Permit::try_return(&self.admission, &endpoints, id, any) {
+                        return Ok((address, Some(permit)));
+                    }
+                }
+                Some((_, Some(address))) => return Ok((address, None)),
+            }
+            sleep(CHECK).await;
+        }
+    }
+
+    async fn look(&self, id: &InstanceId) -> Option<InstanceView> {
+        let ((reply, answer), component) = (oneshot::channel(), Some(id.component()));
+        let sent = self.messages.send(Message::Look { component, reply }).await;
+        sent.ok()?;
+        let mut instances = answer.await.ok()?.into_iter().flat_map(|one| one.instances);
+        instances.find(|instance| instance.id == *id)
+    }
+
+    /// Holds a permit whenever the instance is ready. An instance that is replaced or ordered to stop does
+    /// not wait for the session. Never returns.
+    async fn keep_awake(&self, id: &InstanceId, mut permit: Option<Permit>) {
+        loop {
+            sleep(CHECK).await;
+            if permit.is_none() {
+                permit = self.enter(id).await.ok().and_then(|(_, permit)| permit);
+            }
+            permit.take_if(|permit| permit.endpoint().is_ending());
+        }
+    }
+}
+
+/// For the event log. Arguments are left out, because they may contain passwords.
+fn describe(exec: &Exec) -> String {
+    let program = exec.command.first().map_or("a shell", String::as_str);
+    let place = if exec.new { "a temporary" } else { "this" };
+    format!("a user runs {program} in {place} instance")
+}
+
+fn explain(error: RuntimeError, component: &ComponentName) -> String {
+    if error.undeclared.is_empty() {
+        return error.reason;
+    }
+    format!(
+        "its image has volumes, and it has never run: `maelctl start {component} --wait` creates them"
+    )
+}
+
+/// Waits for the first frame of a supervisor, and puts it back. Anything else says why none runs.
+async fn until_started(mut supervisor: Pipes) -> Result<Pipes, String> {
+    let (started, mut first) = (Frame::Started.encode(), Vec::new());
+    let mut read = async |count: usize, into: &mut Vec<u8>| {
+        let mut part = (&mut supervisor.receive).take(count as u64);
+        let _ = timeout(SILENCE, part.read_to_end(into)).await;
+    };
+    read(HEAD, &mut first).await;
+    if first != started {
+        read(CHUNK / 2, &mut first).await;
+        let said = String::from_utf8_lossy(&first);
+        return Err(format!("its supervisor did not start: {}", said.trim()));
+    }
+    supervisor.receive = Box::new(std::io::Cursor::new(first).chain(supervisor.receive));
+    Ok(supervisor)
+}
+
+/// Tells a client why its command does not run.
+pub(crate) async fn refuse(client: &mut Pipes, component: &ComponentName, reason: &str) {
+    let frame = Frame::Failed(format!("cannot run the command in {component}: {reason}"));
+    // It fails if the client is gone.
+    let _ = client.send.write_all(&frame.encode()).await;
+}
+
+/// Copies both directions until `far` ends. If the client ends first, or is silent for `silence`, or at
+/// `stop`, it closes the way to `far`, which then has some seconds to end.
+pub(crate) async fn relay(
+    client: &mut Pipes,
+    far: &mut Pipes,
+    silence: Duration,
+    stop: &CancellationToken,
+) {
+    let up = async {
+        let mut buffer = vec![0; CHUNK];
+        let mut step = async || {
+            let count = client.receive.read(&mut buffer).await.ok()?;
+            far.send.write_all(&buffer[..count]).await.ok()?;
+            (count > 0).then_some(())
+        };
+        while let Some(Ok(Some(()))) = stop.run_until_cancelled(timeout(silence, step())).await {}
+        let _ = far.send.shutdown().await;
+        sleep(END_TIMEOUT).await;
+    };
+    let down = async {
+        if (tokio::io::copy(&mut far.receive, &mut client.send).await).is_err() {
+            // The client is gone, and `far` still gets its time to end.
+            let _ = tokio::io::copy(&mut far.receive, &mut tokio::io::sink()).await;
+        }
+    };
+    tokio::select! {
+        () = up => {}
+        () = down => {}
+    }
+}
+
+/// Removes a temporary instance.
+async fn remove(runtime: &dyn Runtime, id: &InstanceId) {
+    if let Err(error) = runtime.stop(id, "SIGKILL", Duration::ZERO).await {
+        // A start that was cancelled removes it, and so does the next `adopt`.
+        tracing::info!(instance = %id, %error, "a temporary instance is removed later");
+    }
+}
+
+/// The instances that the runtime finds, without temporary ones: their sessions have ended, so they are
+/// removed.
+pub(crate) async fn adopt(runtime: &Arc<dyn Runtime>) -> Result<Vec<Found>, RuntimeError> {
+    let mut found = runtime.adopt().await?;
+    for left in found.extract_if(.., |found| found.is_temporary()) {
+        let runtime = Arc::clone(runtime);
+        telemetry::spawn("exec", async move { remove(&*runtime, &left.id).await });
+    }
+    Ok(found)
+}

@@ -1,0 +1,328 @@
+//! The source workers of this node: one task for each partition that the node works.
+//!
+//! Decides nothing: the node says which partitions it works. [`SourceWorkers`] belongs to the node
+//! task, so nothing here waits.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::pin::pin;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use tokio::sync::{mpsc, watch};
+use tokio::task::JoinHandle;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+use crate::base::id::SourceName;
+use crate::base::telemetry;
+use crate::crdt::Expect;
+use crate::daemon::monitor::event_log::EventLog;
+use crate::model::Source;
+use crate::observe::events::Subject;
+use crate::placement::assignments::{HANDOVER, RESTART_PAUSE};
+use crate::registry::catalog::Catalog;
+use crate::registry::edit::EditError;
+use crate::registry::rows::sources;
+use crate::registry::writer::RegistryWriter;
+use crate::source::worker::{Partition, Reporter, SourceWorker};
+
+/// How many reports of source workers can wait. Each worker has two at most under way.
+const REPORTS: usize = 256;
+
+/// How long a partition is kept after its finished source was removed: until the other nodes know of the
+/// removal. One of them may want the partition, even if this node does not know that yet, and would do the same
+/// work again. News of the registry reach all nodes within some ten milliseconds, and a partition that is released
+/// even sooner.
+const REMOVAL_TIME: Duration = Duration::from_secs(1);
+
+/// A report of a source worker.
+#[derive(Debug)]
+pub(crate) enum Report {
+    /// How many partitions its source should have.
+    PartitionCount(SourceName, u32),
+    /// It has ended.
+    Ended(SourceName, u32),
+}
+
+/// A partition that this node works.
+struct RunningPartition {
+    /// The index of its source worker: the kind of a source can change.
+    kind: usize,
+    stop: CancellationToken,
+    source: watch::Sender<Arc<Source>>,
+    partitions: watch::Sender<u32>,
+}
+
+/// Starts and stops the source workers of this node.
+pub(crate) struct SourceWorkers {
+    catalog: Arc<Catalog>,
+    registry_writer: RegistryWriter,
+    event_log: Arc<EventLog>,
+    workers: Vec<Arc<dyn SourceWorker>>,
+    running: BTreeMap<(SourceName, u32), RunningPartition>,
+    partition_counts: BTreeMap<SourceName, u32>,
+    /// The enabled sources that are divided into partitions, each with the index of its source
+    /// worker.
+    sources: BTreeMap<SourceName, (usize, Arc<Source>)>,
+    background: TaskTracker,
+    reports: (mpsc::Sender<Report>, mpsc::Receiver<Report>),
+    idle: watch::Sender<bool>,
+}
+
+impl SourceWorkers {
+    pub(crate) fn new(
+        catalog: Arc<Catalog>,
+        registry_writer: RegistryWriter,
+        event_log: Arc<EventLog>,
+        workers: Vec<Arc<dyn SourceWorker>>,
+    ) -> (Self, Leaving) {
+        let (idle, is_idle) = watch::channel(true);
+        let background = TaskTracker::new();
+        let leaving = Leaving {
+            is_idle,
+            background: background.clone(),
+        };
+        let workers = Self {
+            catalog,
+            registry_writer,
+            event_log,
+            workers,
+            running: BTreeMap::new(),
+            partition_counts: BTreeMap::new(),
+            sources: BTreeMap::new(),
+            background,
+            reports: mpsc::channel(REPORTS),
+            idle,
+        };
+        (workers, leaving)
+    }
+
+    /// The next report of a source worker.
+    pub(crate) async fn next_report(&mut self) -> Report {
+        match self.reports.1.recv().await {
+            Some(report) => report,
+            // Not reached: there is a sender here.
+            None => std::future::pending().await,
+        }
+    }
+
+    /// Reads the event sources from the catalog, tells the workers what has changed, and returns the
+    /// sources that should be worked.
+    pub(crate) fn update_sources(&mut self) -> BTreeSet<SourceName> {
+        let definitions = self.catalog.read();
+        let sources = definitions.sources.values().filter_map(|entry| {
+            let source = &entry.value;
+            let kind = self
+                .workers
+                .iter()
+                .position(|worker| worker.takes(source))?;
+            let component = definitions.component(&source.component);
+            let is_wanted =
+                source.enabled && component.is_some_and(|found| !found.value.orders.is_stopped);
+            is_wanted.then(|| (source.name.clone(), (kind, Arc::clone(source))))
+        });
+        self.sources = sources.collect();
+        drop(definitions);
+        self.partition_counts
+            .retain(|name, count| *count > 0 || self.sources.contains_key(name));
+        let mut wanted: BTreeSet<SourceName> = self.sources.keys().cloned().collect();
+        for ((name, _), running) in &self.running {
+            match self.sources.get(name) {
+                Some((kind, source)) if *kind == running.kind => {
+                    running.source.send_if_modified(|known| {
+                        let is_new = known != source;
+                        known.clone_from(source);
+                        is_new
+                    });
+                }
+                // The worker for the former kind must end first.
+                _ => drop(wanted.remove(name)),
+            }
+        }
+        wanted
+    }
+
+    /// Reports whether this node works no partition.
+    pub(crate) fn set_idle(&self, is_idle: bool) {
+        self.idle
+            .send_if_modified(|idle| std::mem::replace(idle, is_idle) != is_idle);
+    }
+
+    pub(crate) fn set_partition_count(&mut self, name: SourceName, count: u32) {
+        let range = (name.clone(), 0)..=(name.clone(), u32::MAX);
+        for (_, running) in self.running.range(range) {
+            running.partitions.send_replace(count);
+        }
+        self.partition_counts.insert(name, count);
+    }
+
+    /// Tells the worker of a partition to stop. [`Report::Ended`] follows.
+    pub(crate) fn stop(&self, name: SourceName, partition: u32) {
+        tracing::info!(source = %name, partition, "no longer handling a partition of an event source");
+        if let Some(running) = self.running.get(&(name, partition)) {
+            running.stop.cancel();
+        }
+    }
+
+    /// Tells all workers to stop.
+    pub(crate) fn stop_all(&self) {
+        self.running
+            .values()
+            .for_each(|running| running.stop.cancel());
+    }
+
+    /// Forgets the worker of a partition that has ended.
+    pub(crate) fn remove(&mut self, name: SourceName, partition: u32) {
+        self.running.remove(&(name, partition));
+    }
+
+    /// Starts the worker of a partition. Returns false if there is no such source any more.
+    pub(crate) fn start(&mut self, name: SourceName, partition: u32) -> bool {
+        let found = self
+            .sources
+            .get(&name)
+            .and_then(|(kind, source)| Some((*kind, source, self.workers.get(*kind)?)));
+        let Some((kind, source, worker)) = found else {
+            return false;
+        };
+        tracing::info!(source = %name, partition, "handling a partition of an event source");
+        let stop = CancellationToken::new();
+        let (source, source_seen) = watch::channel(Arc::clone(source));
+        let (partitions, partitions_seen) =
+            watch::channel(self.partition_counts.get(&name).copied().unwrap_or(1));
+        let (wanted, wanted_seen) = watch::channel(1);
+        let finished = Arc::<OnceLock<Arc<Source>>>::default();
+        let (event_log, seen) = (Arc::clone(&self.event_log), source_seen.clone());
+        let reporter = Reporter::new(move |what, text| {
+            let source = Arc::clone(&seen.borrow());
+            let subject = Subject::Source(source.name.to_string());
+            event_log.note(what, subject, Some(&source.component), text);
+        });
+        let work = Arc::clone(worker).run(Partition {
+            source: source_seen,
+            index: partition,
+            partitions: partitions_seen,
+            wanted_partitions: wanted,
+            stop: stop.clone(),
+            finished: Arc::clone(&finished),
+            reporter,
+            background: self.background.clone(),
+        });
+        let reports = self.reports.0.clone();
+        let work = telemetry::spawn("source", self.background.track_future(work));
+        let (registry_writer, catalog) = (self.registry_writer.clone(), Arc::clone(&self.catalog));
+        let (of, until) = (name.clone(), stop.clone());
+        telemetry::spawn_supervised("source worker", async move {
+            supervise(work, &of, partition, wanted_seen, until, &reports).await;
+            if let Some(done) = finished.get() {
+                remove(&registry_writer, &catalog, done).await;
+                tokio::time::sleep(REMOVAL_TIME).await;
+            }
+            let _ = reports.send(Report::Ended(of, partition)).await;
+        });
+        self.running.insert(
+            (name, partition),
+            RunningPartition {
+                kind,
+                stop,
+                source,
+                partitions,
+            },
+        );
+        true
+    }
+}
+
+/// Removes a source that has nothing left to do, even if it was disabled in the meantime. A source
+/// that was changed or written again is kept.
+async fn remove(registry_writer: &RegistryWriter, catalog: &Catalog, done: &Source) {
+    loop {
+        let is_it = |source: &Source| {
+            Source {
+                enabled: done.enabled,
+                ..source.clone()
+            } == *done
+        };
+        let found = catalog
+            .read()
+            .sources
+            .get(&done.name)
+            .map(|entry| (is_it(&entry.value), entry.version));
+        let Some((true, version)) = found else { return };
+        let edit = sources::remove(done.name.clone(), Expect::Version(version));
+        match registry_writer.edit(edit).await {
+            Ok(_) => return tracing::info!(source = %done.name, "removed a finished event source"),
+            Err(EditError::NotFound { .. }) => return,
+            Err(error) => {
+                tracing::warn!(source = %done.name, %error, "cannot remove a finished event source")
+            }
+        }
+        tokio::time::sleep(RESTART_PAUSE).await;
+    }
+}
+
+/// Reports how many partitions a worker wants, until the worker has ended, also by a panic, or has
+/// not ended within [`HANDOVER`] after it was told to stop.
+async fn supervise(
+    mut work: JoinHandle<()>,
+    name: &SourceName,
+    partition: u32,
+    mut wanted: watch::Receiver<u32>,
+    stop: CancellationToken,
+    reports: &mpsc::Sender<Report>,
+) {
+    let waited = async {
+        stop.cancelled().await;
+        tokio::time::sleep(HANDOVER).await;
+    };
+    let mut waited = pin!(waited);
+    loop {
+        tokio::select! {
+            biased;
+            ended = &mut work => {
+                if let Err(error) = ended {
+                    tracing::error!(source = %name, partition, %error, "a source worker failed");
+                }
+                break;
+            }
+            () = &mut waited => {
+                tracing::warn!(
+                    source = %name, partition, after = ?HANDOVER,
+                    "a source worker has not finished in time; another node takes over its \
+                     partition"
+                );
+                break;
+            }
+            Ok(()) = wanted.changed(), if partition == 0 => {
+                let partitions = *wanted.borrow_and_update();
+                let _ = reports.send(Report::PartitionCount(name.clone(), partitions)).await;
+            }
+        }
+    }
+}
+
+/// Lets a daemon that stops wait for its source workers.
+#[derive(Debug)]
+pub(crate) struct Leaving {
+    is_idle: watch::Receiver<bool>,
+    background: TaskTracker,
+}
+
+impl Leaving {
+    /// Waits until this node holds no partition any more and the background work of its partitions
+    /// has ended, but at most for `limit`. Partitions are given back once the node has published
+    /// that it takes no new work.
+    pub(crate) async fn wait(&mut self, limit: Duration) {
+        let left = async {
+            let _ = self.is_idle.wait_for(|idle| *idle).await;
+            self.background.close();
+            self.background.wait().await;
+        };
+        if tokio::time::timeout(limit, left).await.is_err() {
+            tracing::info!(
+                open = self.background.len(),
+                "event sources did not finish in time; stopping without them"
+            );
+        }
+    }
+}

@@ -1,0 +1,456 @@
+//! Starts the node: the way of an event, the workers of event sources, the node task, and the tasks that
+//! look after the machine.
+
+use std::collections::BTreeMap;
+use std::num::NonZeroUsize;
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, Mutex};
+
+use tokio::sync::{RwLock, mpsc, oneshot, watch};
+use tokio::task::JoinHandle;
+use tokio_util::task::TaskTracker;
+
+use super::admission::AdmissionHandle;
+use super::blobs::{ClusterBlobs, repair};
+use super::cron_store::CronStore;
+use super::deliveries::JobSearch;
+use super::fencing::{GuardConfig, Guards};
+use super::host_ports::HostPorts;
+use super::instance_worker::WorkerContext;
+use super::log_retention::{SourceLogs, Sweeper};
+use super::moves::{self, Moves};
+use super::runtime_events::{self, OpenRuntime};
+use super::sessions::Sessions;
+use super::source_workers::{Leaving, SourceWorkers};
+use super::streams::{self, Streams};
+use super::task::{MESSAGES, Message, NodeContext, NodeTask, RegistryNews};
+use super::volume_guard::VolumeGuard;
+use super::{global_jobs, images, memory, orphans, volumes};
+use crate::base::clock::Clock;
+use crate::base::id::{ComponentName, SourceName};
+use crate::base::rng::Rng;
+use crate::base::telemetry;
+use crate::daemon::cluster::homes::HomeFinder;
+use crate::daemon::cluster::replica::Registry;
+use crate::daemon::cluster::{Cluster, Joining};
+use crate::daemon::config::Config;
+use crate::daemon::controllers::rollout;
+use crate::daemon::lifecycle::shutdown::Shutdown;
+use crate::daemon::monitor::event_log::EventLog;
+use crate::daemon::rpc::request::PeerCall;
+use crate::gossip::Peer;
+use crate::model::event_kind::EventKind;
+use crate::node::status::NodeInfo;
+use crate::node::{ClusterView, Node, Start};
+use crate::observe::events::Subject;
+use crate::proxy::admission::Admission;
+use crate::proxy::{self, Forwarder, KeptFiles};
+use crate::registry::catalog::Catalog;
+use crate::registry::writer::RegistryWriter;
+use crate::runtime::blobs::BlobStore;
+use crate::runtime::logs::LogBook;
+use crate::runtime::reserve::Reserve;
+use crate::runtime::{Owner, Runtime};
+use crate::source::cron::driver::Schedules;
+use crate::source::cron::history::Holder;
+use crate::source::event_sender::EventSender;
+use crate::source::once::OneShot;
+use crate::source::sqs::status::QueueStatuses;
+use crate::source::sqs::worker::SqsSource;
+use crate::source::worker::SourceWorker;
+
+/// How many requests of other nodes can wait until a task answers them. That takes microseconds.
+const PEER_CALLS: usize = 256;
+
+/// The fraction of the machine's memory that can be allocated to instances unless the operator sets
+/// a limit. The rest is for the system, the container engine and the page cache: some 800 MiB of 4
+/// GiB, about what Debian with Docker needs.
+const MEMORY_SHARE: (u64, u64) = (4, 5);
+
+/// What the running node offers to its own tasks, to the admin API and to the servers.
+#[derive(Debug)]
+pub(crate) struct Services {
+    pub(crate) me: Peer,
+    pub(crate) clock: Clock,
+    pub(crate) cluster: Cluster,
+    pub(crate) catalog: Arc<Catalog>,
+    pub(crate) registry_writer: RegistryWriter,
+    pub(crate) event_log: Arc<EventLog>,
+    pub(crate) runtime: Arc<dyn Runtime>,
+    pub(crate) logs: Arc<LogBook>,
+    pub(crate) messages: mpsc::Sender<Message>,
+    pub(crate) view: Arc<ClusterView>,
+    pub(crate) homes: HomeFinder,
+    pub(crate) moves: Arc<Moves>,
+    pub(crate) volume_guard: Arc<VolumeGuard>,
+    pub(crate) blobs: Arc<ClusterBlobs>,
+    pub(crate) admission: Arc<dyn Admission>,
+    pub(crate) forwarder: Arc<Forwarder>,
+    pub(crate) files: Arc<KeptFiles>,
+    pub(crate) jobs: Arc<JobSearch>,
+    pub(crate) sessions: Arc<Sessions>,
+    pub(crate) event_sender: EventSender,
+    pub(crate) cron_store: Arc<CronStore>,
+    pub(crate) queue_statuses: Arc<QueueStatuses>,
+    pub(crate) host_ports: Arc<HostPorts>,
+    /// Why this node cannot open the port of an event source `tcp`.
+    pub(crate) tcp_problems: Mutex<BTreeMap<SourceName, String>>,
+    /// Deploys that run a job share this lock, and an upgrade takes it alone.
+    pub(crate) deploys: Arc<RwLock<()>>,
+}
+
+/// The running node.
+#[derive(Debug)]
+pub(crate) struct Running {
+    pub(crate) services: Arc<Services>,
+    pub(crate) task: JoinHandle<()>,
+    /// Answered when the first plan is made.
+    pub(crate) is_planned: oneshot::Receiver<()>,
+    /// Has the reason if the daemon must not go on.
+    pub(crate) fatal: watch::Receiver<Option<String>>,
+    /// The requests that other nodes have forwarded.
+    pub(crate) peer_requests: TaskTracker,
+    pub(crate) source_workers: Leaving,
+}
+
+/// Returns also the calls of other nodes, which the admin API answers.
+pub(crate) fn start(
+    config: &Config,
+    (cluster, joining): (Cluster, Joining),
+    registry: &Registry,
+    runtime: OpenRuntime,
+    shutdown: &Shutdown,
+    clock: Clock,
+    mut rng: Rng,
+) -> (Running, mpsc::Receiver<PeerCall>) {
+    let catalog = &registry.catalog;
+    let mut node = new_node(
+        config,
+        &cluster,
+        &joining,
+        catalog,
+        &*runtime.runtime,
+        clock,
+        &mut rng,
+    );
+    let earlier_volumes = runtime_events::earlier_volumes(&runtime.found);
+    let shared_until = clock.mono().after(runtime.shared_for);
+    let adopted = runtime_events::adopted(runtime.found, shared_until);
+    node.adopt(adopted, clock.now());
+
+    // The way of an event.
+    let (me, view) = (joining.me, Arc::clone(node.view()));
+    let (messages, inbox) = mpsc::channel(MESSAGES);
+    let missed = Arc::new(AtomicBool::new(false));
+    let admission: Arc<dyn Admission> = Arc::new(AdmissionHandle::new(
+        messages.clone(),
+        Arc::clone(&missed),
+        clock,
+        rng.next_u64(),
+        Arc::clone(&view),
+        Arc::clone(catalog),
+    ));
+    let files = KeptFiles::open(config.data_dir.join("files"), Clock::wall);
+    let options = proxy::Options {
+        trusted_proxies: config.trusted_proxies.clone(),
+        ..proxy::Options::default()
+    };
+    let peers = Arc::new(Streams(cluster.clone()));
+    let forwarder = Forwarder::new(Arc::clone(&admission), peers, options);
+    let forwarder = Arc::new(forwarder.with_files(Arc::clone(&files)));
+    let jobs = Arc::new(JobSearch {
+        node: me.node,
+        clock,
+        catalog: Arc::clone(catalog),
+        cluster: cluster.clone(),
+    });
+    let event_log = Arc::new(EventLog::new(me, config.name.as_str(), &runtime.logs));
+    let event_sender = EventSender::new(
+        Arc::clone(&forwarder),
+        Arc::clone(catalog) as Arc<_>,
+        Arc::clone(&jobs) as Arc<_>,
+        SourceLogs::sink(&runtime.logs, &event_log, &config.name, clock),
+        shutdown.jobs.clone(),
+    );
+    let guard = VolumeGuard::new(me.node, config.name.as_str(), &runtime.runtime, catalog);
+    let services = Services {
+        sessions: Sessions::new(
+            &runtime.runtime,
+            catalog,
+            &admission,
+            &messages,
+            &event_log,
+            &guard,
+        ),
+        volume_guard: guard,
+        cron_store: Arc::new(CronStore {
+            clock,
+            catalog: Arc::clone(catalog),
+            registry_writer: registry.writer.clone(),
+            cluster: cluster.clone(),
+            event_sender: event_sender.clone(),
+            stop: shutdown.sources.clone(),
+        }),
+        homes: HomeFinder {
+            view: Arc::clone(&view),
+            cluster: cluster.clone(),
+            removed: catalog.removed.subscribe(),
+        },
+        moves: Moves::new(catalog, &view, &*runtime.runtime, shutdown),
+        blobs: ClusterBlobs::new(BlobStore::new(&config.data_dir), &cluster, catalog, &view),
+        catalog: Arc::clone(catalog),
+        registry_writer: registry.writer.clone(),
+        event_log,
+        runtime: runtime.runtime,
+        logs: runtime.logs,
+        queue_statuses: Arc::default(),
+        deploys: Arc::default(),
+        host_ports: Arc::default(),
+        tcp_problems: Mutex::default(),
+        me,
+        clock,
+        cluster,
+        messages,
+        view,
+        admission,
+        forwarder,
+        files,
+        jobs,
+        event_sender,
+    };
+    services.log_startup(config);
+
+    let workers = services.worker_context(config, runtime.owner);
+    let declare = runtime_events::declare_volumes(earlier_volumes, Arc::clone(&workers));
+    telemetry::spawn("earlier volumes", declare);
+    let follow = runtime_events::follow_runtime(runtime.events, Arc::clone(&workers));
+    telemetry::spawn_critical("runtime events", follow);
+    services.look_after_machine(config, shutdown);
+    let inbox = Inbox {
+        messages: inbox,
+        missed,
+        disk: registry.disk.clone(),
+    };
+    services.run(config, node, joining, inbox, workers, shutdown)
+}
+
+/// How news reach the node task, beside those of other nodes and of the catalog.
+struct Inbox {
+    messages: mpsc::Receiver<Message>,
+    missed: Arc<AtomicBool>,
+    disk: watch::Receiver<bool>,
+}
+
+fn new_node(
+    config: &Config,
+    cluster: &Cluster,
+    joining: &Joining,
+    catalog: &Arc<Catalog>,
+    runtime: &dyn Runtime,
+    clock: Clock,
+    rng: &mut Rng,
+) -> Node {
+    let total = || memory::memory(0).map_or(u64::MAX, |memory| memory.total);
+    let share = || total() / MEMORY_SHARE.1 * MEMORY_SHARE.0;
+    let start = Start {
+        me: joining.me,
+        info: NodeInfo {
+            name: config.name.to_string(),
+            runtime: runtime.name().to_owned(),
+            memory: config.memory.unwrap_or_else(share),
+            labels: config.labels.iter().cloned().collect(),
+            orders_certificates: config.acme().is_some(),
+            shares_user: runtime.name() == "process" && !config.has_users(),
+            ..NodeInfo::default()
+        },
+        starts_max: std::thread::available_parallelism().map_or(1, NonZeroUsize::get),
+        known: cluster.members.load().known.clone(),
+        has_peers: joining.has_peers,
+        is_newcomer: joining.is_newcomer,
+        definitions: Arc::clone(catalog) as Arc<_>,
+        endpoint_sets: Arc::clone(&catalog.endpoint_sets),
+        rng: rng.child("node"),
+    };
+    let mut node = Node::new(start, clock.now());
+    let kept: Vec<ComponentName> = catalog.read().kept().cloned().collect();
+    node.handle_changed(kept, clock.now());
+    node
+}
+
+impl Services {
+    /// Starts the node task, and serves the requests that other nodes forward.
+    fn run(
+        self,
+        config: &Config,
+        node: Node,
+        joining: Joining,
+        inbox: Inbox,
+        worker_context: Arc<WorkerContext>,
+        shutdown: &Shutdown,
+    ) -> (Running, mpsc::Receiver<PeerCall>) {
+        let (source_workers, leaving) = self.source_workers(config, shutdown);
+        let (peer_calls, calls) = mpsc::channel(PEER_CALLS);
+        let (planned, is_planned) = oneshot::channel();
+        let fatal = joining.fatal.subscribe();
+        let context = NodeContext {
+            clock: self.clock,
+            data_dir: config.data_dir.clone(),
+            registry_news: RegistryNews {
+                definitions: self.catalog.changes(),
+                removed: self.catalog.removed.subscribe(),
+                modes: self.catalog.modes.subscribe(),
+                disk: inbox.disk,
+            },
+            catalog: Arc::clone(&self.catalog),
+            registry_writer: self.registry_writer.clone(),
+            event_log: Arc::clone(&self.event_log),
+            cluster: self.cluster.clone(),
+            incoming: joining.incoming,
+            peer_calls,
+            discovery: joining.discovery,
+            names: self.cluster.members.load().names.clone(),
+            guards: Arc::clone(&worker_context.guards),
+            worker_context,
+            source_workers,
+            messages: inbox.messages,
+            missed: inbox.missed,
+            stop_serving: shutdown.sources.clone(),
+            fatal: joining.fatal,
+            is_alone: config.alone,
+        };
+        let task = telemetry::spawn_critical("node", NodeTask::new(node, context, planned).run());
+        let peer_requests = self.cluster.transport.peer_streams();
+        let server = Arc::new(streams::Server {
+            blobs: Arc::clone(&self.blobs),
+            catalog: Arc::clone(&self.catalog),
+            forwarder: Arc::clone(&self.forwarder),
+            logs: Arc::clone(&self.logs),
+            moves: Arc::clone(&self.moves),
+            name: config.name.clone(),
+            sessions: Arc::clone(&self.sessions),
+        });
+        let serve = streams::serve(self.cluster.clone(), server, peer_requests.clone());
+        telemetry::spawn_critical("peer requests", serve);
+        let running = Running {
+            services: Arc::new(self),
+            task,
+            is_planned,
+            fatal,
+            peer_requests,
+            source_workers: leaving,
+        };
+        let look_after = moves::source::look_after(Arc::clone(&running.services));
+        telemetry::spawn_critical("volume moves", look_after);
+        let (services, file) = (
+            Arc::clone(&running.services),
+            config.data_dir.join("global-jobs"),
+        );
+        telemetry::spawn_critical(
+            "global jobs",
+            global_jobs::run(services, file, shutdown.sources.clone()),
+        );
+        (running, calls)
+    }
+
+    /// Every kind of event source that is divided into partitions has an entry here.
+    fn source_workers(&self, config: &Config, shutdown: &Shutdown) -> (SourceWorkers, Leaving) {
+        let sender = || self.event_sender.clone();
+        let holder = Holder {
+            node: self.me.node,
+            incarnation: self.me.start,
+        };
+        let workers: Vec<Arc<dyn SourceWorker>> = vec![
+            Arc::new(OneShot::new(sender(), Clock::wall)),
+            Arc::new(Schedules::new(
+                holder,
+                sender(),
+                Arc::clone(&self.cron_store) as Arc<_>,
+            )),
+            Arc::new(SqsSource::new(
+                sender(),
+                Clock::wall,
+                Arc::clone(&self.queue_statuses),
+                shutdown.sources.clone(),
+                config.drain_timeout,
+            )),
+        ];
+        let (catalog, event_log) = (Arc::clone(&self.catalog), Arc::clone(&self.event_log));
+        SourceWorkers::new(catalog, self.registry_writer.clone(), event_log, workers)
+    }
+
+    fn log_startup(&self, config: &Config) {
+        let (version, name) = (env!("CARGO_PKG_VERSION"), self.runtime.name());
+        let text = format!("maelstromd {version} started with runtime {name}");
+        let subject = Subject::Node(config.name.to_string());
+        self.event_log.note(EventKind::Up, subject, None, &text);
+    }
+
+    fn worker_context(&self, config: &Config, owner: Owner) -> Arc<WorkerContext> {
+        let guards = GuardConfig {
+            data_dir: config.data_dir.clone(),
+            runtime: self.runtime.name().to_owned(),
+            docker_host: config.docker_host.clone().unwrap_or_default(),
+            node: owner.node,
+            cluster: owner.cluster,
+        };
+        Arc::new(WorkerContext {
+            guards: Guards::new(guards, self.clock),
+            runtime: Arc::clone(&self.runtime),
+            catalog: Arc::clone(&self.catalog),
+            view: Arc::clone(&self.view),
+            logs: Arc::clone(&self.logs),
+            forwarder: Arc::clone(&self.forwarder),
+            messages: self.messages.clone(),
+            registry_writer: self.registry_writer.clone(),
+            event_log: Arc::clone(&self.event_log),
+            host_ports: Arc::clone(&self.host_ports),
+            blobs: Arc::clone(&self.blobs),
+            moves: Arc::clone(&self.moves),
+            volume_guard: Arc::clone(&self.volume_guard),
+        })
+    }
+
+    /// Starts the tasks that clean up, and those that watch images, volumes and rollouts.
+    fn look_after_machine(&self, config: &Config, shutdown: &Shutdown) {
+        let (runtime, catalog) = (|| Arc::clone(&self.runtime), || Arc::clone(&self.catalog));
+        let (messages, stop) = (|| self.messages.clone(), || shutdown.tasks.clone());
+        let sweeper = Sweeper {
+            node: config.name.clone(),
+            logs: Arc::clone(&self.logs),
+            reserve: Reserve::new(&config.data_dir),
+            catalog: catalog(),
+            event_log: Arc::clone(&self.event_log),
+            clock: self.clock,
+        };
+        telemetry::spawn_critical("log clean-up", sweeper.run(stop()));
+        let images = images::watch(runtime(), catalog(), messages(), self.clock, stop());
+        telemetry::spawn_critical("images", images);
+        self.runtime
+            .set_blobs(Arc::<ClusterBlobs>::downgrade(&self.blobs));
+        telemetry::spawn_critical(
+            "blobs",
+            repair::run(Arc::clone(&self.blobs), self.clock, stop()),
+        );
+        let orphans = orphans::clear(runtime(), self.catalog.removed.subscribe(), stop());
+        telemetry::spawn_critical("orphans", orphans);
+        let volumes = volumes::watch(
+            runtime(),
+            catalog(),
+            self.homes.clone(),
+            Arc::clone(&self.volume_guard),
+            self.registry_writer.clone(),
+            messages(),
+            stop(),
+        );
+        telemetry::spawn_critical("volumes", volumes);
+        let rollouts = rollout::run(
+            Arc::clone(&self.event_log),
+            catalog(),
+            self.registry_writer.clone(),
+            self.homes.clone(),
+            self.clock,
+            shutdown.sources.clone(),
+        );
+        telemetry::spawn_critical("rollouts", rollouts);
+    }
+}

@@ -1,0 +1,120 @@
+//! Streams between nodes: opens them for the proxy, and passes those of other nodes to it. A stream
+//! without a forwarded event begins with a [`StreamRequest`].
+//!
+//! Knows nothing of what the streams contain.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::blobs::ClusterBlobs;
+use super::moves::{self, Moves};
+use super::sessions::Sessions;
+use crate::base::id::{NodeId, NodeName};
+use crate::base::telemetry;
+use crate::daemon::cluster::Cluster;
+use crate::daemon::rpc::logs;
+use crate::daemon::rpc::stream::StreamRequest;
+use crate::proxy::components::Components as _;
+use crate::proxy::{Forwarder, Opening, PeerStream, Peers, Question, Unfinished};
+use crate::registry::catalog::Catalog;
+use crate::runtime::exec::Pipes;
+use crate::runtime::logs::LogBook;
+
+use tokio_util::task::TaskTracker;
+
+/// The timeout for a stream to another node, including its connection: two round trips if that is
+/// new, and one lost packet. After that another node is tried.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Opens streams to other nodes.
+#[derive(Debug)]
+pub(crate) struct Streams(pub(crate) Cluster);
+
+impl Peers for Streams {
+    fn open(&self, node: NodeId) -> Opening<'_> {
+        Box::pin(async move {
+            let cluster = &self.0;
+            let address = cluster.address(node);
+            let address = address.ok_or_else(|| format!("node {node} is unknown"))?;
+            let opened = cluster
+                .transport
+                .open_data(node, address, OPEN_TIMEOUT)
+                .await;
+            let stream = opened
+                .map_err(|error| format!("node {} is not reached: {error}", cluster.name(node)))?;
+            let silence = stream.silence();
+            let (receive, send) = stream.into_halves();
+            Ok((PeerStream { send, receive }, silence))
+        })
+    }
+}
+
+/// What is needed to serve other nodes. It has no handle of the registry writer, so that a request
+/// that does not end cannot keep the writer from ending.
+#[derive(Debug)]
+pub(crate) struct Server {
+    pub(crate) blobs: Arc<ClusterBlobs>,
+    pub(crate) catalog: Arc<Catalog>,
+    pub(crate) forwarder: Arc<Forwarder>,
+    pub(crate) logs: Arc<LogBook>,
+    pub(crate) moves: Arc<Moves>,
+    pub(crate) name: NodeName,
+    pub(crate) sessions: Arc<Sessions>,
+}
+
+/// Serves the requests of other nodes until the transport ends. `requests` tracks those under way.
+pub(crate) async fn serve(cluster: Cluster, server: Arc<Server>, requests: TaskTracker) {
+    while let Some((_, stream)) = cluster.transport.accept_data().await {
+        let server = Arc::clone(&server);
+        // Boxed, because it is large and would be copied several times on its way to a task.
+        let request = Box::pin(async move {
+            let abandoned = stream.abandoned();
+            let (receive, send) = stream.into_halves();
+            let stream = PeerStream { send, receive };
+            let unfinished = server
+                .forwarder
+                .serve_peer(|name| server.catalog.live(name), stream, abandoned)
+                .await;
+            match unfinished {
+                Some(Unfinished::Question(question)) => {
+                    telemetry::spawn("peer stream", answer(server, question));
+                }
+                Some(Unfinished::Connection(accepted, peer)) => {
+                    let forwarder = Arc::clone(&server.forwarder);
+                    let join = async move { forwarder.join_peer(accepted, peer).await };
+                    telemetry::spawn("peer connection", join);
+                }
+                None => {}
+            }
+        });
+        telemetry::spawn("peer request", requests.track_future(request));
+    }
+}
+
+/// Serves a stream that carries no event.
+async fn answer(server: Arc<Server>, question: Question<impl Future<Output = ()>>) {
+    let Question {
+        bytes,
+        stream,
+        abandoned,
+    } = question;
+    match StreamRequest::decode(&bytes) {
+        Some(StreamRequest::Logs(request)) => {
+            let (logs, name) = (Arc::clone(&server.logs), server.name.clone());
+            logs::serve(logs, name, request, stream.send, abandoned).await;
+        }
+        Some(StreamRequest::Exec(request)) => {
+            let PeerStream { send, receive } = stream;
+            server
+                .sessions
+                .serve(request, Pipes { send, receive })
+                .await;
+        }
+        Some(StreamRequest::Volumes(offer)) => {
+            moves::target::serve(Arc::clone(&server.moves), offer, stream, abandoned).await;
+        }
+        Some(StreamRequest::Blob(digest)) => server.blobs.serve(digest, stream).await,
+        Some(StreamRequest::KeepBlobs(artifact)) => server.blobs.keep(artifact, stream).await,
+        None => tracing::debug!("cannot read the request of another node"),
+    }
+}

@@ -1,0 +1,450 @@
+//! The node task: drives the [`Node`], which decides everything that concerns more than one request.
+//!
+//! It passes messages, packets and changes of the registry to the node, and carries out the outputs
+//! in order. It never waits for an output: what takes time has a task of its own, which reports the
+//! result as a message.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::fmt;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::time::{Interval, MissedTickBehavior};
+use tokio_util::sync::CancellationToken;
+
+use super::fencing::Guards;
+use super::instance_worker::{InstanceWorker, WorkerContext};
+use super::source_workers::SourceWorkers;
+use crate::activation::queue::Waiter;
+use crate::activation::{Activation, Fact, InstanceView, Problem, Ticket};
+use crate::base::clock::Clock;
+use crate::base::id::{ComponentName, InstanceId, NodeId};
+use crate::base::time::Mono;
+use crate::crdt::PeerChange;
+use crate::daemon::cluster::{Cluster, Discovery};
+use crate::daemon::monitor::event_log::EventLog;
+use crate::daemon::rpc::request::PeerCall;
+use crate::model::event_kind::EventKind;
+use crate::node::instances::Totals;
+use crate::node::status::NodeInfo;
+use crate::node::{Answer, KnownNodes, Node};
+use crate::observe::events::Subject;
+use crate::pki::keyring::Lockout;
+use crate::placement::Explanation;
+use crate::proxy::admission::WaitResult;
+use crate::registry::catalog::Catalog;
+use crate::registry::rows::nodes::NodeModes;
+use crate::registry::writer::RegistryWriter;
+use crate::transport::{Incoming, PeerInfo};
+
+mod components;
+mod metadata;
+mod peers;
+
+use metadata::Notes;
+
+/// How many messages can wait for the node task. Each takes some microseconds, so this is tens of
+/// milliseconds of work, and four times the default queue of a component.
+pub(crate) const MESSAGES: usize = 16_384;
+
+/// How many messages are handled in one turn at most, so that a packet of another node never waits
+/// for more than some milliseconds of work.
+const BATCH_MAX: usize = 256;
+
+/// How often known peers are saved and round-trip times are passed to membership.
+const MAINTENANCE: Duration = Duration::from_secs(1);
+
+/// Changes of event sources within this time are handled together. An update costs a step for each
+/// source, and only a source that was just written waits for it.
+const SOURCE_BATCH_TIME: Duration = Duration::from_millis(20);
+
+/// The pause before news are offered again to a registry writer whose queue was full.
+const REGISTRY_RETRY: Duration = Duration::from_millis(10);
+
+/// A message to the node task.
+#[derive(Debug)]
+pub(crate) enum Message {
+    /// A fact about a component on this node.
+    Fact(ComponentName, Fact),
+    /// An event waits for a permit.
+    Wait {
+        component: ComponentName,
+        waiter: Waiter,
+        reply: Reply,
+    },
+    /// The answer of another node to the request with this number.
+    Answer(u64, Option<Answer>),
+    /// These are stored for the next start.
+    KnownSaved(KnownNodes),
+    /// Instances that an earlier process has started, or the runtime before it was lost.
+    Adopt(Vec<(InstanceId, Fact)>),
+    /// Changes what this node reports about itself.
+    UpdateInfo(InfoChange),
+    /// Asks for the state of one component, or of all.
+    Look {
+        component: Option<ComponentName>,
+        reply: oneshot::Sender<Vec<Status>>,
+    },
+    /// Asks for the totals of the node.
+    Total { reply: oneshot::Sender<Totals> },
+    /// Asks why a component runs where it runs.
+    Explain {
+        component: ComponentName,
+        reply: oneshot::Sender<Option<Plan>>,
+    },
+    /// From now on the instances stay as they are: a successor takes them over.
+    KeepInstances,
+    /// Starts no instance any more, and refuses all events.
+    Drain,
+    /// Stops all instances, or only those that must not run without this daemon. Answered when the
+    /// last one is gone.
+    StopAll {
+        done: oneshot::Sender<()>,
+        only_strict: bool,
+    },
+    /// Leaves the cluster and ends the task. What the instance workers are doing is abandoned.
+    Leave,
+}
+
+pub(crate) type Reply = oneshot::Sender<WaitResult>;
+
+/// A change of what this node reports about itself.
+pub(crate) struct InfoChange(pub(crate) Box<dyn FnOnce(&mut NodeInfo) + Send>);
+
+impl fmt::Debug for InfoChange {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("InfoChange")
+    }
+}
+
+/// The state of one component.
+#[derive(Debug, Clone)]
+pub(crate) struct Status {
+    pub(crate) component: ComponentName,
+    pub(crate) instances: Vec<InstanceView>,
+    pub(crate) waiting: u32,
+    pub(crate) problem: Option<Problem>,
+    /// Whether the plan wants instances here, also while the node is drained.
+    pub(crate) is_kept: bool,
+}
+
+impl Status {
+    fn of(activation: &Activation) -> Self {
+        Self {
+            component: activation.component().name.clone(),
+            instances: activation.instances().collect(),
+            waiting: activation.waiting(),
+            problem: activation.problem().cloned(),
+            is_kept: activation.is_kept(),
+        }
+    }
+}
+
+/// The plan of a component.
+#[derive(Debug)]
+pub(crate) struct Plan {
+    pub(crate) explanation: Explanation,
+    /// The node that computes the desired count.
+    pub(crate) owner: Option<NodeId>,
+}
+
+/// Changes that the registry writer announces.
+#[derive(Debug)]
+pub(crate) struct RegistryNews {
+    /// Changes with each definition.
+    pub(crate) definitions: watch::Receiver<u64>,
+    /// The nodes that were removed for good.
+    pub(crate) removed: watch::Receiver<BTreeSet<NodeId>>,
+    pub(crate) modes: watch::Receiver<NodeModes>,
+    /// Whether the last write to disk succeeded.
+    pub(crate) disk: watch::Receiver<bool>,
+}
+
+/// What the task needs from the rest of the daemon.
+pub(crate) struct NodeContext {
+    pub(crate) clock: Clock,
+    pub(crate) data_dir: PathBuf,
+    pub(crate) catalog: Arc<Catalog>,
+    pub(crate) registry_writer: RegistryWriter,
+    pub(crate) registry_news: RegistryNews,
+    pub(crate) event_log: Arc<EventLog>,
+    pub(crate) cluster: Cluster,
+    pub(crate) incoming: mpsc::Receiver<Incoming>,
+    pub(crate) peer_calls: mpsc::Sender<PeerCall>,
+    pub(crate) discovery: Discovery,
+    /// The names of the nodes that belong to the cluster.
+    pub(crate) names: BTreeMap<NodeId, String>,
+    pub(crate) worker_context: Arc<WorkerContext>,
+    pub(crate) guards: Arc<Guards>,
+    pub(crate) source_workers: SourceWorkers,
+    pub(crate) messages: mpsc::Receiver<Message>,
+    /// Set when a message found the queue full. The message may have said that a permit is free.
+    pub(crate) missed: Arc<AtomicBool>,
+    /// Cancelled when this node stops.
+    pub(crate) stop_serving: CancellationToken,
+    /// Receives the reason if the daemon must not go on.
+    pub(crate) fatal: watch::Sender<Option<String>>,
+    /// Whether this node only shows data, and works no event sources.
+    pub(crate) is_alone: bool,
+}
+
+/// Drives the node.
+pub(crate) struct NodeTask {
+    node: Node,
+    context: NodeContext,
+    workers: BTreeMap<InstanceId, InstanceWorker>,
+    replies: BTreeMap<Ticket, Reply>,
+    /// What each node reported about itself when it connected.
+    peers: BTreeMap<NodeId, PeerInfo>,
+    /// What the registry writer must still be told.
+    registry_changes: VecDeque<PeerChange>,
+    notes: watch::Sender<Notes>,
+    maintained: peers::Maintained,
+    lockout: Lockout,
+    /// When to look for changed event sources.
+    sources_due: Option<Mono>,
+    /// Answered when the first plan is made.
+    planned: Option<oneshot::Sender<()>>,
+}
+
+impl NodeTask {
+    /// `planned` is answered when requests can be served.
+    pub(crate) fn new(node: Node, context: NodeContext, planned: oneshot::Sender<()>) -> Self {
+        let notes = Notes {
+            known: node.known().clone(),
+            names: context.names.clone(),
+            ..Notes::default()
+        };
+        let messages = context.worker_context.messages.clone();
+        Self {
+            node,
+            notes: notes.start(
+                context.registry_writer.clone(),
+                messages,
+                context.data_dir.clone(),
+            ),
+            workers: BTreeMap::new(),
+            replies: BTreeMap::new(),
+            peers: BTreeMap::new(),
+            registry_changes: VecDeque::new(),
+            maintained: peers::Maintained::new(&context),
+            lockout: Lockout::default(),
+            sources_due: Some(context.clock.mono()),
+            planned: Some(planned),
+            context,
+        }
+    }
+
+    /// Runs until [`Message::Leave`].
+    pub(crate) async fn run(mut self) {
+        let mut maintenance = tokio::time::interval(MAINTENANCE);
+        maintenance.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        self.ban_removed();
+        self.set_mode();
+        self.publish_members();
+        while self.turn(&mut maintenance).await {}
+        self.leave().await;
+    }
+
+    /// Waits for something to do, and does it. Returns false at the end.
+    async fn turn(&mut self, maintenance: &mut Interval) -> bool {
+        self.settle();
+        let context = &mut self.context;
+        let due = self.node.poll_timeout().into_iter().chain(self.sources_due);
+        let timer = context.clock.sleep_until(due.min());
+        let news = &mut context.registry_news;
+        tokio::select! {
+            message = context.messages.recv() => return self.handle_batch(message),
+            incoming = context.incoming.recv() => match incoming {
+                Some(incoming) => self.receive_batch(incoming),
+                None => return false,
+            },
+            () = context.catalog.has_changed() => {}
+            report = context.source_workers.next_report() => self.handle_report(report),
+            () = context.event_log.has_rows() => {}
+            Ok(()) = news.definitions.changed() => {
+                let due = self.context.clock.mono().after(SOURCE_BATCH_TIME);
+                self.sources_due.get_or_insert(due);
+            }
+            Ok(()) = news.removed.changed() => self.ban_removed(),
+            Ok(()) = news.modes.changed() => self.set_mode(),
+            Ok(()) = news.disk.changed() => self.handle_disk(),
+            () = tokio::time::sleep(REGISTRY_RETRY), if !self.registry_changes.is_empty() => {}
+            _ = maintenance.tick() => self.maintain(),
+            () = timer => {}
+        }
+        true
+    }
+
+    /// Handles a run of datagrams in one turn. That is cheaper, and acks that are already queued are
+    /// read before their probes time out.
+    fn receive_batch(&mut self, first: Incoming) {
+        let is_datagram = |incoming: &Incoming| matches!(incoming, Incoming::Datagram { .. });
+        let mut incoming = first;
+        for _ in 1..BATCH_MAX {
+            if !is_datagram(&incoming) {
+                break;
+            }
+            let Ok(next) = self.context.incoming.try_recv() else {
+                break;
+            };
+            self.receive(std::mem::replace(&mut incoming, next));
+            if !is_datagram(&incoming) {
+                // It may depend on membership changes that the datagrams brought.
+                self.settle();
+            }
+        }
+        self.receive(incoming);
+    }
+
+    /// Handles a message and those that wait behind it. Returns false at the end.
+    fn handle_batch(&mut self, first: Option<Message>) -> bool {
+        let mut is_going_on = first.is_some_and(|first| self.handle(first));
+        for _ in 1..BATCH_MAX {
+            let Ok(next) = self.context.messages.try_recv() else {
+                break;
+            };
+            is_going_on &= self.handle(next);
+        }
+        is_going_on
+    }
+
+    /// Lets the node work, and carries out what it wants, until it wants nothing more.
+    fn settle(&mut self) {
+        let now = self.context.clock.now();
+        // Before any message: a request that follows a change must meet the new definition.
+        let changed = self.context.catalog.take_changed();
+        if !changed.is_empty() {
+            self.node.handle_changed(changed, now);
+        }
+        if self.sources_due.take_if(|due| *due <= now.mono).is_some() {
+            let sources = self.context.source_workers.update_sources();
+            if !self.context.is_alone {
+                self.node.handle_sources(sources);
+            }
+        }
+        for (key, row) in self.context.event_log.take_rows() {
+            self.node.publish_row(key, row);
+        }
+        if self.context.missed.swap(false, Ordering::AcqRel) {
+            self.node.recheck_waiting(now);
+        }
+        let mut must_publish = false;
+        loop {
+            self.node.settle(self.context.clock.now());
+            let mut is_quiet = true;
+            while let Some(output) = self.node.poll_output() {
+                is_quiet = false;
+                must_publish |= self.carry_out(output);
+            }
+            if is_quiet {
+                break;
+            }
+        }
+        if must_publish {
+            self.publish_members();
+        }
+        self.stop_if_locked_out(self.context.clock.now());
+        self.tell_registry();
+        let is_idle = self.node.is_without_sources();
+        self.context.source_workers.set_idle(is_idle);
+    }
+
+    /// Returns false if this was the last message.
+    fn handle(&mut self, message: Message) -> bool {
+        let now = self.context.clock.now();
+        match message {
+            Message::Fact(component, fact) => {
+                if let Fact::Cancel(ticket) = &fact {
+                    self.replies.remove(ticket);
+                }
+                self.node.handle_fact(&component, fact, now);
+            }
+            Message::Wait {
+                component,
+                waiter,
+                reply,
+            } => {
+                self.replies.insert(waiter.ticket, reply);
+                self.node.handle_fact(&component, Fact::Wait(waiter), now);
+            }
+            Message::Answer(number, answer) => self.node.handle_answer(number, answer, now),
+            Message::KnownSaved(known) => self.node.handle_known_saved(known),
+            Message::Adopt(found) => self.node.adopt(found, now),
+            Message::UpdateInfo(InfoChange(change)) => self.node.update_info(change),
+            // The receiver may have gone, which does not matter here and below.
+            Message::Look { component, reply } => {
+                let instances = self.node.instances();
+                let _ = reply.send(match &component {
+                    Some(name) => instances.get(name).into_iter().map(Status::of).collect(),
+                    None => instances.iter().map(Status::of).collect(),
+                });
+            }
+            Message::Total { reply } => {
+                let _ = reply.send(self.node.instances().totals());
+            }
+            Message::Explain { component, reply } => {
+                let explanation = self.node.explain(&component);
+                let owner = self.node.owner(&component);
+                let _ = reply.send(explanation.map(|explanation| Plan { explanation, owner }));
+            }
+            Message::KeepInstances => self.node.keep_instances(),
+            Message::Drain => self.node.drain(now),
+            Message::StopAll { done, only_strict } => self.stop_all(done, only_strict),
+            Message::Leave => return false,
+        }
+        true
+    }
+
+    /// Applies the mode that an operator has set for this node. A node that stops has said already
+    /// that it takes no new work.
+    fn set_mode(&mut self) {
+        let modes = self.context.registry_news.modes.borrow_and_update();
+        let me = self.node.view().me();
+        let set = modes.get(&me).copied().unwrap_or_default();
+        drop(modes);
+        if self.context.stop_serving.is_cancelled() {
+            return;
+        }
+        if self.node.set_mode(set.mode, set.keeps_bound) {
+            tracing::info!(mode = %set.mode, "the mode of this node has changed");
+        }
+    }
+
+    fn handle_disk(&mut self) {
+        let works = *self.context.registry_news.disk.borrow_and_update();
+        self.node.handle_disk(works);
+        if !works {
+            tracing::error!(
+                "cannot write to disk: other nodes take over the event sources if they can"
+            );
+        }
+    }
+
+    /// Reports that a new node does not find the cluster that it was told to join.
+    fn report_newcomer(&self) {
+        let unreachable = self.context.discovery.probe.unreachable().join(", ");
+        let remedy = if unreachable.is_empty() {
+            "Give every node the same seeds with --join HOST:PORT, and start or remove the nodes \
+             that `maelctl node ls` shows as down"
+                .to_owned()
+        } else {
+            format!(
+                "Start {unreachable} with the same token and open the UDP port, or correct --join"
+            )
+        };
+        let problem = format!(
+            "this node finds no other node that is a member of its cluster, so it handles no schedules \
+             and queues yet. A new cluster is created only when all seeds answer and are empty. {remedy}"
+        );
+        tracing::error!("{problem}");
+        let name = self.node.view().status().node_name(self.node.view().me());
+        let subject = Subject::Node(name);
+        self.context
+            .event_log
+            .note(EventKind::Failed, subject, None, &problem);
+    }
+}

@@ -1,0 +1,168 @@
+//! Carries out what components need: hands commands to one [`InstanceWorker`] per instance, which
+//! carries them out in order, and answers events that wait for a permit.
+
+use std::sync::Arc;
+
+use tokio::sync::oneshot;
+
+use super::NodeTask;
+use crate::activation::endpoints::Endpoint;
+use crate::activation::{Effect, Fact, Ticket};
+use crate::base::id::{ComponentName, InstanceId};
+use crate::daemon::agent::instance_worker::{InstanceWorker, WorkerCommand};
+use crate::daemon::agent::source_workers::Report;
+use crate::model::component::Singleton;
+use crate::model::event_kind::EventKind;
+use crate::observe::events::Subject;
+use crate::placement::assignments::Output as Assignment;
+use crate::proxy::admission::WaitResult;
+
+impl NodeTask {
+    pub(crate) fn carry_out_component(&mut self, component: &ComponentName, effect: Effect) {
+        let context = &self.context.worker_context;
+        match effect {
+            Effect::Start(id, component, fingerprint) => self.send_command(
+                &id,
+                WorkerCommand::Start {
+                    component,
+                    fingerprint,
+                },
+            ),
+            Effect::Watch(id, component, address) => {
+                self.send_command(&id, WorkerCommand::Watch { component, address })
+            }
+            Effect::Abandon(id) => {
+                if let Some(worker) = self.workers.get(&id) {
+                    worker.abandon();
+                }
+            }
+            Effect::Freeze(id) => self.send_command(&id, WorkerCommand::Freeze),
+            Effect::Thaw(id) => self.send_command(&id, WorkerCommand::Thaw),
+            Effect::Stop(id, component) => {
+                self.send_command(&id, WorkerCommand::Stop(Some(component)))
+            }
+            Effect::Discard(id) => {
+                let text = "its component was removed while its node was down";
+                self.context
+                    .event_log
+                    .note_instance(EventKind::Stopped, &id, text);
+                self.send_command(&id, WorkerCommand::Stop(None));
+                self.workers.remove(&id);
+            }
+            Effect::Check(id, component, address) => context.check(id, component, address),
+            Effect::Grant(ticket, endpoint) => self.grant(ticket, endpoint),
+            Effect::Refuse(ticket, failure) => drop(self.answer(ticket, Err(failure))),
+            Effect::Forward(ticket) => {
+                if self.answer(ticket, Ok(None)).is_some() {
+                    // The event has gone in the meantime, so nobody else will report the end of its
+                    // forwarding.
+                    let now = self.context.clock.now();
+                    self.node.handle_fact(component, Fact::ForwardEnded, now);
+                }
+            }
+            Effect::Note(instance, what, text) => {
+                context.note(component, instance.as_ref(), &text);
+                let event_log = &self.context.event_log;
+                match (what, &instance) {
+                    (Some(what), Some(instance)) => event_log.note_instance(what, instance, &text),
+                    (Some(what), None) => {
+                        let subject = Subject::Component(component.to_string());
+                        event_log.note(what, subject, Some(component), &text);
+                    }
+                    (None, _) => {}
+                }
+            }
+            Effect::Forget(id) => {
+                context.forget(&id);
+                // The worker carries out the commands that it has and ends.
+                self.workers.remove(&id);
+            }
+            // The node handles it itself.
+            Effect::RequestLease(_) => {}
+        }
+    }
+
+    /// Answers an event that waits. Returns the answer if the event has gone in the meantime.
+    fn answer(&mut self, ticket: Ticket, answer: WaitResult) -> Option<WaitResult> {
+        match self.replies.remove(&ticket) {
+            Some(reply) => reply.send(answer).err(),
+            None => Some(answer),
+        }
+    }
+
+    /// Hands over the permit, or gives it back if the event has gone in the meantime.
+    fn grant(&mut self, ticket: Ticket, endpoint: Arc<Endpoint>) {
+        if let Some(Ok(Some(endpoint))) = self.answer(ticket, Ok(Some(endpoint))) {
+            let now = self.context.clock.now();
+            endpoint.release(now.mono);
+            self.node
+                .handle_fact(&endpoint.instance.component(), Fact::Freed, now);
+        }
+    }
+
+    fn send_command(&mut self, id: &InstanceId, command: WorkerCommand) {
+        let context = &self.context.worker_context;
+        let worker = self
+            .workers
+            .entry(id.clone())
+            .or_insert_with(|| InstanceWorker::start(id.clone(), Arc::clone(context)));
+        worker.order(command);
+    }
+
+    /// Stops all instances, or only strict singletons. The node is draining by now and starts none.
+    pub(crate) fn stop_all(&mut self, done: oneshot::Sender<()>, only_strict: bool) {
+        let all = self.node.instances().iter();
+        let all = all.filter(|one| !only_strict || one.component().singleton == Singleton::Strict);
+        let instances = all.flat_map(|one| {
+            let component = one.component();
+            one.instances()
+                .map(move |shown| (shown.id, Arc::clone(component)))
+        });
+        let instances: Vec<_> = instances.collect();
+        let mut stopped = Vec::new();
+        for (id, component) in instances {
+            if let Some(worker) = self.workers.get(&id) {
+                worker.abandon();
+            }
+            self.send_command(&id, WorkerCommand::Stop(Some(component)));
+            stopped.extend(self.workers.remove(&id));
+        }
+        if !only_strict {
+            // Also the workers of instances that are already stopping.
+            self.workers.values().for_each(InstanceWorker::abandon);
+            stopped.extend(std::mem::take(&mut self.workers).into_values());
+        }
+        self.context.worker_context.finish(stopped, done);
+    }
+
+    // ---- event sources ----
+
+    pub(crate) fn carry_out_assignment(&mut self, assignment: Assignment) {
+        let workers = &mut self.context.source_workers;
+        match assignment {
+            Assignment::Start(name, partition) => {
+                if !workers.start(name.clone(), partition) {
+                    // The source is gone again. The next update tells the node.
+                    let now = self.context.clock.now();
+                    self.node.handle_worker_stopped(&name, partition, now);
+                }
+            }
+            Assignment::Stop(name, partition) => workers.stop(name, partition),
+            Assignment::PartitionCount(name, count) => workers.set_partition_count(name, count),
+            // The node handles them itself.
+            Assignment::Ready | Assignment::Announce(..) => {}
+        }
+    }
+
+    pub(crate) fn handle_report(&mut self, report: Report) {
+        match report {
+            Report::PartitionCount(name, count) => self.node.set_partition_count(&name, count),
+            Report::Ended(name, partition) => {
+                let now = self.context.clock.now();
+                self.context.source_workers.remove(name.clone(), partition);
+                self.sources_due = Some(now.mono);
+                self.node.handle_worker_stopped(&name, partition, now);
+            }
+        }
+    }
+}

@@ -1,0 +1,70 @@
+//! Stores what this node must know of the others at its next start. One task writes, so that an
+//! older value never replaces a newer one.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+
+use tokio::sync::{mpsc, watch};
+
+use super::Message;
+use crate::base::id::NodeId;
+use crate::base::telemetry;
+use crate::daemon::cluster::{KNOWN, KNOWN_MORE, NAMES, PEERS, join_token};
+use crate::node::KnownNodes;
+use crate::registry::writer::RegistryWriter;
+
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Notes {
+    pub(crate) known: KnownNodes,
+    /// The names of the nodes that belong to the cluster.
+    pub(crate) names: BTreeMap<NodeId, String>,
+    /// The addresses to look for.
+    pub(crate) peers: Vec<SocketAddr>,
+}
+
+impl Notes {
+    /// Starts the task. It writes what is sent, and reports known nodes as [`Message::KnownSaved`]
+    /// afterwards.
+    pub(crate) fn start(
+        self,
+        writer: RegistryWriter,
+        messages: mpsc::Sender<Message>,
+        data_dir: PathBuf,
+    ) -> watch::Sender<Self> {
+        let (sender, mut changes) = watch::channel(self);
+        telemetry::spawn_critical("notes", async move {
+            let mut stored = Self::default();
+            while changes.changed().await.is_ok() {
+                let notes = changes.borrow_and_update().clone();
+                if notes.known != stored.known {
+                    // This note first: once `KNOWN` says that this node is no newcomer, it grants planned
+                    // times, and must know which ones it may not grant.
+                    let more = (&notes.known.met, notes.known.grants_after);
+                    writer.note(KNOWN_MORE, &more).await;
+                    writer.note(KNOWN, &notes.known).await;
+                    tracing::debug!(
+                        voter = !notes.known.is_newcomer,
+                        "persisted the known nodes"
+                    );
+                    // The channel is only closed when the daemon stops.
+                    let known = notes.known.clone();
+                    let _ = messages.send(Message::KnownSaved(known)).await;
+                }
+                if notes.names != stored.names {
+                    writer.note(NAMES, &notes.names).await;
+                }
+                if notes.peers != stored.peers {
+                    writer.note(PEERS, &notes.peers).await;
+                    let (dir, peers) = (data_dir.clone(), notes.peers.clone());
+                    let write = move || join_token::write_peers(&dir, &peers);
+                    if let Ok(Err(error)) = tokio::task::spawn_blocking(write).await {
+                        tracing::warn!(%error, "cannot store the addresses of the other nodes");
+                    }
+                }
+                stored = notes;
+            }
+        });
+        sender
+    }
+}

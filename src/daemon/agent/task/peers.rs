@@ -1,0 +1,501 @@
+//! What the node task exchanges with other nodes, and what it stores of them for the next start.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::{Message, NodeContext, NodeTask};
+use crate::base::clock::Clock;
+use crate::base::id::NodeId;
+use crate::base::time::{Mono, Now, Wall};
+use crate::base::{telemetry, wire};
+use crate::crdt::PeerChange;
+use crate::daemon::DaemonError;
+use crate::daemon::cluster::{Members, REMOVED};
+use crate::daemon::monitor::event_log::Publish;
+use crate::daemon::rpc::request::{PeerCall, PeerRequest};
+use crate::gossip::{Event, Evidence, Member, Peer, State};
+use crate::model::event_kind::EventKind;
+use crate::node::{Answer, Output, Request};
+use crate::pki::keyring::LockoutVerdict;
+use crate::transport::{Ending, Incoming};
+
+/// How long a leaving node waits for its goodbye to arrive. One round trip is enough; the rest is
+/// for slow peers.
+const GOODBYE: Duration = Duration::from_millis(500);
+
+/// How long a leaving node waits for its disk.
+const SAVE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How often the certificate is renewed. It is valid for thirty days.
+const RENEW: Duration = Duration::from_secs(24 * 3600);
+
+/// A larger clock offset, in milliseconds, causes a warning. With NTP clocks differ by tens at
+/// most.
+const OFFSET_MAX: u64 = 500;
+
+/// How long known nodes are looked for after a start before a warning names the missing ones:
+/// enough for at least two attempts.
+const SEARCH_TIME: Duration = Duration::from_secs(12);
+
+/// How long a new node looks for its cluster before it reports that it finds none: several attempts
+/// at each address.
+const NEWCOMER_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// The maximum length of an answer in bytes: votes for ten thousand components.
+const ANSWER_MAX: usize = 2 << 20;
+
+/// How long after a standstill a reset may only mean that the other node has dropped the connection.
+const RESETS_AFTER_STANDSTILL: Duration = Duration::from_secs(3);
+
+/// What the end of a connection says about the other node. `awake` is the time since the last standstill of this one.
+fn evidence(how: &Ending, awake: Option<Duration>) -> Evidence {
+    let has_just_woken = awake.is_some_and(|time| time < RESETS_AFTER_STANDSTILL);
+    match how {
+        Ending::Goodbye => Evidence::Leaving,
+        Ending::Reset if !has_just_woken => Evidence::Refused,
+        Ending::Reset | Ending::TimedOut | Ending::Failed(_) => Evidence::Closed,
+    }
+}
+
+/// What the maintenance has done, so that it does not repeat it.
+pub(crate) struct Maintained {
+    renewed: Wall,
+    /// When to warn about nodes that are not found.
+    search_ends: Option<Mono>,
+    /// When to report that a new node finds no cluster.
+    newcomer_until: Option<Mono>,
+    /// When the last standstill of this node ended.
+    woke: Option<Mono>,
+}
+
+impl Maintained {
+    pub(crate) fn new(context: &NodeContext) -> Self {
+        let now = context.clock.mono();
+        Self {
+            renewed: Clock::wall(),
+            search_ends: Some(now.after(SEARCH_TIME)),
+            newcomer_until: Some(now.after(NEWCOMER_TIMEOUT)),
+            woke: None,
+        }
+    }
+}
+
+impl NodeTask {
+    pub(crate) fn receive(&mut self, incoming: Incoming) {
+        let now = self.context.clock.now();
+        match incoming {
+            Incoming::Datagram { from, bytes } => {
+                if let Err(error) = self.node.handle_packet(from, &bytes, now) {
+                    tracing::debug!(%from, %error, "refused a packet of a peer");
+                }
+            }
+            Incoming::Push { from, bytes } => {
+                if !self.context.registry_writer.frame(from, bytes) {
+                    tracing::debug!(
+                        %from,
+                        "the registry is busy: dropped a frame, which is repeated later"
+                    );
+                }
+            }
+            Incoming::Copied { by } => {
+                let reason = format!(
+                    "another process with the ID of this node is alive, as the node at {by} says: \
+                     the data directory was copied, or this node was replaced while no other node \
+                     could reach it"
+                );
+                self.context.fatal.send_replace(Some(reason));
+            }
+            Incoming::SecretEnded { by } => self.lockout.handle_rejected(by, now.mono),
+            Incoming::PushFailed { node } => self.push_change(PeerChange::Unreachable(node)),
+            Incoming::Connected { peer } => {
+                tracing::debug!(node = %peer.hello.node, address = %peer.hello.address, "connected");
+                self.lockout.handle_accepted(peer.hello.address);
+                if peer.clock_offset_ms.unsigned_abs() > OFFSET_MAX {
+                    tracing::warn!(
+                        node = %peer.hello.name, offset_ms = peer.clock_offset_ms,
+                        "the clock of this node differs from ours, so schedules may run at the \
+                         wrong time; synchronize the clocks (NTP)"
+                    );
+                }
+                let view = self.node.view();
+                let own = view.status().nodes.get(&view.me()).cloned();
+                let own_name = own.map(|info| info.name).unwrap_or_default();
+                let is_new = !self.peers.contains_key(&peer.hello.node);
+                if is_new && peer.hello.name.as_str() == own_name {
+                    tracing::warn!(
+                        name = own_name, other = %peer.hello.node, address = %peer.hello.address,
+                        "another node has the same name; commands need the IDs of the two, or \
+                         another --name for one"
+                    );
+                }
+                let identity = Peer {
+                    node: peer.hello.node,
+                    address: peer.hello.address,
+                    start: peer.hello.start,
+                    incarnation: 0,
+                };
+                self.peers.insert(identity.node, peer);
+                self.node.handle_connected(identity, now);
+                self.publish_members();
+            }
+            Incoming::Closed { node, how, .. } => {
+                if how == Ending::Reset {
+                    self.context.cluster.transport.abandon_data(node);
+                }
+                let awake = self.maintained.woke.map(|at| now.mono.since(at));
+                let evidence = evidence(&how, awake);
+                self.node.handle_closed(node, evidence, now);
+            }
+            Incoming::Call { from, bytes, reply } => match PeerRequest::decode(&bytes) {
+                Some(PeerRequest::Node(request)) => {
+                    let answer = self.node.answer(from, request, now);
+                    let answer = answer.and_then(|answer| wire::encode(&answer).ok());
+                    reply.send(answer.unwrap_or_default().into());
+                }
+                Some(request) => {
+                    let call = PeerCall {
+                        from,
+                        request,
+                        reply,
+                    };
+                    // If too many wait, the other node gets no answer, as from a busy one.
+                    let _ = self.context.peer_calls.try_send(call);
+                }
+                // A newer release may ask what this one does not know.
+                None => reply.send(Bytes::new()),
+            },
+        }
+    }
+
+    /// Carries out an output of the node. Returns whether the members have changed.
+    pub(crate) fn carry_out(&mut self, output: Output) -> bool {
+        match output {
+            Output::Packet { to, bytes } => {
+                let transport = &self.context.cluster.transport;
+                transport.send_datagram(to.node, to.address, bytes);
+            }
+            Output::Call {
+                to,
+                number,
+                request,
+                timeout,
+            } => self.call(to, number, request, timeout),
+            Output::Member(event) => {
+                self.note_event(event);
+                return true;
+            }
+            Output::Registry(change) => self.push_change(change),
+            Output::SaveKnown(known) => {
+                self.notes.send_modify(|notes| notes.known = known);
+                return true;
+            }
+            Output::EventRows(node, rows) => self.context.event_log.take(node, &rows),
+            Output::Gone {
+                node,
+                name,
+                instances,
+            } => self.context.event_log.part(node, &name, instances),
+            Output::Component(name, effect) => self.carry_out_component(&name, effect),
+            Output::LeaseExtended(name, until) => self.context.guards.extend(&name, until),
+            Output::Source(assignment) => self.carry_out_assignment(assignment),
+            Output::Planned => {
+                if let Some(planned) = self.planned.take() {
+                    let _ = planned.send(());
+                }
+            }
+            Output::StoodStill(time) => {
+                self.maintained.woke = Some(self.context.clock.mono());
+                tracing::warn!(
+                    ?time,
+                    "this node stood still; it fires nothing until it knows what the others did"
+                );
+            }
+            Output::Restless => tracing::error!("two parts of this node answer each other"),
+        }
+        false
+    }
+
+    fn call(&self, to: Peer, number: u64, request: Request, timeout: Duration) {
+        let (transport, messages) = (
+            self.context.cluster.transport.clone(),
+            self.context.worker_context.messages.clone(),
+        );
+        let request = PeerRequest::Node(request).encode();
+        telemetry::spawn("request to a node", async move {
+            let answer = transport.call(to.node, to.address, request, timeout).await;
+            let answer = answer.ok();
+            let answer = answer.and_then(|answer| wire::decode::<Answer, ANSWER_MAX>(&answer).ok());
+            let _ = messages.send(Message::Answer(number, answer)).await;
+        });
+    }
+
+    fn note_event(&self, event: Event) {
+        let (log, cluster) = (&self.context.event_log, &self.context.cluster);
+        let name = |peer: &Peer| {
+            let info = self.peers.get(&peer.node);
+            info.map_or_else(|| peer.node.to_string(), |info| info.hello.name.to_string())
+        };
+        let note = |what, peer: Peer, text| {
+            let live = self.node.membership().live_members();
+            let live = live.map(|member| member.peer.node);
+            let publish = Publish::membership(self.node.view().me(), peer.node, live);
+            log.note_peer(what, &peer, &name(&peer), text, publish);
+        };
+        match event {
+            Event::Up(peer) => {
+                tracing::info!(node = name(&peer), address = %peer.address, "node is up");
+                let is_shown_as_down = |member: &Member| {
+                    (member.peer.node, member.peer.start, member.state)
+                        == (peer.node, peer.start, State::Down)
+                };
+                // The published members are still those before this event.
+                if cluster.members.load().all.iter().any(is_shown_as_down) {
+                    let text = "back, after it was considered down";
+                    note(EventKind::Up, peer, text);
+                }
+                log.ask_for_past(&cluster.transport, peer);
+            }
+            Event::Suspect(peer) => {
+                tracing::info!(node = name(&peer), "node is suspected to be down")
+            }
+            Event::Trusted(peer) => tracing::info!(node = name(&peer), "node is alive after all"),
+            Event::Down(peer) => {
+                tracing::warn!(node = name(&peer), address = %peer.address, "node is down");
+                let text = "it does not answer probes";
+                note(EventKind::Down, peer, text);
+                // A broken connection retries at ever longer intervals. A new one works as soon as
+                // the network does.
+                cluster.transport.close(peer.node);
+                cluster.transport.abandon_data(peer.node);
+            }
+            Event::Left(peer) => {
+                tracing::info!(node = name(&peer), "node has left");
+                note(EventKind::Left, peer, "stopped");
+            }
+            Event::Renewed(peer) => tracing::warn!(
+                incarnation = peer.incarnation,
+                "this node was taken for dead and has joined again"
+            ),
+            Event::Usurped { by } => {
+                let reason = format!(
+                    "another process with the ID {} of this node runs at {}: the data directory was \
+                     copied, or this node was replaced while no other node could reach it",
+                    by.node, by.address
+                );
+                self.context.fatal.send_replace(Some(reason));
+            }
+            Event::Frozen(true) => tracing::error!(
+                "more than a third of the nodes disappeared at once: this may be the smaller side \
+                 of a network partition, so no instances are moved until they are back"
+            ),
+            Event::Frozen(false) => tracing::info!(
+                "the lost nodes are back or were given up, so instances are moved again"
+            ),
+        }
+    }
+
+    /// Stops this node if it missed a rotation. After a start or a stall this waits for a current cluster view, unless
+    /// the node has never met a peer.
+    pub(super) fn stop_if_locked_out(&mut self, now: Now) {
+        if !self.lockout.is_pending()
+            || self.node.view().current_since(now).is_none() && !self.node.is_newcomer()
+        {
+            return;
+        }
+        let alive = self.node.membership().live_members();
+        let alive = Vec::from_iter(alive.map(|member| member.peer.address));
+        match self
+            .lockout
+            .poll(&alive, self.node.known().others.len(), now.mono)
+        {
+            Some(LockoutVerdict::Stop(by)) => {
+                let reason = DaemonError::SecretEnded { by }.to_string();
+                self.context.fatal.send_replace(Some(reason));
+            }
+            Some(LockoutVerdict::Continue(by)) => tracing::warn!(
+                peer = %by,
+                "this peer has rotated the secret without the others; a majority of the nodes accepts this one, so it \
+                 goes on. To be one cluster again, run `maelstromd join` here with a token of that peer"
+            ),
+            None => {}
+        }
+    }
+
+    /// Publishes the members to the rest of the daemon.
+    pub(crate) fn publish_members(&mut self) {
+        let context = &mut self.context;
+        let (now, membership) = (context.clock.mono(), self.node.membership());
+        let known = &self.node.known().others;
+        context.names.retain(|node, _| known.contains(node));
+        for (node, info) in self.peers.iter().filter(|(node, _)| known.contains(node)) {
+            context.names.insert(*node, info.hello.name.to_string());
+        }
+        let old = context.cluster.members.load();
+        let all: Vec<Member> = membership.members().cloned().collect();
+        let has_lost_peers = all.iter().any(|member| member.state == State::Down);
+        let is_alone = has_lost_peers && membership.alive_count() == 0;
+        let members = Members {
+            known: self.node.known().clone(),
+            names: context.names.clone(),
+            peers: self.peers.clone(),
+            frozen: membership.is_frozen().then(|| old.frozen.unwrap_or(now)),
+            alone: is_alone.then(|| old.alone.unwrap_or(now)),
+            all,
+        };
+        context.cluster.members.store(Arc::new(members));
+        context.cluster.transport.watch(&membership.neighbours());
+        let live = membership.live_members().map(|member| member.peer);
+        let live = live.map(|peer| (peer.node, (peer.start, peer.address)));
+        context.cluster.transport.set_members(live.collect());
+    }
+
+    /// Bans the nodes that were removed from the cluster.
+    pub(crate) fn ban_removed(&mut self) {
+        let removed = &mut self.context.registry_news.removed;
+        let removed = removed.borrow_and_update().clone();
+        if removed.contains(&self.node.view().me()) {
+            self.context.fatal.send_replace(Some(REMOVED.to_owned()));
+        }
+        self.node.handle_removed(&removed, self.context.clock.now());
+        self.context.cluster.transport.set_banned(removed);
+        self.publish_members();
+    }
+
+    // ---- the registry writer ----
+
+    /// Queues a change for the registry writer. It replaces an earlier one of its kind, so there is
+    /// never more than one for each node.
+    fn push_change(&mut self, change: PeerChange) {
+        let node = |change: &PeerChange| match change {
+            PeerChange::Members { .. } => None,
+            PeerChange::Connected(node) | PeerChange::Unreachable(node) => Some(*node),
+        };
+        self.registry_changes
+            .retain(|old| node(old) != node(&change));
+        self.registry_changes.push_back(change);
+    }
+
+    pub(crate) fn tell_registry(&mut self) {
+        while let Some(change) = self.registry_changes.pop_front() {
+            if let Err(change) = self.context.registry_writer.peer_change(change) {
+                return self.registry_changes.push_front(change);
+            }
+        }
+    }
+
+    // ---- maintenance ----
+
+    pub(crate) fn maintain(&mut self) {
+        let now = self.context.clock.mono();
+        for connection in self.context.cluster.transport.connections() {
+            self.node.set_rtt(connection.node, connection.rtt);
+        }
+        self.node.meet(self.peers.keys().copied(), now);
+        let membership = self.node.membership();
+        let known = self.node.known().others.iter().copied();
+        let missing: Vec<NodeId> = known
+            .filter(|node| membership.state(*node).is_none())
+            .collect();
+        let transport = &self.context.cluster.transport;
+        self.context
+            .discovery
+            .connect_due(membership, transport, !missing.is_empty(), now);
+        if self.node.known().is_joining {
+            let seeds = self
+                .context
+                .discovery
+                .probe
+                .poll(membership, transport, now);
+            self.node.handle_seeds(seeds, self.context.clock.now());
+        }
+        let is_over = |end: &mut Mono| *end <= now;
+        if self.maintained.search_ends.take_if(is_over).is_some() {
+            self.warn_missing(&missing);
+        }
+        if self.maintained.newcomer_until.take_if(is_over).is_some() && self.node.is_newcomer() {
+            self.report_newcomer();
+        }
+        let peers: Vec<SocketAddr> = self.context.discovery.addresses().collect();
+        let names = &self.context.names;
+        self.notes.send_if_modified(|notes| {
+            let is_new = notes.peers != peers || notes.names != *names;
+            if is_new {
+                notes.names.clone_from(names);
+                notes.peers = peers;
+            }
+            is_new
+        });
+        // Also after the clock was corrected: peers refuse a certificate that is not valid now.
+        let wall = Clock::wall();
+        if u128::from(wall.0.abs_diff(self.maintained.renewed.0)) >= RENEW.as_millis() {
+            self.maintained.renewed = wall;
+            if let Err(error) = self.context.cluster.transport.renew(wall) {
+                tracing::error!(%error, "cannot renew the certificate of this node");
+            }
+        }
+    }
+
+    /// Warns that nodes of the cluster are not found. This node goes on without them, and an
+    /// operator could take it for the only one.
+    fn warn_missing(&self, missing: &[NodeId]) {
+        if missing.is_empty() {
+            return;
+        }
+        let name = |node: &NodeId| {
+            let name = self.context.names.get(node).cloned();
+            name.unwrap_or_else(|| node.to_string())
+        };
+        let mut nodes: Vec<String> = missing.iter().map(name).collect();
+        nodes.sort();
+        let nodes = nodes.join(", ");
+        tracing::warn!(
+            nodes,
+            "cannot find these nodes of the cluster; if they have new addresses, start this node \
+             with --join HOST:PORT of one of them; remove nodes that will not come back with \
+             `maelctl node rm NAME`"
+        );
+    }
+
+    /// Tells the other nodes that this one leaves.
+    pub(crate) async fn leave(mut self) {
+        tracing::info!("leaving the cluster");
+        self.context.source_workers.stop_all();
+        if self.node.prepare_to_leave() {
+            self.settle();
+            let stored = async {
+                while let Some(message) = self.context.messages.recv().await {
+                    if matches!(message, Message::KnownSaved(known) if known.is_newcomer) {
+                        return;
+                    }
+                }
+            };
+            if tokio::time::timeout(SAVE_TIMEOUT, stored).await.is_err() {
+                tracing::warn!("the disk did not take what this node must know when it returns");
+            }
+        }
+        self.node.leave(self.context.clock.now());
+        self.settle();
+        // Membership repeats the message some milliseconds apart, and then has no more timeouts.
+        while let Some(due) = self.node.membership().poll_timeout() {
+            tokio::time::sleep_until(self.context.clock.instant(due)).await;
+            self.settle();
+        }
+        self.context.cluster.transport.goodbye(GOODBYE).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_reset_right_after_a_standstill_does_not_prove_that_a_process_is_gone() {
+        let after = |millis| evidence(&Ending::Reset, Some(Duration::from_millis(millis)));
+        assert_eq!(after(150), Evidence::Closed);
+        assert_eq!(after(60_000), Evidence::Refused);
+        assert_eq!(evidence(&Ending::Reset, None), Evidence::Refused);
+    }
+}

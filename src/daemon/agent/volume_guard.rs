@@ -1,0 +1,202 @@
+//! Checks that volumes are safe to mount, and records the claims on which the checks rely.
+//!
+//! Docker silently creates a volume that does not exist, and lets any number of containers write to
+//! one, so every mount has to be checked first.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use crate::base::id::{ComponentName, NodeId};
+use crate::model::Component;
+use crate::model::failure::Phase;
+use crate::registry::catalog::Catalog;
+use crate::registry::rows::volume_claims;
+use crate::registry::writer::RegistryWriter;
+use crate::runtime::{Runtime, RuntimeError, VolumeState};
+
+/// Why a volume must not be mounted.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum MountError {
+    #[error(
+        "volume {volume} is missing on node {node}; run `maelctl volume accept {volume} --on {node}` \
+         after restoring it there, or to continue without its data"
+    )]
+    Missing { volume: String, node: String },
+    #[error(
+        "volume {volume} was removed and recreated on node {node}; run `maelctl volume accept \
+         {volume} --on {node}` after restoring it there, or to continue without its data"
+    )]
+    Recreated { volume: String, node: String },
+    #[error(
+        "container {container} on node {node} mounts volume {volume} read-write, and a second \
+         writer could corrupt it; run `docker stop {container}` there first"
+    )]
+    InUse {
+        volume: String,
+        node: String,
+        container: String,
+    },
+    #[error(transparent)]
+    Runtime(#[from] RuntimeError),
+}
+
+impl From<MountError> for RuntimeError {
+    fn from(error: MountError) -> Self {
+        if let MountError::Runtime(error) = error {
+            return error;
+        }
+        Self::new(Phase::Start, error.to_string())
+    }
+}
+
+/// Guards the volumes of this node.
+#[derive(Debug)]
+pub(crate) struct VolumeGuard {
+    node: NodeId,
+    node_name: String,
+    runtime: Arc<dyn Runtime>,
+    catalog: Arc<Catalog>,
+}
+
+impl VolumeGuard {
+    pub(super) fn new(
+        node: NodeId,
+        node_name: &str,
+        runtime: &Arc<dyn Runtime>,
+        catalog: &Arc<Catalog>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            node,
+            node_name: node_name.to_owned(),
+            runtime: Arc::clone(runtime),
+            catalog: Arc::clone(catalog),
+        })
+    }
+
+    /// Checks the volumes of a component before an instance starts.
+    pub(super) async fn check(&self, component: &Component) -> Result<(), MountError> {
+        // Replicas without a home start with an empty volume on every new node anyway.
+        if component.home.is_some() || !component.kept_volumes().is_empty() {
+            for volume in component.named_volumes() {
+                self.check_not_missing(&volume.source).await?;
+            }
+        }
+        self.check_writers(&component.name, &component.writable_volumes())
+            .await
+    }
+
+    /// Fails if a foreign container writes to a volume that `component` would take over.
+    ///
+    /// While its claim is bound, other writers are assumed to be deliberate, such as backup
+    /// sidecars, and must not turn a restart into an outage. The exception is docker compose running
+    /// the same service.
+    pub(crate) async fn check_writers(
+        &self,
+        component: &ComponentName,
+        volumes: &[String],
+    ) -> Result<(), MountError> {
+        for writer in self.runtime.volume_writers(volumes).await? {
+            let is_duplicate = writer
+                .compose_service
+                .is_some_and(|service| is_same_service(component, &service));
+            if writer.is_foreign && (is_duplicate || !self.is_bound(&writer.volume)) {
+                return Err(MountError::InUse {
+                    volume: writer.volume,
+                    node: self.node_name.clone(),
+                    container: writer.container,
+                });
+            }
+        }
+        Ok(())
+    }
+
+    /// Fails if a claimed volume was removed, even if another one has its name by now.
+    pub(crate) async fn check_not_missing(&self, volume: &str) -> Result<(), MountError> {
+        // Read first, or a volume that is claimed during the inspection would look missing.
+        let expected = self.expected(volume);
+        if expected == VolumeState::Absent {
+            return Ok(());
+        }
+        let found = self.runtime.volume_state(volume).await?;
+        if found >= expected {
+            return Ok(());
+        }
+        let (volume, node) = (volume.to_owned(), self.node_name.clone());
+        Err(if found == VolumeState::Absent {
+            MountError::Missing { volume, node }
+        } else {
+            MountError::Recreated { volume, node }
+        })
+    }
+
+    /// Marks and claims volumes that an instance has mounted. [`Self::reconcile`] retries after a
+    /// failure.
+    pub(super) async fn claim(&self, mounted: Vec<String>, registry: &RegistryWriter) {
+        let mut volumes = BTreeMap::new();
+        for volume in mounted {
+            match self.runtime.mark_volume(&volume).await {
+                Ok(state) if self.is_bound(&volume) && state <= self.expected(&volume) => {}
+                Ok(state) => _ = volumes.insert(volume, state),
+                Err(error) => tracing::warn!(%error, volume, "cannot claim a volume yet"),
+            }
+        }
+        if !volumes.is_empty()
+            && let Err(error) = registry
+                .edit(volume_claims::claim(self.node, volumes))
+                .await
+        {
+            tracing::warn!(%error, "cannot record volume claims yet");
+        }
+    }
+
+    /// Claims those of these volumes that running instances write to. An adopted instance may have
+    /// been started by a daemon that crashed before the claim, or by an older version.
+    ///
+    /// Also marks accepted volumes, whose components may be scaled to zero for a long time.
+    pub(super) async fn reconcile(&self, volumes: &BTreeSet<String>, registry: &RegistryWriter) {
+        let accepted = volumes
+            .iter()
+            .filter(|volume| self.is_bound(volume) && self.expected(volume) == VolumeState::Absent)
+            .cloned()
+            .collect();
+        self.claim(accepted, registry).await;
+        let unclaimed: Vec<String> = volumes
+            .iter()
+            .filter(|volume| !self.is_bound(volume))
+            .filter(|volume| self.catalog.read().homes.has_users(volume))
+            .cloned()
+            .collect();
+        match self.runtime.volume_writers(&unclaimed).await {
+            Ok(writers) => {
+                let own = writers.into_iter().filter(|writer| !writer.is_foreign);
+                let mounted = own.map(|writer| writer.volume).collect();
+                self.claim(mounted, registry).await;
+            }
+            Err(error) => tracing::debug!(%error, "cannot list volume mounts"),
+        }
+    }
+
+    fn expected(&self, volume: &str) -> VolumeState {
+        self.catalog
+            .read()
+            .volume_claims
+            .expected(self.node, volume)
+    }
+
+    fn is_bound(&self, volume: &str) -> bool {
+        self.catalog
+            .read()
+            .volume_claims
+            .is_bound(self.node, volume)
+    }
+}
+
+/// Whether a component is named `SERVICE` or `PROJECT-SERVICE`. Any project matches, because the two
+/// tools can use the same volume under different project names.
+fn is_same_service(component: &ComponentName, service: &str) -> bool {
+    let service = service.to_ascii_lowercase().replace('.', "-");
+    component
+        .as_str()
+        .strip_suffix(&service)
+        .is_some_and(|prefix| prefix.is_empty() || prefix.ends_with('-'))
+}

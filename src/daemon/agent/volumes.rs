@@ -1,0 +1,135 @@
+//! The named volumes on this node. The cluster is told which there are, so that nothing starts without
+//! its data where those are known, and a machine that has a new ID gets its components back.
+//!
+//! Decides nothing: `node::home` does.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::mpsc;
+use tokio_util::sync::CancellationToken;
+
+use super::task::{InfoChange, Message};
+use super::volume_guard::VolumeGuard;
+use crate::base::id::NodeId;
+use crate::daemon::cluster::homes::HomeFinder;
+use crate::node::home::formerly;
+use crate::registry::catalog::Catalog;
+use crate::registry::writer::RegistryWriter;
+use crate::runtime::Runtime;
+
+/// How often the volumes are listed, if no definition changes and no node is removed. Docker needs
+/// some milliseconds.
+const INTERVAL: Duration = Duration::from_secs(10);
+
+/// The least time between two lists.
+const PAUSE: Duration = Duration::from_secs(1);
+
+/// How long the names may be together, in bytes. A row of the node status also has the images.
+const NAMES_MAX: usize = 16 << 10;
+
+/// Runs until `leave` is cancelled.
+pub(crate) async fn watch(
+    runtime: Arc<dyn Runtime>,
+    catalog: Arc<Catalog>,
+    homes: HomeFinder,
+    guard: Arc<VolumeGuard>,
+    registry: RegistryWriter,
+    messages: mpsc::Sender<Message>,
+    leave: CancellationToken,
+) {
+    let work = async {
+        let (mut changes, mut removed) = (catalog.changes(), homes.removed.clone());
+        let mut told = (BTreeSet::new(), BTreeSet::new());
+        loop {
+            if let Some(volumes) = runtime.volumes().await {
+                let volumes = fitting(volumes, |name| catalog.read().homes.has_users(name));
+                let former = former_nodes(&*runtime, &catalog, &homes, &volumes).await;
+                let news = (volumes, former);
+                if news != told {
+                    told = news.clone();
+                    let change = InfoChange(Box::new(move |info| {
+                        (info.volumes, info.formerly) = news;
+                    }));
+                    // The channel is only closed when the daemon stops.
+                    let _ = messages.send(Message::UpdateInfo(change)).await;
+                }
+                guard.reconcile(&told.0, &registry).await;
+            }
+            tokio::time::sleep(PAUSE).await;
+            tokio::select! {
+                // The senders live as long as the catalog.
+                _ = changes.changed() => {}
+                _ = removed.changed() => {}
+                () = tokio::time::sleep(INTERVAL) => {}
+            }
+        }
+    };
+    leave.run_until_cancelled(work).await;
+}
+
+/// The removed nodes that this machine seems to have been. Their containers may still use the volumes,
+/// so these are removed first.
+async fn former_nodes(
+    runtime: &dyn Runtime,
+    catalog: &Catalog,
+    homes: &HomeFinder,
+    volumes: &BTreeSet<String>,
+) -> BTreeSet<NodeId> {
+    let met = homes
+        .cluster
+        .members
+        .load()
+        .known
+        .met
+        .clone()
+        .unwrap_or_default();
+    let found = {
+        let definitions = catalog.read();
+        formerly(
+            definitions.homes.iter().map(|(_, home)| home),
+            &homes.removed.borrow(),
+            &met,
+            volumes,
+        )
+    };
+    if found.is_empty() {
+        return found;
+    }
+    match runtime.remove_left_by(&found).await {
+        Ok(()) => found,
+        Err(error) => {
+            tracing::debug!(%error, "cannot remove the instances of removed nodes yet");
+            BTreeSet::new()
+        }
+    }
+}
+
+/// As many names as there is room for. Those that components use come first: a component whose volume is
+/// left out may start elsewhere without its data.
+fn fitting(volumes: BTreeSet<String>, is_used: impl Fn(&String) -> bool) -> BTreeSet<String> {
+    let (used, others): (Vec<_>, Vec<_>) = volumes.into_iter().partition(is_used);
+    let mut bytes = 0;
+    let fits = |name: &String| {
+        bytes += name.len();
+        bytes <= NAMES_MAX
+    };
+    used.into_iter().chain(others).take_while(fits).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn as_many_names_are_told_as_there_is_room_for_and_first_those_that_components_use() {
+        let name = |n: usize| format!("{n:0>64}");
+        let names = |count: usize| (0..count).map(name).collect();
+        let is_used = |one: &String| *one == name(999);
+        assert_eq!(fitting(names(100), is_used).len(), 100);
+        let told = fitting(names(1000), is_used);
+        assert_eq!(told.len(), NAMES_MAX / 64);
+        assert!(told.contains(&name(999)) && told.contains(&name(0)));
+    }
+}

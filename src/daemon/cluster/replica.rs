@@ -1,0 +1,82 @@
+//! Starts this node's registry replica and connects it to the peers.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+
+use crate::base::clock::Clock;
+use crate::base::rng::Rng;
+use crate::crdt::replica::{Options, Replica};
+use crate::daemon::cluster::Cluster;
+use crate::daemon::cluster::saved_state::SavedState;
+use crate::registry::catalog::Catalog;
+use crate::registry::rows::Definitions;
+use crate::registry::secrets::ClusterKey;
+use crate::registry::writer::RegistryWriter;
+
+/// How long a node that is new to its cluster waits for the registry before it serves without it.
+const COPY_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How often the node checks whether the registry has arrived.
+const COPY_CHECK: Duration = Duration::from_millis(10);
+
+/// The running registry.
+#[derive(Debug)]
+pub(crate) struct Registry {
+    pub(crate) catalog: Arc<Catalog>,
+    pub(crate) writer: RegistryWriter,
+    /// Whether the last write to disk succeeded, and none hangs.
+    pub(crate) disk: watch::Receiver<bool>,
+    thread: JoinHandle<()>,
+}
+
+/// Reads the definitions and starts the registry writer.
+pub(crate) fn start(saved: SavedState, cluster: &Cluster, clock: Clock, rng: Rng) -> Registry {
+    let key = ClusterKey::new(saved.cluster, &saved.secret);
+    let catalog = Arc::new(Catalog::new(Definitions::of(&saved.registry), key));
+    let (options, now) = (Options::default(), clock.now());
+    let mut replica = Replica::new(saved.registry, saved.node, saved.synced, options, rng, now);
+    // Nodes that were known before the start count as members at once.
+    replica.set_members(Default::default(), saved.known.others, now);
+    let (works, mut disk) = watch::channel(saved.disk_works);
+    // The node takes a disk for good until it hears of a change.
+    disk.mark_changed();
+    let (store, cluster) = (saved.store, cluster.clone());
+    let push = Box::new(move |to, frame| cluster.push(to, frame));
+    let (writer, thread) =
+        RegistryWriter::start(replica, store, Arc::clone(&catalog), clock, push, works);
+    Registry {
+        catalog,
+        writer,
+        disk,
+        thread,
+    }
+}
+
+impl Registry {
+    /// Waits until another node has sent all that it has: without the event sources this node would
+    /// answer 404.
+    pub(crate) async fn first_copy(&self, cluster: &Cluster) {
+        let copied = async {
+            loop {
+                let peers = cluster.transport.connections().into_iter();
+                let lags = self.writer.lags(peers.map(|peer| peer.node).collect());
+                if lags.await.iter().any(|lag| lag.is_heard) {
+                    return;
+                }
+                tokio::time::sleep(COPY_CHECK).await;
+            }
+        };
+        if tokio::time::timeout(COPY_TIMEOUT, copied).await.is_err() {
+            tracing::warn!("serving without all definitions: other nodes have not sent them yet");
+        }
+    }
+
+    /// Closes the store. Abandoned runs of schedules may still hold a handle of the writer.
+    pub(crate) async fn close(&mut self) {
+        self.writer.close().await;
+        let _ = (&mut self.thread).await;
+    }
+}

@@ -1,0 +1,702 @@
+//! The settings of the daemon. [`Config`] is their only description: each field is a flag, a
+//! variable and a key of the file, and its comment is the help text.
+//!
+//! A flag overrides the variable, which overrides the file, which overrides the default. An error
+//! names the flag, variable or key, its value, and what is allowed.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use clap::builder::{ArgPredicate, ValueParser};
+use clap::error::{ContextKind, ContextValue, Error, ErrorKind};
+use clap::parser::ValueSource;
+use clap::{ArgAction, ArgMatches, Args, Command, FromArgMatches, ValueEnum};
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject as _;
+
+pub use crate::admin::default_dir;
+use crate::base::id::NodeName;
+use crate::base::telemetry::Format;
+use crate::model::constraint::is_word;
+use crate::model::{Refusal, suggest, units};
+use crate::proxy::TrustedProxies;
+use crate::transport::join::AnyToken;
+
+/// Which runtime runs components.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum RuntimeChoice {
+    /// Docker if it answers, else processes.
+    Auto,
+    Docker,
+    Process,
+}
+
+/// As whom a daemon that is root runs the programs that name no user.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum RunAs {
+    /// The owner of the working directory, or else a user for that component alone.
+    Auto,
+    Root,
+}
+
+/// What happens to instances when the daemon stops.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum OnShutdown {
+    /// They are stopped, because an administrator expects that a stopped service leaves nothing
+    /// running.
+    Stop,
+    /// They keep running, and the next start adopts them. For upgrades of the daemon.
+    Leave,
+}
+
+/// An address, or `none`. Has a name because for clap an `Option` is a flag without a default.
+type AddressOrNone = Option<SocketAddr>;
+type PortOrNone = Option<u16>;
+
+/// Has a name because for clap a `Vec` is a flag that is given several times.
+type Roots = Vec<CertificateDer<'static>>;
+
+/// The certificate authority at which a node orders.
+#[derive(Debug, Clone)]
+pub struct Acme {
+    /// The URL of its directory.
+    pub directory: String,
+    /// What is trusted for that URL, if not the root certificates of the system.
+    pub roots: Option<Roots>,
+    /// The port at which it asks for its challenges.
+    pub challenge_port: u16,
+}
+
+/// The settings of a node.
+#[derive(Debug, Clone, Args)]
+pub struct Config {
+    /// Data directory of this node [default: /var/lib/maelstrom for root, else
+    /// ~/.local/share/maelstrom]
+    #[arg(long, env = "MAEL_DATA_DIR", value_name = "DIR")]
+    #[arg(default_value_os_t = default_dir(), hide_default_value = true)]
+    pub data_dir: PathBuf,
+    /// Address for requests to components
+    #[arg(long, env = "MAEL_HTTP", value_name = "ADDR")]
+    #[arg(default_value = "[::]:8008", value_parser = address)]
+    pub http: SocketAddr,
+    /// Serve https, with certificates that the cluster orders by itself; without ADDR on port 443. This
+    /// accepts the terms of the certificate authority [default: none]
+    #[arg(long, env = "MAEL_HTTPS", value_name = "ADDR")]
+    #[arg(num_args = 0..=1, default_missing_value = "[::]:443", value_parser = address)]
+    pub https: Option<SocketAddr>,
+    /// With --https, the port for redirects to https and for the checks of the certificate authority, or
+    /// `none`
+    #[arg(long, env = "MAEL_REDIRECT_PORT", value_name = "PORT")]
+    #[arg(default_value = "80", value_parser = port_or_none)]
+    redirect_port: PortOrNone,
+    /// ACME directory of the certificate authority, or `none` to use only certificates of your own
+    #[arg(long, env = "MAEL_ACME_CA", value_name = "URL")]
+    #[arg(default_value = "https://acme-v02.api.letsencrypt.org/directory", value_parser = directory)]
+    acme_ca: String,
+    /// PEM file with the root certificate of that URL, for a private authority [default: those of the
+    /// system]
+    #[arg(long, env = "MAEL_ACME_ROOT", value_name = "FILE")]
+    #[arg(value_parser = read_roots)]
+    acme_root: Option<Roots>,
+    /// TCP address of the admin API, beside --socket. On loopback it answers root, the user of this node
+    /// and tokens. On any other address it has TLS and answers only tokens
+    #[arg(long, env = "MAEL_API", value_name = "ADDR")]
+    #[arg(default_value = "none", value_parser = address_or_none)]
+    pub api: AddressOrNone,
+    /// Unix socket of the admin API [default: maelstrom.sock in the data directory]
+    #[arg(long, env = "MAEL_SOCKET", value_name = "PATH")]
+    socket: Option<PathBuf>,
+    /// Group that may use the socket, and so start programs on this machine [default: none, only
+    /// the owner]
+    #[arg(long, env = "MAEL_SOCKET_GROUP", value_name = "GROUP")]
+    #[arg(value_parser = group)]
+    pub socket_group: Option<u32>,
+    /// Address of AWS Lambda's Invoke API, with which SDKs call functions by name. Whoever reaches it
+    /// may call them [default: none]
+    #[arg(long, env = "MAEL_LAMBDA_API", value_name = "ADDR")]
+    #[arg(value_parser = address)]
+    pub lambda_api: Option<SocketAddr>,
+    /// Address at which Prometheus reads /metrics. Whoever reaches it sees the names and numbers of components
+    /// [default: none]
+    #[arg(long, env = "MAEL_METRICS", value_name = "ADDR")]
+    #[arg(value_parser = address)]
+    pub metrics: Option<SocketAddr>,
+    /// Proxies whose X-Forwarded-* headers are kept: networks, addresses, `loopback`, `private` or
+    /// `none`
+    #[arg(long, env = "MAEL_TRUSTED_PROXIES", value_name = "CIDR")]
+    #[arg(default_value = "loopback", action = ArgAction::Append)]
+    pub trusted_proxies: TrustedProxies,
+    /// Accept the PROXY protocol (version 1 or 2) from trusted proxies
+    #[arg(long, env = "MAEL_PROXY_PROTOCOL", value_name = "BOOL")]
+    #[arg(default_value = "false", default_missing_value = "true", action = ArgAction::Set)]
+    #[arg(num_args = 0..=1, require_equals = true)]
+    pub proxy_protocol: bool,
+    /// UDP address for other nodes
+    #[arg(long, env = "MAEL_PEER", value_name = "ADDR")]
+    #[arg(default_value = "[::]:8374", value_parser = address)]
+    pub peer: SocketAddr,
+    /// Address at which other nodes reach this one, if it is not --peer: behind NAT, or with
+    /// several networks
+    #[arg(long, env = "MAEL_ADVERTISE", value_name = "HOST:PORT")]
+    #[arg(value_parser = host_port)]
+    pub advertise: Option<String>,
+    /// Address of a node in the cluster to join; may be given several times
+    #[arg(long, env = "MAEL_JOIN", value_name = "HOST:PORT")]
+    #[arg(value_delimiter = ',', value_parser = host_port)]
+    pub join: Vec<String>,
+    /// Join token, as printed by `maelstromd token`. MAEL_JOIN_TOKEN and --token-file are safer:
+    /// other users can see flags
+    #[arg(long, env = "MAEL_JOIN_TOKEN", value_name = "TOKEN")]
+    #[arg(hide_env_values = true)]
+    token: Option<AnyToken>,
+    /// File with the join token
+    // It is not read if `token` is set.
+    #[arg(long, env = "MAEL_TOKEN_FILE", value_name = "FILE")]
+    #[arg(default_value_if("token", ArgPredicate::IsPresent, None), value_parser = read_token)]
+    token_file: Option<AnyToken>,
+    /// If this data directory is a copy of one that is in use, take a new node ID and join the
+    /// cluster, instead of refusing to start
+    #[arg(long, env = "MAEL_NEW_ID", value_name = "BOOL")]
+    #[arg(default_value = "false", default_missing_value = "true", action = ArgAction::Set)]
+    #[arg(num_args = 0..=1, require_equals = true)]
+    pub new_id: bool,
+    /// Look at the data without the cluster: no contact to other nodes, no schedules and no queues.
+    /// What is changed is forgotten at the next start
+    #[arg(long, env = "MAEL_ALONE", value_name = "BOOL")]
+    #[arg(default_value = "false", default_missing_value = "true", action = ArgAction::Set)]
+    #[arg(num_args = 0..=1, require_equals = true)]
+    pub alone: bool,
+    /// Name of this node [default: the host name]
+    #[arg(long, env = "MAEL_NAME")]
+    #[arg(default_value = default_name(&host_name()), hide_default_value = true)]
+    pub name: NodeName,
+    /// `docker` runs images, `process` runs programs, and `auto` uses Docker if it answers
+    #[arg(long, env = "MAEL_RUNTIME")]
+    #[arg(default_value = "auto")]
+    pub runtime: RuntimeChoice,
+    /// The user of programs that name none, if this node is root. `auto`: the owner of their working
+    /// directory, or else a user for each component. `root`: every program can do everything
+    #[arg(long, env = "MAEL_RUN_AS", value_name = "WHO")]
+    #[arg(default_value = "auto")]
+    pub run_as: RunAs,
+    /// Address of Docker [default: $DOCKER_HOST, or the usual socket]
+    #[arg(long, env = docker_variable(), value_name = "HOST")]
+    pub docker_host: Option<String>,
+    /// Memory that all instances on this node may reserve together. If it is set, they also cannot use
+    /// more [default: 4/5 of the machine]
+    #[arg(long, env = "MAEL_MEMORY", value_name = "SIZE")]
+    #[arg(value_parser = memory)]
+    pub memory: Option<u64>,
+    /// Label for the constraints of components, such as zone=a; may be given several times
+    #[arg(long = "label", env = "MAEL_LABELS", value_name = "KEY=VALUE")]
+    #[arg(value_delimiter = ',', value_parser = label)]
+    pub labels: Vec<(String, String)>,
+    /// When the daemon stops, `stop` the instances, or `leave` them running for the next start
+    #[arg(long, env = "MAEL_ON_SHUTDOWN", value_name = "ACTION")]
+    #[arg(default_value = "stop")]
+    pub on_shutdown: OnShutdown,
+    /// Time for requests to finish when the daemon stops
+    #[arg(long, env = "MAEL_DRAIN_TIMEOUT", value_name = "DURATION")]
+    #[arg(default_value = "30s", value_parser = units::parse_duration)]
+    pub drain_timeout: Duration,
+    /// How long this node keeps the logs of components, and events
+    #[arg(long, env = "MAEL_LOG_RETENTION", value_name = "DURATION")]
+    #[arg(default_value = "7d", value_parser = log_retention)]
+    pub log_retention: Duration,
+    /// Room on this node for the compressed log of each component; its oldest lines go first
+    #[arg(long, env = "MAEL_LOG_MAX_SIZE", value_name = "SIZE")]
+    #[arg(default_value = "64MiB", value_parser = log_max_size)]
+    pub log_max_size: u64,
+    /// Log format: `text` or `json`
+    #[arg(long, env = "MAEL_LOG_FORMAT", value_name = "FORMAT")]
+    #[arg(default_value = "text")]
+    pub log_format: Format,
+    /// Log level, also per module: warn,maelstrom::proxy=debug
+    #[arg(long, env = "MAEL_LOG", value_name = "FILTER")]
+    #[arg(default_value = "info")]
+    pub log: String,
+}
+
+impl Config {
+    /// The unix socket of the admin API.
+    pub fn socket(&self) -> PathBuf {
+        let default = || self.data_dir.join("maelstrom.sock");
+        self.socket.clone().unwrap_or_else(default)
+    }
+
+    /// The address for redirects to https. If its port is that of `http`, one socket serves both.
+    pub fn redirect(&self) -> Option<SocketAddr> {
+        Some((self.https?.ip(), self.redirect_port?).into())
+    }
+
+    /// `None` if this node orders no certificates.
+    pub fn acme(&self) -> Option<Acme> {
+        (self.https.is_some() && self.acme_ca != "none" && !self.alone).then(|| Acme {
+            directory: self.acme_ca.clone(),
+            roots: self.acme_root.clone(),
+            challenge_port: self.redirect_port.unwrap_or(80),
+        })
+    }
+
+    /// The settings for a node that knows no other one, with this data directory.
+    #[must_use]
+    pub fn cut_off(self, data_dir: PathBuf) -> Self {
+        Self {
+            socket: Some(self.socket()),
+            data_dir,
+            peer: (std::net::Ipv4Addr::LOCALHOST, 0).into(),
+            advertise: None,
+            join: Vec::new(),
+            token: None,
+            token_file: None,
+            ..self
+        }
+    }
+
+    /// Whether programs that name no user run as other users than this node.
+    pub fn has_users(&self) -> bool {
+        self.run_as == RunAs::Auto && crate::supervisor::user::may_change()
+    }
+
+    /// The token of the cluster to join.
+    pub fn token(&self) -> Option<&AnyToken> {
+        self.token.as_ref().or(self.token_file.as_ref())
+    }
+}
+
+/// The flags and variables of [`Config`] as texts. They are parsed together with the file, so that
+/// an error can say where a value is from.
+#[derive(Debug)]
+pub struct RawConfig(ArgMatches);
+
+impl Args for RawConfig {
+    fn augment_args(command: Command) -> Command {
+        let settings = Config::augment_args(Command::default());
+        let args = settings.get_arguments().cloned();
+        command.args(args.map(|arg| arg.value_parser(ValueParser::string())))
+    }
+
+    fn augment_args_for_update(command: Command) -> Command {
+        Self::augment_args(command)
+    }
+}
+
+impl FromArgMatches for RawConfig {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, Error> {
+        // For `conflicts_with`, a variable would count as a flag, even an empty one.
+        let is_flag = |key| matches.value_source(key) == Some(ValueSource::CommandLine);
+        if is_flag("token") && is_flag("token_file") {
+            let problem = "--token cannot be used with --token-file";
+            return Err(Error::raw(ErrorKind::ArgumentConflict, problem));
+        }
+        Ok(Self(matches.clone()))
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), Error> {
+        *self = Self::from_arg_matches(matches)?;
+        Ok(())
+    }
+}
+
+impl RawConfig {
+    /// Adds what the file says, and parses all values.
+    ///
+    /// # Errors
+    /// The file cannot be read or has an unknown key, or a value cannot be used.
+    pub fn resolve(&self, file: Option<&Path>) -> Result<Config, Error> {
+        let file = file.unwrap_or_else(|| Path::new("/dev/null"));
+        let settings = Config::augment_args(Command::default());
+        let in_file = read_file(file, &settings)?;
+        // Every value becomes the default of its flag, so that clap parses it.
+        let command = settings.mut_args(|arg| {
+            let key = arg.get_id().as_str();
+            let text = match (self.0.value_source(key), in_file.get(key)) {
+                (None | Some(ValueSource::DefaultValue), Some(text)) => text.clone(),
+                _ => {
+                    let given = self.0.get_many::<String>(key).into_iter().flatten();
+                    given.cloned().collect::<Vec<_>>().join(",")
+                }
+            };
+            let mut parts = match arg.get_value_delimiter() {
+                Some(comma) => text
+                    .split(comma)
+                    .map(|part| part.trim().to_owned())
+                    .collect(),
+                None => vec![text],
+            };
+            // An empty text unsets what has no default.
+            let has_default = !arg.get_default_values().is_empty();
+            parts.retain(|part| has_default || !part.is_empty());
+            arg.env(None::<&str>).default_values(parts)
+        });
+        let matches = command.try_get_matches_from([""]);
+        matches
+            .and_then(|matches| Config::from_arg_matches(&matches))
+            .map_err(|error| self.blame(error, file))
+    }
+
+    /// Lets an error of clap, which names the flag, name the origin of the value, and no secret.
+    fn blame(&self, mut error: Error, file: &Path) -> Error {
+        let mut settings = Config::augment_args(Command::default());
+        settings.build();
+        let flag = error.get(ContextKind::InvalidArg).map(ToString::to_string);
+        let mut args = settings.get_arguments();
+        let Some(arg) = args.find(|arg| Some(arg.to_string()) == flag) else {
+            return error;
+        };
+        let key = arg.get_id().as_str();
+        let origin = match self.0.value_source(key) {
+            Some(ValueSource::CommandLine) => arg.to_string(),
+            Some(ValueSource::EnvVariable) => {
+                arg.get_env().unwrap_or_default().display().to_string()
+            }
+            _ => format!("{key} in {}", file.display()),
+        };
+        error.insert(ContextKind::InvalidArg, ContextValue::String(origin));
+        if arg.is_hide_env_values_set() {
+            let hidden = ContextValue::String("(hidden)".to_owned());
+            error.insert(ContextKind::InvalidValue, hidden);
+        }
+        error
+    }
+}
+
+/// The keys and values of a TOML file.
+fn read_file(path: &Path, settings: &Command) -> Result<BTreeMap<String, String>, Error> {
+    let refuse = |problem: String| {
+        let text = format!(
+            "configuration file {}: {}\n",
+            path.display(),
+            problem.trim_end()
+        );
+        Error::raw(ErrorKind::Io, text)
+    };
+    let text = std::fs::read_to_string(path)
+        .map_err(|error| refuse(format!("cannot be read: {error}")))?;
+    let file: BTreeMap<String, String> =
+        toml::from_str(&text).map_err(|error| refuse(error.to_string()))?;
+    let keys: Vec<&str> = settings
+        .get_arguments()
+        .map(|arg| arg.get_id().as_str())
+        .collect();
+    let Some(unknown) = file.keys().find(|key| !keys.contains(&key.as_str())) else {
+        return Ok(file);
+    };
+    let near = suggest::nearest(unknown, keys.iter().copied());
+    let hint = near.map(|near| format!("did you mean {near}? "));
+    Err(refuse(format!(
+        "unknown key {unknown}; {}allowed: {}",
+        hint.unwrap_or_default(),
+        keys.join(", ")
+    )))
+}
+
+fn address(text: &str) -> Result<SocketAddr, Refusal> {
+    let refuse = |_| {
+        Refusal::new(
+            "is not an address",
+            "IP:PORT, such as 0.0.0.0:8008 or [::]:8008",
+        )
+    };
+    text.parse().map_err(refuse)
+}
+
+fn port_or_none(text: &str) -> Result<PortOrNone, Refusal> {
+    match text.parse() {
+        Ok(port @ 1..) => Ok(Some(port)),
+        _ if text == "none" => Ok(None),
+        _ => Err(Refusal::new("is not a port", "1 to 65535, or none")),
+    }
+}
+
+fn directory(text: &str) -> Result<String, Refusal> {
+    let is_url = text.starts_with("https://") && text.parse::<http::Uri>().is_ok();
+    let allowed = "such as https://acme-staging-v02.api.letsencrypt.org/directory, or none";
+    (is_url || text == "none")
+        .then(|| text.to_owned())
+        .ok_or_else(|| Refusal::new("is not a URL with https", allowed))
+}
+
+fn read_roots(path: &str) -> Result<Roots, Refusal> {
+    let refuse = |problem| Refusal::new(problem, "a file with certificates in PEM");
+    let roots = CertificateDer::pem_file_iter(path).and_then(Iterator::collect::<Result<Roots, _>>);
+    match roots.map_err(|error| refuse(format!("cannot be read: {error}")))? {
+        roots if roots.is_empty() => Err(refuse("has no certificate".to_owned())),
+        roots => Ok(roots),
+    }
+}
+
+fn address_or_none(text: &str) -> Result<AddressOrNone, Refusal> {
+    (text != "none").then(|| address(text)).transpose()
+}
+
+/// Checks an address whose host may be a name.
+///
+/// # Errors
+/// It does not have the form `HOST:PORT`.
+pub fn host_port(text: &str) -> Result<String, Refusal> {
+    let is_valid = text.rsplit_once(':').is_some_and(|(host, port)| {
+        let is_bracketed = host.starts_with('[') && host.ends_with(']');
+        !host.is_empty()
+            && !host.contains(char::is_whitespace)
+            && (is_bracketed || !host.contains(':'))
+            && port.parse::<u16>().is_ok_and(|port| port != 0)
+    });
+    let allowed = "HOST:PORT, such as 10.0.0.5:8374, node2.lan:8374 or [fd00::5]:8374";
+    is_valid
+        .then(|| text.to_owned())
+        .ok_or_else(|| Refusal::new("is not an address", allowed))
+}
+
+fn memory(text: &str) -> Result<u64, Refusal> {
+    // The unit was forgotten if it is less than a mebibyte.
+    match units::parse_bytes(text)? {
+        bytes if bytes >= 1 << 20 => Ok(bytes),
+        _ => Err(Refusal::new(
+            "is less than any instance needs",
+            "the memory for all instances together, such as 4GiB",
+        )),
+    }
+}
+
+fn log_retention(text: &str) -> Result<Duration, Refusal> {
+    // The unit was forgotten if it is less than a minute.
+    match units::parse_duration(text)? {
+        age if age >= Duration::from_secs(60) => Ok(age),
+        _ => Err(Refusal::new("is too short", "1m or more, such as 30d")),
+    }
+}
+
+fn log_max_size(text: &str) -> Result<u64, Refusal> {
+    // The newest lines, which are not compressed yet, take up to a mebibyte.
+    match units::parse_bytes(text)? {
+        bytes if bytes >= 2 << 20 => Ok(bytes),
+        _ => Err(Refusal::new("is too small", "2MiB or more, such as 1GiB")),
+    }
+}
+
+/// Parses `KEY=VALUE`.
+///
+/// # Errors
+/// It has another form, or other characters.
+pub(crate) fn label(text: &str) -> Result<(String, String), Refusal> {
+    let pair = text.split_once('=');
+    let (key, value) = pair
+        .filter(|(key, value)| is_word(key) && is_word(value))
+        .ok_or_else(|| {
+            let allowed = "KEY=VALUE, such as zone=a, of letters, digits and . _ / - each";
+            Refusal::new("is not a label", allowed)
+        })?;
+    Ok((key.to_owned(), value.to_owned()))
+}
+
+/// The id of a group that is given by its name or its id.
+fn group(text: &str) -> Result<u32, Refusal> {
+    let groups = std::fs::read_to_string("/etc/group").unwrap_or_default();
+    group_number(text, &groups).ok_or_else(|| {
+        let allowed = "the name of a group in /etc/group, or a group number";
+        Refusal::new("does not exist", allowed)
+    })
+}
+
+fn group_number(group: &str, groups: &str) -> Option<u32> {
+    // Each line is NAME:PASSWORD:NUMBER:MEMBERS.
+    let named = groups.lines().find_map(|line| {
+        line.strip_prefix(group)?
+            .strip_prefix(':')?
+            .split(':')
+            .nth(1)
+    });
+    named.unwrap_or(group).parse().ok()
+}
+
+/// Reads the join token from a file.
+fn read_token(path: &str) -> Result<AnyToken, Refusal> {
+    let refuse = |problem| Refusal::new(problem, "a file with what `maelstromd token` prints");
+    let text = std::fs::read_to_string(path)
+        .map_err(|error| refuse(format!("cannot be read: {error}")))?;
+    text.parse::<AnyToken>()
+        .map_err(|error| refuse(error.to_string()))
+}
+
+/// The variable with the address of Docker: `DOCKER_HOST`, as for other programs, if ours is unset.
+fn docker_variable() -> &'static str {
+    let is_set = |name| std::env::var_os(name).is_some();
+    match is_set("DOCKER_HOST") && !is_set("MAEL_DOCKER_HOST") {
+        true => "DOCKER_HOST",
+        false => "MAEL_DOCKER_HOST",
+    }
+}
+
+fn host_name() -> String {
+    std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default()
+}
+
+/// Derives a node name from the host name. Characters that are not allowed become `-`.
+fn default_name(host_name: &str) -> String {
+    let host = host_name.trim().to_ascii_lowercase();
+    let name: String = host
+        .chars()
+        .map(|c| {
+            if c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-' || c == '_' {
+                c
+            } else {
+                '-'
+            }
+        })
+        .take(crate::base::id::NAME_MAX)
+        .collect();
+    let name = name.trim_start_matches(['-', '_']).to_owned();
+    if name.is_empty() {
+        "node".to_owned()
+    } else {
+        name
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::transport::token::{Secret, Token};
+
+    /// The settings that follow from flags and the text of a file.
+    fn resolve(flags: &[&str], file: &str) -> Result<Config, Error> {
+        let dir = tempfile::tempdir()?;
+        let path = dir.path().join("m.toml");
+        std::fs::write(&path, file)?;
+        RawConfig::augment_args(Command::default().no_binary_name(true))
+            .try_get_matches_from(flags)
+            .and_then(|matches| RawConfig::from_arg_matches(&matches)?.resolve(Some(&path)))
+    }
+
+    fn assert_refused(flags: &[&str], file: &str, parts: &[&str]) {
+        let error = resolve(flags, file).expect_err("refused").to_string();
+        for part in parts {
+            assert!(error.contains(part), "{part:?} is not in {error}");
+        }
+    }
+
+    #[test]
+    fn a_flag_wins_over_the_file_and_that_over_the_default() {
+        let file = "http = '127.0.0.1:2'";
+        for (flags, file, port) in [
+            (&["--http=127.0.0.1:1"][..], file, 1),
+            (&[], file, 2),
+            (&[], "", 8008),
+        ] {
+            assert_eq!(resolve(flags, file).expect("valid").http.port(), port);
+        }
+    }
+
+    #[test]
+    fn a_refused_value_names_its_origin_and_what_is_allowed() {
+        assert_refused(&["--http=8008"], "", &["--http", "'8008'", "IP:PORT"]);
+        let parts = ["http in ", "m.toml", "'8008'", "IP:PORT"];
+        assert_refused(&[], "http = '8008'", &parts);
+        assert_refused(
+            &[],
+            "runtime = 'none'",
+            &["runtime in ", "auto, docker, process"],
+        );
+    }
+
+    #[test]
+    fn a_misspelt_key_in_the_file_is_refused_with_a_proposal() {
+        let parts = ["m.toml", "data_dri", "did you mean data_dir?"];
+        assert_refused(&[], "http = '127.0.0.1:1'\ndata_dri = '/x'", &parts);
+    }
+
+    #[test]
+    fn a_token_wins_over_a_token_file_and_is_not_repeated_in_errors() {
+        let token = Token {
+            cluster: crate::base::id::ClusterId(7),
+            secret: Secret::generate().expect("random bytes"),
+            seeds: Vec::new(),
+        };
+        let config = resolve(&["--token-file=/none"], &format!("token = '{token}'"));
+        assert_eq!(
+            config.expect("valid").token(),
+            Some(&AnyToken::Secret(token))
+        );
+        assert_refused(&["--token=mael1-x"], "", &["'(hidden)' for '--token"]);
+        let both = ["--token=a", "--token-file=b"];
+        assert_refused(&both, "", &["cannot be used with"]);
+    }
+
+    #[test]
+    fn lists_may_have_spaces_and_an_empty_value_unsets_a_setting() {
+        let file = "join = 'a:1, b:2,'\nlabels = 'zone=a'\nmemory = '1GiB'";
+        let config = resolve(&["--label=", "--memory="], file).expect("valid");
+        assert_eq!(config.join, ["a:1", "b:2"]);
+        assert_eq!((config.labels, config.memory), (Vec::new(), None));
+    }
+
+    #[test]
+    fn the_admin_api_has_no_tcp_port_unless_it_is_told_to() {
+        assert_eq!(resolve(&[], "").expect("valid").api, None);
+    }
+
+    #[test]
+    fn by_default_the_socket_is_in_the_data_directory_and_only_for_its_owner() {
+        let config = resolve(&["--data-dir=/data"], "").expect("valid");
+        assert_eq!(config.socket(), Path::new("/data/maelstrom.sock"));
+        assert_eq!(config.socket_group, None);
+        for (name, number) in [("root", 0), ("7", 7)] {
+            let config = resolve(&["--socket-group", name], "").expect("valid");
+            assert_eq!(config.socket_group, Some(number));
+        }
+        let parts = ["--socket-group", "/etc/group"];
+        assert_refused(&["--socket-group=no such group"], "", &parts);
+    }
+
+    #[test]
+    fn a_group_is_found_by_its_whole_name() {
+        let groups = "root:x:0:\nmaelstrom-old:x:7:a,b\nmaelstrom:x:994:\n";
+        assert_eq!(group_number("maelstrom", groups), Some(994));
+        assert_eq!(group_number("mael", groups), None);
+    }
+
+    #[test]
+    fn the_default_name_is_derived_from_the_host_name_and_always_valid() {
+        assert_eq!(default_name("My.Host\n"), "my-host");
+        assert_eq!(default_name("..."), "node");
+        assert!(default_name(&"x".repeat(200)).parse::<NodeName>().is_ok());
+    }
+
+    #[test]
+    fn the_manual_and_the_packaged_file_explain_every_setting() {
+        let manual = include_str!("../../docs/operations.md");
+        // Keys at their default are written as `#key = "value"`, explanations as `# text`.
+        let packaged = include_str!("../../packaging/maelstrom.toml").lines();
+        let packaged = packaged.filter(|line| !line.starts_with("# "));
+        let packaged = packaged.map(|line| line.trim_start_matches('#'));
+        let packaged = packaged.collect::<Vec<_>>().join("\n");
+        let mut packaged: BTreeMap<String, String> = toml::from_str(&packaged).expect("valid");
+        let mut settings = Config::augment_args(Command::default());
+        settings.build();
+        for arg in settings
+            .get_arguments()
+            .filter(|arg| arg.get_env().is_some())
+        {
+            let key = arg.get_id().as_str();
+            let flag = arg.to_string().replace(['<', '>'], "");
+            let variable = arg.get_env().unwrap_or_default().display();
+            let row = format!("| `{flag}` | `{variable}` | `{key}` | default | meaning |");
+            let mut cells = vec![flag, variable.to_string(), key.to_owned()];
+            if !arg.is_hide_default_value_set() {
+                let defaults = arg.get_default_values().iter();
+                cells.extend(defaults.map(|text| text.display().to_string()));
+            }
+            let has_all = |line: &str| cells.iter().all(|cell| line.contains(&format!("`{cell}`")));
+            assert!(
+                manual.lines().any(has_all),
+                "docs/operations.md lacks {row}"
+            );
+            let is_packaged = packaged.remove(key).is_some();
+            assert!(is_packaged, "packaging/maelstrom.toml lacks {key}");
+        }
+        assert!(packaged.is_empty(), "unknown settings: {packaged:?}");
+    }
+}

@@ -1,0 +1,3 @@
+//! Control loops that reconcile observed state with the registry.
+
+pub(crate) mod rollout;

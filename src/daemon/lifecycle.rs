@@ -1,0 +1,11 @@
+//! The process of a daemon: started, checked, signalled and replaced.
+
+pub(crate) mod backup;
+pub(crate) mod check;
+pub(crate) mod listeners;
+pub(crate) mod serve;
+pub(crate) mod shutdown;
+pub(crate) mod signals;
+pub(crate) mod standalone;
+pub(crate) mod successor;
+pub(crate) mod systemd;

@@ -1,0 +1,60 @@
+//! Checks whether a node could start with given settings, without disturbing a node that runs with
+//! the same ones. `--check` does this, and a daemon has its successor do it before it makes room.
+
+use std::io::Write as _;
+use std::path::Path;
+
+use crate::base::telemetry;
+use crate::daemon::cluster::copied;
+use crate::daemon::config::{Config, RuntimeChoice};
+use crate::daemon::lifecycle::listeners;
+use crate::daemon::{DaemonError, ServeError};
+use crate::registry::store::Store;
+use crate::runtime::docker::DockerRuntime;
+
+/// Bytes that must be free in the data directory: the registry writes new pages before it frees old
+/// ones.
+const FREE_SPACE: usize = 1 << 20;
+
+/// Tries everything that a start with these settings depends on. A port that is in use is not an
+/// error if the node itself may use it, see `listeners::check`.
+///
+/// # Errors
+/// The first problem that would keep the node from starting.
+pub fn check(config: &Config) -> Result<(), ServeError> {
+    telemetry::init_tracing(config.log_format, &config.log)?;
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
+    copied::check_note(&config.data_dir, config.new_id || config.alone)?;
+    Store::check_holder(&config.data_dir).map_err(DaemonError::from)?;
+    runtime.block_on(async {
+        check_free_space(&config.data_dir).map_err(|source| DaemonError::Io {
+            doing: format!(
+                "write into the data directory {}",
+                config.data_dir.display()
+            ),
+            source,
+        })?;
+        listeners::check(config).await?;
+        if config.runtime == RuntimeChoice::Docker {
+            let answer = DockerRuntime::ping(config.docker_host.as_deref()).await;
+            answer.map_err(|source| DaemonError::Runtime {
+                name: "docker",
+                source,
+            })?;
+        }
+        Ok(())
+    })
+}
+
+fn check_free_space(dir: &Path) -> std::io::Result<()> {
+    std::fs::create_dir_all(dir)?;
+    let path = dir.join(format!("check.{}", std::process::id()));
+    let written = std::fs::File::create(&path).and_then(|mut file| {
+        file.write_all(&vec![0; FREE_SPACE])?;
+        file.sync_all()
+    });
+    let removed = std::fs::remove_file(&path);
+    written.and(removed)
+}

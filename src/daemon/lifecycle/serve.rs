@@ -1,0 +1,281 @@
+//! Runs the process of a daemon: sets up logging and the async runtime, starts the daemon, and
+//! handles signals until it ends.
+
+use std::ffi::OsString;
+use std::os::fd::OwnedFd;
+use std::path::PathBuf;
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use rustix::process::Signal;
+use sd_notify::NotifyState;
+
+use super::signals::SignalAction;
+use super::systemd::tell_systemd;
+use crate::base::telemetry::{self, TaskFailure, TracingError};
+use crate::daemon::config::Config;
+use crate::daemon::lifecycle::listeners::Sockets;
+use crate::daemon::{Daemon, DaemonError, Signals};
+
+/// How long to wait for tasks that still run when the daemon has stopped. Nothing that matters is
+/// under way by then, and a blocked thread must not keep the process alive.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How long the successor may take to check its settings. Docker may be asked, which takes a second
+/// if it is busy.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The hidden command of `maelstromd` that calls [`start_detached`].
+const START_DETACHED: &str = "start-detached";
+
+/// A daemon could not start, or had to end.
+#[derive(Debug, thiserror::Error)]
+pub enum ServeError {
+    /// The log cannot be set up.
+    #[error(transparent)]
+    Tracing(#[from] TracingError),
+    /// A resource that every process needs is not available.
+    #[error("cannot start: {0}")]
+    System(#[from] std::io::Error),
+    /// The daemon could not start.
+    #[error(transparent)]
+    Daemon(#[from] DaemonError),
+    /// The node must not go on.
+    #[error("{0}")]
+    Ended(String),
+    /// The successor could not be started after this daemon had released its resources.
+    #[error("cannot start the new program {program}: {source}")]
+    Successor {
+        program: String,
+        source: std::io::Error,
+    },
+}
+
+/// Runs a daemon until a signal or a failure ends it, and reports its state to systemd.
+///
+/// SIGUSR2 replaces the daemon with a successor: the program that is now installed under the name
+/// of this one, with the same arguments.
+///
+/// # Errors
+/// Says why the daemon could not start, or why the node must not go on.
+pub fn serve(config: Config) -> Result<(), ServeError> {
+    telemetry::init_tracing(config.log_format, &config.log)?;
+    allow_many_files();
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .enable_all()
+        .build()?;
+    let result = runtime.block_on(async {
+        // Outside of `select!`, which would drop the daemon before the handler runs.
+        let mut running = Box::pin(run(config));
+        tokio::select! {
+            biased;
+            failure = telemetry::task_panicked() => crash(failure),
+            result = &mut running => result,
+        }
+    });
+    runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
+    result
+}
+
+/// Exits without a graceful shutdown, which would stop the instances and could wait forever for the
+/// failed task. The next start recovers as it does after SIGKILL.
+#[expect(clippy::disallowed_methods, reason = "clean-up must be skipped")]
+fn crash(failure: TaskFailure) -> ! {
+    tracing::error!("{failure}: exiting; instances keep running, and the next start adopts them");
+    std::process::exit(1)
+}
+
+/// Raises the soft limit of open files to the hard limit. Every connection needs a file, and 1,024,
+/// the usual soft limit, only exists for programs that use `select`. Instances get the old limit
+/// ([`crate::runtime::set_file_limit`]).
+fn allow_many_files() {
+    use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+    let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
+    crate::runtime::set_file_limit(current);
+    if let Err(error) = setrlimit(
+        Resource::Nofile,
+        Rlimit {
+            current: maximum,
+            maximum,
+        },
+    ) {
+        tracing::warn!(?current, %error, "cannot raise the limit of open files");
+    }
+}
+
+async fn run(config: Config) -> Result<(), ServeError> {
+    let mut signals = Signals::new()?;
+    let mut sockets = Sockets::inherited(&config)?;
+    let mut daemon = match Daemon::build(config.clone(), &mut sockets).await {
+        // The data directory has a note of it, with which the node takes a new ID.
+        Err(DaemonError::Copied { .. }) if config.new_id => {
+            Daemon::build(config, &mut sockets).await?
+        }
+        built => built?,
+    };
+    tell_systemd(NotifyState::Ready);
+    let reason = loop {
+        tokio::select! {
+            reason = daemon.failed() => break Some(reason),
+            failure = telemetry::task_exited() => crash(failure),
+            action = signals.next() => match action {
+                SignalAction::End => break None,
+                SignalAction::Replace => {
+                    // `ExecReload` of the systemd unit waits for one of these status lines.
+                    tell_systemd(NotifyState::Status("checking the new program"));
+                    let preparation = async {
+                        check_successor(&sockets).await?;
+                        let (input, _) = sockets.share().map_err(|error| error.to_string())?;
+                        daemon.make_room().await;
+                        Ok::<_, String>(input)
+                    };
+                    let result = tokio::select! {
+                        result = preparation => result,
+                        _ = signals.end() => break None,
+                    };
+                    match result {
+                        Ok(input) => {
+                            sockets.leave();
+                            return replace(daemon, input, signals).await;
+                        }
+                        Err(error) => {
+                            tracing::error!(
+                                error,
+                                "the daemon was not replaced, because the new program cannot \
+                                 start"
+                            );
+                            tell_systemd(NotifyState::Status(&format!("not replaced: {error}")));
+                        }
+                    }
+                }
+            },
+        }
+    };
+    tell_systemd(NotifyState::Stopping);
+    signals.end_at_second_signal(reason.is_none());
+    sockets.close_ports();
+    daemon.stop().await;
+    reason.map_or(Ok(()), |reason| Err(ServeError::Ended(reason)))
+}
+
+/// Releases the resources of this process, starts the successor with the listening sockets as its
+/// input, and finishes the requests that are under way here.
+async fn replace(daemon: Daemon, input: OwnedFd, signals: Signals) -> Result<(), ServeError> {
+    signals.end_at_second_signal(true);
+    let retired = daemon.retire().await;
+    let pid = start_successor(input).await?;
+    tell_systemd(NotifyState::MainPid(pid));
+    tracing::info!(
+        pid,
+        "started the new program; this process finishes its requests and then exits"
+    );
+    retired.finished().await;
+    Ok(())
+}
+
+/// Starts the program that is now installed under the name of this one, with the arguments of this
+/// process. Returns the process id.
+///
+/// The successor is started by an intermediate process ([`start_detached`]) that ends at once. That
+/// makes it a child of the first process of the system. Systemd only sees the end of its own
+/// children, and does not wait for others when it stops them.
+async fn start_successor(input: OwnedFd) -> Result<u32, ServeError> {
+    let failed = |source| ServeError::Successor {
+        program: program().display().to_string(),
+        source,
+    };
+    let mut command = tokio::process::Command::new("/proc/self/exe");
+    command
+        .arg(START_DETACHED)
+        .arg(program())
+        .args(std::env::args_os().skip(1));
+    if sd_notify::watchdog_enabled().is_some() {
+        // It names this process, so the successor would consider the watchdog disabled.
+        command.env_remove("WATCHDOG_PID");
+        // The successor gets a full timeout to start its node task.
+        tell_systemd(NotifyState::Watchdog);
+    }
+    let child = command
+        .stdin(input)
+        .stdout(Stdio::piped())
+        .spawn()
+        .map_err(failed)?;
+    let output = child.wait_with_output().await.map_err(failed)?;
+    let id = String::from_utf8_lossy(&output.stdout).trim().parse();
+    let id = id.map_err(|_| failed(std::io::Error::other("see the messages above")))?;
+    until_it_can_be_stopped(id).await;
+    Ok(id)
+}
+
+/// Waits until a process handles SIGTERM, or has ended. Before that the signal would end it without
+/// clean-up.
+async fn until_it_can_be_stopped(id: u32) {
+    let catches = || {
+        let status = std::fs::read_to_string(format!("/proc/{id}/status")).ok()?;
+        let caught = status
+            .lines()
+            .find_map(|line| line.strip_prefix("SigCgt:"))?;
+        Some(u64::from_str_radix(caught.trim(), 16).ok()? & (1 << (Signal::TERM.as_raw() - 1)) != 0)
+    };
+    for _ in 0..5000 {
+        if catches() != Some(false) {
+            return;
+        }
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
+}
+
+/// Starts a program and returns its process id. Runs in the intermediate process between a daemon
+/// and its successor.
+///
+/// # Errors
+/// The program cannot be started.
+pub fn start_detached(command_line: &[OsString]) -> std::io::Result<u32> {
+    let [program, arguments @ ..] = command_line else {
+        return Err(std::io::ErrorKind::InvalidInput.into());
+    };
+    // The daemon reads the standard output of this process until nobody has it open, so the program
+    // must not inherit it.
+    let child = Command::new(program)
+        .args(arguments)
+        .stdout(Stdio::from(std::io::stderr()))
+        .spawn()?;
+    Ok(child.id())
+}
+
+/// The path with which this process was started, and not the running file: after an upgrade the
+/// path leads to another file.
+fn program() -> PathBuf {
+    std::env::args_os()
+        .next()
+        .map_or_else(|| PathBuf::from("maelstromd"), PathBuf::from)
+}
+
+/// Has the successor check whether it could start. The error is what it printed.
+async fn check_successor(sockets: &Sockets) -> Result<(), String> {
+    let (input, receipt) = sockets.share().map_err(|error| error.to_string())?;
+    let mut command = tokio::process::Command::new(program());
+    command
+        .args(std::env::args_os().skip(1))
+        .arg("--check")
+        .stdin(input)
+        .kill_on_drop(true);
+    let output = tokio::time::timeout(CHECK_TIMEOUT, command.output()).await;
+    let output = output.map_err(|_| {
+        format!(
+            "{} did not finish its check within {CHECK_TIMEOUT:?}",
+            program().display()
+        )
+    })?;
+    let output = output.map_err(|error| format!("{}: {error}", program().display()))?;
+    // It holds the other end of the socket.
+    drop(command);
+    if !output.status.success() {
+        let text = String::from_utf8_lossy(&output.stderr);
+        Err(text.trim().trim_start_matches("error: ").to_owned())
+    } else if receipt.is_read() {
+        Ok(())
+    } else {
+        Err("it is too old to take over the ports; stop the node and start it again".to_owned())
+    }
+}

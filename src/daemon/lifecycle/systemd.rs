@@ -1,0 +1,35 @@
+//! Notifications to systemd, and the keep-alive pings for its watchdog.
+
+use sd_notify::NotifyState;
+use tokio::sync::{mpsc, oneshot};
+
+use crate::base::telemetry;
+use crate::daemon::agent::task::Message;
+
+/// More than the two that systemd recommends, to leave a margin on an overloaded machine.
+const PINGS_PER_TIMEOUT: u32 = 4;
+
+/// Pings the watchdog for as long as the node task answers, which includes the drain. The node task
+/// does not send the pings itself, because the socket blocks while systemd is busy.
+pub(crate) fn start_watchdog(node: mpsc::Sender<Message>) {
+    let Some(timeout) = sd_notify::watchdog_enabled() else {
+        return;
+    };
+    telemetry::spawn_critical("watchdog", async move {
+        loop {
+            let (reply, answer) = oneshot::channel();
+            if node.send(Message::Total { reply }).await.is_err() || answer.await.is_err() {
+                return;
+            }
+            let _ = tokio::task::spawn_blocking(|| tell_systemd(NotifyState::Watchdog)).await;
+            tokio::time::sleep(timeout / PINGS_PER_TIMEOUT).await;
+        }
+    });
+}
+
+/// Does nothing if systemd did not start this process, or does not listen.
+pub(super) fn tell_systemd(state: NotifyState<'_>) {
+    if let Err(error) = sd_notify::notify(&[state]) {
+        tracing::warn!(%error, "cannot report the state of this daemon to systemd");
+    }
+}

@@ -1,0 +1,40 @@
+//! Records registry edits in the event log of the node that made them.
+
+use super::event_log::EventLog;
+use crate::model::event_kind::EventKind;
+use crate::registry::audit::{AuditEntry, fingerprint};
+use crate::registry::catalog::Catalog;
+use crate::registry::edit::{Edit, EditError, Edited};
+use crate::registry::rows::revisions;
+use crate::registry::writer::RegistryWriter;
+
+/// Makes a change and writes it to the event log.
+///
+/// # Errors
+/// Why the change was refused.
+pub(crate) async fn edit(
+    edit: Edit,
+    registry_writer: &RegistryWriter,
+    catalog: &Catalog,
+    event_log: &EventLog,
+) -> Result<Edited, EditError> {
+    let mut edited = registry_writer.edit(edit).await?;
+    if let Some(entry) = edited.audit.take().filter(|_| edited.changed) {
+        write(entry, catalog, event_log);
+    }
+    Ok(edited)
+}
+
+fn write(entry: AuditEntry, catalog: &Catalog, event_log: &EventLog) {
+    let (subject, component) = (entry.subject, entry.component.as_ref());
+    event_log.note(entry.what, subject.clone(), component, &entry.text);
+    let Some((name, before)) = component.zip(entry.before) else {
+        return;
+    };
+    if fingerprint(&catalog.read(), name).is_some_and(|now| now != before) {
+        let revision = revisions::in_force(&catalog.read(), name).map_or(0, |one| one.number);
+        let text =
+            format!("revision {revision} is in force; instances of other revisions are replaced");
+        event_log.note(EventKind::Rollout, subject, component, &text);
+    }
+}

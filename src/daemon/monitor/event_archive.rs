@@ -1,0 +1,122 @@
+//! The entries of the event log on disk: each is a line of JSON in one of three logs of the log book, which
+//! bounds their age and size.
+//!
+//! A node stores its own entries. It also stores the rare ones of other nodes, which so outlive the node
+//! that wrote them.
+
+use std::sync::Arc;
+
+use crate::base::id::{ComponentName, NodeId};
+use crate::base::time::Wall;
+use crate::model::event_kind::EventKind;
+use crate::observe::events::{EventRecord, Filter};
+use crate::runtime::logs::{LogBook, LogKind, Selection};
+
+/// Takes the entries that this node writes or hears of.
+#[derive(Debug)]
+pub(crate) struct Archive {
+    pub(crate) logs: Arc<LogBook>,
+    pub(crate) me: NodeId,
+    /// When this daemon started. Other nodes report earlier entries again, which are stored already.
+    pub(crate) started: Wall,
+}
+
+impl Archive {
+    /// Never blocks.
+    pub(crate) fn store(&self, record: &EventRecord) {
+        let log = log_of(record.entry.what);
+        if record.node != self.me && (log == INSTANCES || record.entry.at < self.started) {
+            return;
+        }
+        if let (Ok(name), Ok(text)) = (log.parse::<ComponentName>(), serde_json::to_string(record))
+        {
+            self.logs
+                .record(LogKind::Events, &name, record.entry.at, text);
+        }
+    }
+}
+
+const INSTANCES: &str = "instances";
+
+/// Each log has the full size, so neither starts and stops nor a component that crashes all day push out a
+/// release.
+fn log_of(kind: EventKind) -> &'static str {
+    use EventKind::{Adopted, Crashed, Draining, Failed, Kept, Moved, Ready, Starting, Stopped};
+    if matches!(
+        kind,
+        Starting | Ready | Adopted | Draining | Moved | Kept | Stopped
+    ) {
+        INSTANCES
+    } else if matches!(kind, Crashed | Failed) {
+        "failures"
+    } else {
+        "changes"
+    }
+}
+
+/// Selects lines among which are the last `tail` entries that pass the filter.
+pub(crate) fn selection(filter: &Filter, tail: usize) -> Selection {
+    Selection {
+        kind: LogKind::Events,
+        since: filter.since,
+        until: filter.until,
+        // No name has a character with a meaning in JSON or in a regular expression.
+        grep: (filter.component.as_ref()).map(|name| format!("\"component\":\"{name}\"")),
+        tail,
+        ..Selection::default()
+    }
+}
+
+/// `None` for a line that is no entry.
+pub(crate) fn parse(line: &str) -> Option<EventRecord> {
+    serde_json::from_str(line).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::daemon::monitor::event_log::EventLog;
+    use crate::gossip::Peer;
+    use crate::observe::events::Subject;
+    use crate::runtime::logs::Search;
+
+    #[tokio::test]
+    async fn ten_thousand_starts_at_once_are_all_stored_beside_the_release_before_them() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let logs = Arc::new(LogBook::open(dir.path()).expect("a log book"));
+        let address = ([127, 0, 0, 1], 1).into();
+        let me = Peer {
+            node: NodeId(1),
+            address,
+            start: 1,
+            incarnation: 0,
+        };
+        let log = EventLog::new(me, "n1", &logs);
+        let web: ComponentName = "web".parse().expect("a name");
+        log.note(
+            EventKind::Put,
+            Subject::Component("web".into()),
+            Some(&web),
+            "changed",
+        );
+        for number in 0..10_000 {
+            log.note(
+                EventKind::Starting,
+                Subject::Instance(format!("api-{number}")),
+                None,
+                "",
+            );
+        }
+        let stored = |filter: &Filter| {
+            let search = Search::new(selection(filter, usize::MAX)).expect("a search");
+            let lines = logs.search(&search, || true).lines;
+            lines.iter().filter_map(|line| parse(&line.text)).count()
+        };
+        let of_web = Filter {
+            component: Some("web".into()),
+            ..Filter::default()
+        };
+        assert_eq!((log.read(&of_web).len(), stored(&of_web)), (0, 1));
+        assert_eq!(stored(&Filter::default()), 10_001);
+    }
+}

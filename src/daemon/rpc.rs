@@ -1,0 +1,5 @@
+//! Requests and streams between nodes.
+
+pub(crate) mod logs;
+pub(crate) mod request;
+pub(crate) mod stream;

@@ -1,0 +1,412 @@
+//! Reads logs from all nodes: requests the lines of other nodes over one stream
+//! each, and serves such requests.
+//!
+//! A stream carries the request as its first frame. The answer is log lines as JSON, one per line:
+//! a line with one space from time to time while the node searches, the last ones, an empty line, and then new ones as they are written if that was requested, with
+//! an empty line from time to time. Knows nothing of who reads the logs.
+
+use std::future::Future;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::StreamExt as _;
+use serde::{Deserialize, Serialize};
+use tokio::io::{AsyncWrite, AsyncWriteExt as _, BufWriter};
+use tokio_util::codec::{FramedRead, LinesCodec};
+
+use super::stream::StreamRequest;
+use crate::admin::api::{LogLine, rfc3339};
+use crate::base::clock::Clock;
+use crate::base::disk::on_disk;
+use crate::base::id::NodeName;
+use crate::base::time::Mono;
+use crate::gossip::Peer;
+use crate::model::terminal::sanitized;
+use crate::proxy::PeerStream;
+use crate::runtime::logs::{
+    Follow, Followed, Found, Line, LogBook, LogKind, Search, Selection, Stream,
+};
+use crate::transport::{DataIncoming, Transport};
+
+/// The timeout for each of the last lines of another node: some round trips, and a busy disk.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How long a node searches. Plain text is found in a gigabyte within seconds.
+const SEARCH_MAX: Duration = Duration::from_secs(10);
+
+/// How often a node that searches says so.
+const SEARCHING: Duration = Duration::from_millis(500);
+
+/// How long a node waits for its disk: a search, and the last file of it.
+const DISK_TIMEOUT: Duration = Duration::from_secs(12);
+
+/// The timeout for all last lines of a node: a search, and 8 MiB at a megabyte per second. That is below
+/// the deadline of the admin API.
+const TAIL_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// How often an empty line is sent while there are no new ones: a data connection without traffic
+/// ends after 30 s.
+const KEEP_ALIVE: Duration = Duration::from_secs(10);
+
+/// After this time without a line, not even an empty one, the stream of a node counts as ended.
+const SILENCE_MAX: Duration = Duration::from_secs(25);
+
+/// How many bytes of last lines are held at once, for all nodes together: 100,000 usual lines of each of
+/// two nodes. With more nodes each sends less.
+const TAILS_MAX: usize = 64 << 20;
+
+/// How many bytes each node may send in any case: some thousand lines, also with a hundred nodes.
+const TAIL_MIN: usize = 1 << 20;
+
+/// How many bytes are written at once.
+const CHUNK: usize = 16 * 1024;
+
+/// The maximum length of a line in a stream in bytes: 16 KiB of text, which JSON makes six times
+/// longer if it escapes all of it, and the other fields.
+const LINE_MAX: usize = 128 * 1024;
+
+/// Selects log lines of a node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct LogRequest {
+    pub(crate) selection: Selection,
+    /// Whether to continue with new lines as they are written.
+    pub(crate) follow: bool,
+}
+
+impl LogRequest {
+    /// How many bytes each node may send if `nodes` of them are asked.
+    pub(crate) fn byte_limit(nodes: usize) -> u64 {
+        (TAILS_MAX / nodes.max(1)).max(TAIL_MIN) as u64
+    }
+}
+
+/// The last lines of this node, and a stream of new ones if that was requested.
+pub(crate) async fn own(
+    logs: &Arc<LogBook>,
+    node: &NodeName,
+    request: &LogRequest,
+) -> (Vec<LogLine>, Option<Follow>) {
+    let kind = request.selection.kind;
+    if kind == LogKind::Output {
+        logs.catch_up().await;
+    }
+    let search = match Search::new(request.selection.clone()) {
+        Ok(search) => search,
+        Err(error) => {
+            return (
+                vec![missing(
+                    node.as_str(),
+                    format!("node {node} cannot search: {error}"),
+                )],
+                None,
+            );
+        }
+    };
+    let (logs, name, follow) = (Arc::clone(logs), node.clone(), request.follow);
+    let read = on_disk(move || {
+        let clock = Clock::new();
+        let go_on = || clock.mono().since(Mono(0)) < SEARCH_MAX;
+        let (found, follow) = match follow {
+            true => {
+                let (found, follow) = logs.search_and_follow(&search, go_on);
+                (found, Some(follow))
+            }
+            false => (logs.search(&search, go_on), None),
+        };
+        let mut lines = notes(&found, kind, name.as_str());
+        lines.extend(found.lines.iter().map(|line| log_line(line, kind, &name)));
+        (lines, follow)
+    });
+    let read = tokio::time::timeout(DISK_TIMEOUT, read)
+        .await
+        .ok()
+        .flatten();
+    read.unwrap_or_else(|| {
+        let text = format!("the disk of node {node} does not answer; its lines are missing");
+        (vec![missing(node.as_str(), text)], None)
+    })
+}
+
+/// Lines that say what a search has not found, although it was asked for.
+fn notes(found: &Found, kind: LogKind, node: &str) -> Vec<LogLine> {
+    let mut notes = Vec::new();
+    if let Some((at, name)) = &found.begins {
+        let what = match kind {
+            LogKind::Output => format!("the log of {name} begins"),
+            LogKind::Access => format!("the access log of {name} begins"),
+            LogKind::Events => format!("the events about {name} begin"),
+        };
+        let text = format!("on node {node} {what} at {at}; what is older was removed");
+        notes.push(LogLine {
+            at: rfc3339(*at),
+            ..note(node, text)
+        });
+    }
+    if let Some(first) = found.lines.first().filter(|_| found.is_too_large) {
+        let text = format!(
+            "node {node} has too many lines for one answer; those before {} are left out",
+            first.at
+        );
+        notes.push(LogLine {
+            at: rfc3339(first.at),
+            ..missing(node, text)
+        });
+    }
+    if found.is_stopped {
+        let text = format!(
+            "node {node} stopped its search after {SEARCH_MAX:?}; ask for a shorter time or fewer components"
+        );
+        notes.push(missing(node, text));
+    }
+    let damaged = found.damaged.iter();
+    notes.extend(damaged.map(|file| missing(node, format!("node {node} cannot read {file}"))));
+    notes
+}
+
+/// The next line that is written on this node, or `None` at the end.
+pub(crate) async fn next(follow: &mut Follow, kind: LogKind, node: &NodeName) -> Option<LogLine> {
+    Some(match follow.next().await? {
+        Followed::Line(line) => log_line(&line, kind, node),
+        Followed::Gap(count) => note(
+            node.as_str(),
+            format!("{count} lines were skipped, because the client reads too slowly"),
+        ),
+    })
+}
+
+fn log_line(line: &Line, kind: LogKind, node: &NodeName) -> LogLine {
+    let (instance, stream, text) = match kind {
+        LogKind::Output => (
+            line.instance.to_string(),
+            line.stream.to_string(),
+            sanitized(&line.text).into_owned(),
+        ),
+        LogKind::Access | LogKind::Events if line.stream == Stream::System => {
+            (String::new(), line.stream.to_string(), line.text.clone())
+        }
+        // The node itself has written and escaped these.
+        LogKind::Access => (String::new(), "access".to_owned(), line.text.clone()),
+        LogKind::Events => (String::new(), "event".to_owned(), line.text.clone()),
+    };
+    LogLine {
+        at: rfc3339(line.at),
+        node: node.to_string(),
+        component: line.instance.component().to_string(),
+        instance,
+        stream,
+        text,
+        missing: false,
+    }
+}
+
+/// A line about the answer itself.
+fn note(node: &str, text: String) -> LogLine {
+    LogLine {
+        at: rfc3339(Clock::wall()),
+        node: node.to_owned(),
+        component: String::new(),
+        instance: String::new(),
+        stream: Stream::System.to_string(),
+        text,
+        missing: false,
+    }
+}
+
+/// A line that says why lines of a node are missing.
+pub(crate) fn missing(node: &str, text: String) -> LogLine {
+    LogLine {
+        missing: true,
+        ..note(node, text)
+    }
+}
+
+/// Merges the lines of several nodes by time, and returns the last `tail` of them. The lines of
+/// each node keep their order.
+pub(crate) fn merge(nodes: Vec<Vec<LogLine>>, tail: usize) -> Vec<LogLine> {
+    let all = nodes.iter().map(Vec::len).sum::<usize>();
+    let mut nodes: Vec<_> = nodes
+        .into_iter()
+        .map(|lines| lines.into_iter().peekable())
+        .collect();
+    let mut merged = Vec::with_capacity(all);
+    loop {
+        // Times in the form of RFC 3339 that the API uses sort like the times themselves.
+        let heads = nodes
+            .iter_mut()
+            .enumerate()
+            .filter_map(|(at, lines)| Some((lines.peek()?.at.clone(), at)));
+        let Some((_, earliest)) = heads.min() else {
+            break;
+        };
+        merged.extend(nodes[earliest].next());
+    }
+    merged.split_off(all.saturating_sub(tail))
+}
+
+/// Answers the request of another node, until it has all lines or closes the stream.
+pub(crate) async fn serve(
+    logs: Arc<LogBook>,
+    node: NodeName,
+    request: LogRequest,
+    send: Box<dyn AsyncWrite + Send + Unpin>,
+    abandoned: impl Future<Output = ()>,
+) {
+    tokio::select! {
+        () = abandoned => {}
+        written = write(&logs, &node, &request, send) => {
+            // The other node has closed the stream.
+            let _ = written.inspect_err(|error| tracing::debug!(
+                %error,
+                "cannot send log lines to another node"
+            ));
+        }
+    }
+}
+
+async fn write(
+    logs: &Arc<LogBook>,
+    node: &NodeName,
+    request: &LogRequest,
+    send: Box<dyn AsyncWrite + Send + Unpin>,
+) -> std::io::Result<()> {
+    let mut send = BufWriter::with_capacity(CHUNK, send);
+    let mut searching = std::pin::pin!(own(logs, node, request));
+    let (lines, follow) = loop {
+        if let Ok(found) = tokio::time::timeout(SEARCHING, &mut searching).await {
+            break found;
+        }
+        send.write_all(b" \n").await?;
+        send.flush().await?;
+    };
+    for line in lines {
+        send.write_all(&encoded(&line)).await?;
+    }
+    send.write_all(b"\n").await?;
+    send.flush().await?;
+    let Some(mut follow) = follow else {
+        return send.shutdown().await;
+    };
+    loop {
+        let next = next(&mut follow, request.selection.kind, node);
+        let bytes = match tokio::time::timeout(KEEP_ALIVE, next).await {
+            Ok(Some(line)) => encoded(&line),
+            Ok(None) => return send.shutdown().await,
+            Err(_) => b"\n".to_vec(),
+        };
+        send.write_all(&bytes).await?;
+        send.flush().await?;
+    }
+}
+
+fn encoded(line: &LogLine) -> Vec<u8> {
+    // A struct of strings can always be serialized.
+    let mut bytes = serde_json::to_vec(line).unwrap_or_default();
+    bytes.push(b'\n');
+    bytes
+}
+
+/// A stream of log lines from another node.
+pub(crate) struct PeerLines {
+    lines: FramedRead<DataIncoming, LinesCodec>,
+}
+
+impl PeerLines {
+    /// Requests the lines of a node. Returns the last ones and the stream of later ones, or the
+    /// reason why the node does not answer.
+    pub(crate) async fn ask(
+        transport: &Transport,
+        peer: Peer,
+        request: &LogRequest,
+    ) -> Result<(Vec<LogLine>, Self), String> {
+        let late = |_| "it did not answer in time".to_owned();
+        let asking = async {
+            let question = StreamRequest::Logs(request.clone());
+            let PeerStream { mut send, receive } = question.send(transport, peer).await?;
+            send.shutdown().await.map_err(|error| error.to_string())?;
+            let mut peer = Self {
+                lines: FramedRead::new(receive, LinesCodec::new_with_max_length(LINE_MAX)),
+            };
+            let tail = peer.tail(request).await?;
+            Ok((tail, peer))
+        };
+        tokio::time::timeout(TAIL_TIMEOUT, asking)
+            .await
+            .map_err(late)?
+    }
+
+    async fn tail(&mut self, request: &LogRequest) -> Result<Vec<LogLine>, String> {
+        let (mut tail, mut bytes) = (Vec::new(), 0);
+        loop {
+            let line = tokio::time::timeout(ANSWER_TIMEOUT, self.lines.next()).await;
+            let line = match line.map_err(|_| "it did not answer in time".to_owned())? {
+                None => return Err("the connection was lost".to_owned()),
+                Some(line) => line.map_err(|error| error.to_string())?,
+            };
+            if line.is_empty() {
+                return Ok(tail);
+            }
+            if line == " " {
+                continue;
+            }
+            bytes += line.len() as u64;
+            // Twice the limit, for the other fields and for the characters that JSON escapes.
+            let limit = request.selection.bytes.unwrap_or(TAILS_MAX as u64);
+            if bytes > limit.saturating_mul(2).max(LINE_MAX as u64 * 2) {
+                return Err("it sent more than was requested".to_owned());
+            }
+            tail.push(serde_json::from_str(&line).map_err(|error| error.to_string())?);
+        }
+    }
+
+    /// The next line, or `None` if there will be no more.
+    pub(crate) async fn next(&mut self) -> Option<LogLine> {
+        loop {
+            let line = tokio::time::timeout(SILENCE_MAX, self.lines.next())
+                .await
+                .ok()??
+                .ok()?;
+            if !line.is_empty() {
+                return serde_json::from_str(&line).ok();
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::base::time::Wall;
+
+    fn lines(node: &str, times: &[u64]) -> Vec<LogLine> {
+        let line = |at: &u64| LogLine {
+            at: rfc3339(Wall(*at)),
+            text: format!("{node} {at}"),
+            ..missing(node, "".into())
+        };
+        times.iter().map(line).collect()
+    }
+
+    fn texts(lines: &[LogLine]) -> Vec<&str> {
+        lines.iter().map(|line| line.text.as_str()).collect()
+    }
+
+    #[test]
+    fn lines_of_nodes_are_put_together_by_time_and_the_last_of_all_stay() {
+        let merged = merge(
+            vec![
+                lines("a", &[1, 5, 5]),
+                lines("b", &[]),
+                lines("c", &[2, 5, 9]),
+            ],
+            4,
+        );
+        assert_eq!(texts(&merged), ["a 5", "a 5", "c 5", "c 9"]);
+        assert!(merge(vec![lines("a", &[1])], 0).is_empty());
+    }
+
+    #[test]
+    fn a_clock_that_was_set_back_does_not_turn_the_lines_of_its_node_around() {
+        let merged = merge(vec![lines("a", &[7, 3, 8]), lines("b", &[5])], 9);
+        assert_eq!(texts(&merged), ["b 5", "a 7", "a 3", "a 8"]);
+    }
+}

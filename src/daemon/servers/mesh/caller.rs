@@ -1,0 +1,296 @@
+//! The sockets of one instance that calls others: gets them from its keeper, and listens on the ports that
+//! its callees have now.
+//!
+//! Passes no connection on itself.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::{Ipv4Addr, SocketAddrV4};
+use std::os::fd::OwnedFd;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use rustix::net::{self, Shutdown, sockopt};
+use tokio::net::TcpListener;
+use tokio_util::sync::DropGuard;
+
+use super::socket_holder::{self, Keeper};
+use super::{Shared, Target, redirect};
+use crate::base::id::InstanceId;
+use crate::base::telemetry;
+use crate::daemon::lifecycle::listeners::BACKLOG;
+use crate::model::component::{PORT, Workload};
+use crate::proxy::components::Components as _;
+use crate::runtime::names::{CALL_PORT, Callee, Names};
+
+/// How often to look whether the instance has ended, and to try again what has failed.
+const CHECK: Duration = Duration::from_secs(1);
+
+/// The file in the folder of an instance that says that its network has the rule of [`redirect`].
+const REDIRECTED: &str = "redirected";
+
+/// How long after its keeper an instance has ended, and its folder is removed, on a busy machine.
+const KEEPER_GRACE: Duration = Duration::from_secs(10);
+
+const NO_KEEPER: &str = "its process maelstrom-keeper was killed, so its calls will fail after the next \
+                         restart or upgrade of maelstromd; `maelctl restart` mends that";
+
+struct Caller {
+    shared: Arc<Shared>,
+    id: InstanceId,
+    folder: PathBuf,
+    names: Names,
+    keeper: Option<Keeper>,
+    is_redirected: bool,
+    /// The sockets that have an address, each with the guard of its task while it listens.
+    bound: BTreeMap<SocketAddrV4, (OwnedFd, Option<DropGuard>)>,
+    unbound: Vec<OwnedFd>,
+    /// Whether a port could not be opened, or those of an image are not known yet.
+    is_incomplete: bool,
+    /// What the log of the instance has been told.
+    told: BTreeSet<String>,
+}
+
+/// Serves an instance until it has ended, or this process accepts no more calls.
+pub(super) async fn serve(shared: Arc<Shared>, id: InstanceId, folder: PathBuf, names: Names) {
+    let stop = shared.stop.clone();
+    let mut caller = Caller {
+        is_redirected: folder.join(REDIRECTED).exists(),
+        shared,
+        id,
+        folder,
+        names,
+        keeper: None,
+        bound: BTreeMap::new(),
+        unbound: Vec::new(),
+        is_incomplete: false,
+        told: BTreeSet::new(),
+    };
+    stop.run_until_cancelled(async {
+        while caller.folder.exists() {
+            if let Err(error) = caller.run().await {
+                caller.tell(format!("its calls cannot be served yet: {error}"));
+                tokio::time::sleep(CHECK).await;
+            }
+        }
+    })
+    .await;
+}
+
+impl Caller {
+    async fn run(&mut self) -> io::Result<()> {
+        self.keeper = None;
+        let listener = socket_holder::listen(&self.folder)?;
+        let services = &self.shared.services;
+        let (mut changes, mut yielded) = (
+            services.catalog.changes(),
+            services.host_ports.yielded.subscribe(),
+        );
+        while self.folder.exists() {
+            let next_keeper = async {
+                match &mut self.keeper {
+                    Some(keeper) => keeper.ended().await,
+                    None => return listener.accept().await.map(|(stream, _)| Some(stream)),
+                }
+                Ok(None)
+            };
+            tokio::select! {
+                stream = next_keeper => {
+                    // The sockets that it has sent go on without it.
+                    self.keeper = None;
+                    if let Some(stream) = stream? {
+                        self.welcome(Keeper(stream)).await?;
+                    } else {
+                        // Usually the whole instance is ending.
+                        self.until_gone(KEEPER_GRACE).await;
+                        self.tell(NO_KEEPER.to_owned());
+                    }
+                    continue;
+                }
+                // The senders live as long as the daemon.
+                _ = changes.changed(), if !self.is_redirected => {}
+                _ = yielded.changed(), if self.names.is_on_host => {}
+                () = tokio::time::sleep(CHECK) => if !self.is_incomplete {
+                    continue;
+                },
+            }
+            if self.keeper.is_some() || !self.bound.is_empty() {
+                self.open_ports().await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn until_gone(&self, limit: Duration) {
+        let gone = async {
+            while self.folder.exists() {
+                tokio::time::sleep(CHECK / 10).await;
+            }
+        };
+        let _ = tokio::time::timeout(limit, gone).await;
+    }
+
+    /// Takes the sockets of a keeper that has connected, and lets the program begin.
+    async fn welcome(&mut self, mut keeper: Keeper) -> io::Result<()> {
+        let held = keeper.held().await?;
+        (self.bound, self.unbound) = Default::default();
+        for socket in held {
+            let address = net::getsockname(&socket).ok();
+            match address.and_then(|address| SocketAddrV4::try_from(address).ok()) {
+                Some(address) if address.port() == 0 => self.unbound.push(socket),
+                Some(address) => drop(self.bound.insert(address, (socket, None))),
+                None => {}
+            }
+        }
+        let has_names = !self.names.callees.is_empty();
+        if has_names && !self.names.is_on_host && !self.is_redirected {
+            match redirect::add(keeper.pid().unwrap_or(0)).await {
+                Ok(()) => {
+                    self.is_redirected = true;
+                    std::fs::write(self.folder.join(REDIRECTED), "")?;
+                }
+                Err(error) => self.tell(format!(
+                    "it reaches only the known ports of other components, because maelstromd cannot \
+                     add a rule to its network, which needs root: {error}"
+                )),
+            }
+        }
+        self.keeper = Some(keeper);
+        self.open_ports().await?;
+        match &mut self.keeper {
+            Some(keeper) => keeper.go().await,
+            None => Ok(()),
+        }
+    }
+
+    /// Listens where the instance may connect to now.
+    async fn open_ports(&mut self) -> io::Result<()> {
+        self.is_incomplete = false;
+        let mut wanted = BTreeMap::new();
+        let at = |address: Ipv4Addr, port| SocketAddrV4::new(address, port);
+        let invoke_api = self.names.invoke_api.map(|address| at(address, CALL_PORT));
+        wanted
+            .extend(invoke_api.map(|address| (address, (Target::InvokeApi, "lambda".to_owned()))));
+        for callee in self.names.callees.clone() {
+            let ports = self.ports_of(&callee).await;
+            if !self.is_redirected {
+                let (name, all) = (&callee.name, ports.iter().map(u16::to_string));
+                let all = all.collect::<Vec<_>>().join(", ");
+                self.tell(format!(
+                    "it reaches {name} at port {all}; `--uses {name}:PORT` adds one"
+                ));
+            }
+            for port in ports {
+                let target = Target::Component(callee.component.clone());
+                wanted.insert(at(callee.address, port), (target, callee.name.clone()));
+            }
+        }
+        for (address, (socket, task)) in &mut self.bound {
+            // In the network of the node, another program may need the port.
+            if self.names.is_on_host && !wanted.contains_key(address) {
+                *task = None;
+                let _ = net::shutdown(&*socket, Shutdown::Read);
+            }
+        }
+        for (address, (target, name)) in wanted {
+            if let Err(error) = self.open(address, target).await? {
+                self.is_incomplete = true;
+                let port = address.port();
+                self.tell(format!(
+                    "the node cannot listen for calls to {name}:{port}: {error}. Whoever listens \
+                     on this port of every address gets them, whichever it is; {name}:{CALL_PORT} always \
+                     reaches the component"
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// The ports at which the instance may look for a callee.
+    async fn ports_of(&mut self, callee: &Callee) -> BTreeSet<u16> {
+        let mut ports = BTreeSet::from([CALL_PORT]);
+        if self.is_redirected {
+            return ports;
+        }
+        ports.extend(&callee.ports);
+        let services = Arc::clone(&self.shared.services);
+        if let Some((component, _)) = services.catalog.live(&callee.component) {
+            ports.extend(component.declared_ports());
+            if let Workload::Image(image) = &component.workload {
+                let (runtime, image) = (Arc::clone(&services.runtime), image.clone());
+                let exposed = {
+                    // The client of Docker must not keep a connection on this thread.
+                    let _workers = self.shared.workers.enter();
+                    telemetry::spawn("ports", async move { runtime.exposed_ports(&image).await })
+                };
+                ports.extend(exposed.await.unwrap_or_default());
+                if ports.len() == 1 && !self.names.is_on_host {
+                    // This node may get the image later.
+                    self.is_incomplete = true;
+                    ports.insert(PORT);
+                }
+            }
+            let is_it = |id: &InstanceId| id.component() == callee.component;
+            let is_yielded = services.host_ports.yielded.borrow().iter().any(is_it);
+            if let Some(port) = component
+                .host_port()
+                .filter(|_| is_yielded && self.names.is_on_host)
+            {
+                ports.remove(&port.get());
+            }
+        }
+        // Its own program could not listen on every address.
+        for port in self.names.own_ports.clone() {
+            if port != CALL_PORT && ports.remove(&port) {
+                let name = &callee.name;
+                self.tell(format!(
+                    "it cannot call {name}:{port}, because it has this port itself; call \
+                     {name}:{CALL_PORT}, or give one of the two another port"
+                ));
+            }
+        }
+        ports
+    }
+
+    /// Listens at one address. The outer error is one of the keeper.
+    async fn open(&mut self, address: SocketAddrV4, target: Target) -> io::Result<io::Result<()>> {
+        if !self.bound.contains_key(&address) {
+            if let (true, Some(keeper)) = (self.unbound.is_empty(), &mut self.keeper) {
+                self.unbound.extend(keeper.new_socket().await?);
+            }
+            let Some(socket) = self.unbound.pop() else {
+                return Ok(Err(io::Error::other("the instance makes no more sockets")));
+            };
+            let reused = sockopt::set_socket_reuseaddr(&socket, true);
+            if let Err(error) = reused.and_then(|()| net::bind(&socket, &address)) {
+                self.unbound.push(socket);
+                return Ok(Err(error.into()));
+            }
+            self.bound.insert(address, (socket, None));
+        }
+        let Some((socket, task @ None)) = self.bound.get_mut(&address) else {
+            return Ok(Ok(()));
+        };
+        Ok(listen(socket).map(|listener| {
+            let (shared, ends) = (Arc::clone(&self.shared), self.shared.stop.child_token());
+            *task = Some(ends.clone().drop_guard());
+            let serve = shared.listen(listener, self.id.clone(), target, self.is_redirected);
+            telemetry::spawn_supervised("calls", ends.run_until_cancelled_owned(serve));
+        }))
+    }
+
+    /// Writes to the log of the instance, once.
+    fn tell(&mut self, text: String) {
+        if self.folder.exists() && self.told.insert(text.clone()) {
+            self.shared.note(&self.id, text);
+        }
+    }
+}
+
+fn listen(socket: &OwnedFd) -> io::Result<TcpListener> {
+    net::listen(socket, BACKLOG)?;
+    let listener = std::net::TcpListener::from(socket.try_clone()?);
+    listener.set_nonblocking(true)?;
+    TcpListener::from_std(listener)
+}

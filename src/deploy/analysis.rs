@@ -1,0 +1,383 @@
+//! Decides by its answers whether a new revision goes back: a function of what all nodes report of its trial.
+//!
+//! The measure is the old revision, and no fixed limit. So an application that always has some errors can be
+//! released, and an outage that the old revision feels too takes nothing back.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use super::evaluate::{Decision, SETTINGS_ADVICE};
+use super::revisions::{ChangeReason, Outcome, Revision, Revisions};
+use crate::model::component::Rollout;
+use crate::model::trial::{
+    CLIENTS, LAST_ANSWERS, Stage, TRIAL_ANSWERS, Tally, TrialReport, Usual, is_too_many, is_unusual,
+};
+
+/// So many failures among the last answers of the old revision show an outage.
+const TELLING: u64 = 3;
+
+/// So many requests that only the old revision answered convict the new one, whoever sent them.
+const RESCUED: u64 = 5;
+
+/// The reports of all nodes together.
+#[derive(Debug, Clone, PartialEq, Default)]
+pub struct Evidence {
+    /// With the answers of the warm-up.
+    pub all: Tally,
+    /// The answers that count.
+    counted: Tally,
+    /// The share of these that the old revision would have failed.
+    usual_share: f64,
+    stage: Stage,
+    /// The fingerprints of earlier revisions that have answered well.
+    worked: BTreeSet<String>,
+}
+
+impl Evidence {
+    pub fn of<'a>(reports: impl Iterator<Item = &'a TrialReport>) -> Self {
+        let (mut this, mut usual) = (Self::default(), Usual::default());
+        for report in reports {
+            add(&mut this.all, &report.tally);
+            if report.stage > Stage::WarmUp {
+                add(&mut this.counted, &report.tally);
+            }
+            usual.answers = usual.answers.saturating_add(report.usual.answers);
+            usual.failed = usual.failed.saturating_add(report.usual.failed);
+            usual.last_failed = usual.last_failed.max(report.usual.last_failed);
+            if report.usual.answers > report.usual.failed.saturating_mul(2) {
+                this.worked.insert(report.before.clone());
+            }
+            this.stage = this.stage.max(report.stage);
+        }
+        if this.all.good == 0 {
+            this.counted = this.all.clone();
+        }
+        let share = |part: u64, whole: u64, is_telling| match is_telling {
+            true => part as f64 / whole as f64,
+            false => 0.0,
+        };
+        // The standby says better than the last answers whether an outage still lasts.
+        let is_outage = usual.last_failed >= TELLING && this.all.asked < RESCUED;
+        let before = share(usual.last_failed, LAST_ANSWERS, is_outage);
+        let now = share(this.all.failed_too, this.all.asked, this.all.asked > 0);
+        this.usual_share = usual.share().max(before).max(now);
+        if usual.answers == 0 && this.all.asked == 0 && this.all.good > 0 {
+            // Nothing is known of the old revision, as after a restart: it may have failed as many.
+            this.usual_share = 1.0;
+        }
+        this
+    }
+
+    /// Whether the revision fails so many requests that it may go back soon.
+    pub fn is_in_doubt(&self) -> bool {
+        is_unusual(self.all.failed, self.all.answers(), self.usual_share)
+    }
+
+    /// Whether the revision has failed its trial.
+    pub fn is_bad(&self) -> bool {
+        let tally = &self.counted;
+        let is_hopeless =
+            tally.good == 0 && (tally.failed >= TRIAL_ANSWERS || self.stage >= Stage::Long);
+        let is_proven = tally.asked.saturating_sub(tally.failed_too) >= RESCUED
+            || tally.clients.len() >= CLIENTS;
+        (is_hopeless || is_proven) && is_too_many(tally.failed, tally.answers(), self.usual_share)
+    }
+
+    /// Whether there is anything to decide.
+    pub fn is_decisive(&self) -> bool {
+        self.is_bad() || self.has_passed()
+    }
+
+    fn has_passed(&self) -> bool {
+        self.stage == Stage::Over && !self.is_in_doubt()
+    }
+
+    /// Decides on revision `number`, which has been the current one for `age`. `None` if there is nothing new to
+    /// record. `is_other` is as for [`super::decide`].
+    pub fn decide(
+        &self,
+        all: &Revisions,
+        (number, age): (u32, Duration),
+        rollout: Rollout,
+        is_other: impl FnOnce(&Revision) -> bool,
+    ) -> Option<Decision> {
+        let revision = all.get(number).filter(|_| all.is_on_trial(number, age))?;
+        if !self.is_bad() {
+            let outcome = self.has_passed().then_some(Outcome::Proven)?;
+            return Some(Decision {
+                outcome,
+                back_to: None,
+            });
+        }
+        let Tally {
+            failed,
+            asked,
+            failed_too,
+            ..
+        } = self.counted;
+        let mut problem = format!(
+            "{failed} of {} requests got a 5xx or no answer",
+            self.counted.answers()
+        );
+        if asked > 0 {
+            let rescued = asked.saturating_sub(failed_too);
+            problem.push_str(&format!(
+                ", and the old revision answered {rescued} of {asked} of them"
+            ));
+        }
+        // A job, or a revision that was replaced within seconds, is not known to be healthy; and one that is may
+        // have failed its requests.
+        let mut good = all
+            .newest_before(number, &self.worked)
+            .or_else(|| all.good_before(number, &BTreeSet::new()))
+            .filter(|_| rollout.rollback);
+        if revision.why != ChangeReason::Put {
+            problem.push_str("; going back did not help");
+            good = None;
+        } else if good.is_some_and(|good| !is_other(good)) {
+            problem.push_str(SETTINGS_ADVICE);
+            good = None;
+        }
+        Some(Decision {
+            outcome: Outcome::Errors { problem },
+            back_to: good.map(|good| good.number),
+        })
+    }
+}
+
+fn add(sum: &mut Tally, more: &Tally) {
+    sum.good = sum.good.saturating_add(more.good);
+    sum.failed = sum.failed.saturating_add(more.failed);
+    sum.asked = sum.asked.saturating_add(more.asked);
+    sum.failed_too = sum.failed_too.saturating_add(more.failed_too);
+    sum.clients.extend(&more.clients);
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::base::rng::Rng;
+    use crate::base::time::Wall;
+    use crate::model::Component;
+    use crate::observe::metrics::{Meter, Sender};
+
+    /// How a release goes. Shares are in percent.
+    #[derive(Clone, Copy)]
+    struct Case {
+        /// What the old revision failed before the release, and would fail now.
+        old: (u64, u64),
+        new: u64,
+        clients: u64,
+        has_standby: bool,
+    }
+
+    const GOOD: Case = Case {
+        old: (0, 0),
+        new: 0,
+        clients: 50,
+        has_standby: true,
+    };
+
+    /// Of 200 releases with 600 requests each, how many are found bad.
+    fn found_bad(case: Case) -> usize {
+        let is_found = |seed: &u64| {
+            let mut rng = Rng::from_seed(*seed);
+            let (old, new) = (Meter::default(), Meter::default());
+            let mut answer = |meter: &Meter, percent| {
+                let fails = rng.below(100) < percent;
+                match fails {
+                    true => meter.tally_failure(Sender::Client(rng.below(case.clients))),
+                    false => meter.tally_good(),
+                }
+                // Some requests are no GET.
+                if fails && case.has_standby && rng.below(10) < 7 {
+                    meter.ask_standby().end(rng.below(percent) >= case.old.1);
+                }
+            };
+            (0..2000).for_each(|_| answer(&old, case.old.0));
+            (0..600).any(|_| {
+                answer(&new, case.new);
+                let report = TrialReport {
+                    stage: Stage::Counting,
+                    tally: new.tally(),
+                    usual: old.usual(),
+                    ..TrialReport::default()
+                };
+                Evidence::of([&report].into_iter()).is_bad()
+            })
+        };
+        (0..200).filter(is_found).count()
+    }
+
+    #[test]
+    fn a_release_that_fails_its_visitors_is_found_bad() {
+        for (new, has_standby) in [
+            (100, true),
+            (100, false),
+            (20, true),
+            (20, false),
+            (10, true),
+        ] {
+            assert_eq!(
+                found_bad(Case {
+                    new,
+                    has_standby,
+                    ..GOOD
+                }),
+                200,
+                "{new} %"
+            );
+        }
+        assert_eq!(
+            found_bad(Case {
+                new: 50,
+                clients: 1,
+                ..GOOD
+            }),
+            200
+        );
+        assert_eq!(
+            found_bad(Case {
+                new: 100,
+                clients: 1,
+                has_standby: false,
+                ..GOOD
+            }),
+            200
+        );
+        assert!(
+            found_bad(Case {
+                old: (5, 5),
+                new: 50,
+                ..GOOD
+            }) > 180
+        );
+    }
+
+    #[test]
+    fn usual_errors_an_outage_and_one_stubborn_client_take_nothing_back() {
+        for (percent, has_standby) in [(1, true), (1, false), (5, false), (20, true), (20, false)] {
+            let case = Case {
+                old: (percent, percent),
+                new: percent,
+                has_standby,
+                ..GOOD
+            };
+            assert_eq!(found_bad(case), 0, "{percent} %");
+        }
+        assert_eq!(
+            found_bad(Case {
+                old: (100, 100),
+                new: 100,
+                has_standby: false,
+                ..GOOD
+            }),
+            0
+        );
+        assert_eq!(
+            found_bad(Case {
+                new: 30,
+                clients: 1,
+                has_standby: false,
+                ..GOOD
+            }),
+            0
+        );
+        assert_eq!(
+            found_bad(Case {
+                old: (0, 100),
+                new: 100,
+                ..GOOD
+            }),
+            0
+        );
+    }
+
+    #[test]
+    fn the_standby_overrules_errors_before_the_release_and_without_any_measure_some_errors_are_usual()
+     {
+        let is_bad = |good, asked, (answers, failed)| {
+            let tally = Tally {
+                good,
+                failed: 30,
+                clients: [1, 2, 3].into(),
+                asked,
+                failed_too: 0,
+            };
+            let usual = Usual {
+                answers,
+                failed,
+                last_failed: failed,
+            };
+            let report = TrialReport {
+                stage: Stage::Counting,
+                tally,
+                usual,
+                ..TrialReport::default()
+            };
+            Evidence::of([&report].into_iter()).is_bad()
+        };
+        assert_eq!(
+            [is_bad(0, 0, (47, 7)), is_bad(0, 30, (47, 7))],
+            [false, true]
+        );
+        assert_eq!(
+            [
+                is_bad(90, 0, (0, 0)),
+                is_bad(90, 0, (9, 0)),
+                is_bad(0, 0, (0, 0))
+            ],
+            [false, true, true]
+        );
+    }
+
+    fn decision(why: ChangeReason, stage: Stage, good: u64, failed: u64) -> Option<Decision> {
+        let mut all = Revisions::first("a".into(), Wall(1));
+        all.mark(1, Outcome::Healthy);
+        all.push(("a", &json!({})), "b".into(), Wall(2), why, json!({}));
+        all.mark(2, Outcome::Healthy);
+        let tally = Tally {
+            good,
+            failed,
+            clients: [1, 2, 3].into(),
+            ..Tally::default()
+        };
+        let usual = Usual {
+            answers: 50,
+            ..Usual::default()
+        };
+        let report = TrialReport {
+            stage,
+            tally,
+            usual,
+            ..TrialReport::default()
+        };
+        let component = Component::parse(&"a".parse().expect("a name"), &json!({"command": "x"}));
+        let rollout = component.expect("a component").rollout;
+        Evidence::of([&report].into_iter()).decide(&all, (2, Duration::ZERO), rollout, |_| true)
+    }
+
+    #[test]
+    fn a_healthy_revision_goes_back_after_its_warm_up_or_if_nothing_succeeds() {
+        let back_to =
+            |stage, good| decision(ChangeReason::Put, stage, good, 9).map(|one| one.back_to);
+        assert_eq!(back_to(Stage::WarmUp, 1), None);
+        assert_eq!(back_to(Stage::WarmUp, 0), Some(Some(1)));
+        assert_eq!(back_to(Stage::Counting, 1), Some(Some(1)));
+        let passed = decision(ChangeReason::Put, Stage::Over, 0, 0).expect("a decision");
+        assert_eq!(passed.outcome, Outcome::Proven);
+    }
+
+    #[test]
+    fn the_way_back_is_never_taken_back() {
+        let undone =
+            decision(ChangeReason::Undo { to: 1 }, Stage::Counting, 0, 9).expect("a decision");
+        let problem = "9 of 9 requests got a 5xx or no answer; going back did not help".to_owned();
+        assert_eq!(
+            (undone.outcome, undone.back_to),
+            (Outcome::Errors { problem }, None)
+        );
+    }
+}

@@ -1,0 +1,294 @@
+//! Decides whether a new definition works or has to be rolled back: a function of what was observed
+//! of it so far.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use crate::deploy::revisions::{ChangeReason, Outcome, Revision, Revisions};
+use crate::model::component::Rollout;
+
+/// How long an instance must serve for its definition to be healthy. Equal to the time that an
+/// instance must live for its end not to count as a failed start.
+const HEALTHY_AFTER: Duration = Duration::from_secs(10);
+
+/// After this many failed starts a definition is given up: one may be chance, two may have one
+/// cause that has passed. With the pauses between starts, a program that exits at once is given up
+/// after about a second.
+const FAILED_STARTS: u32 = 3;
+
+/// What is added to the problem of a revision that differs from a good one only in its settings.
+pub(super) const SETTINGS_ADVICE: &str = "; the definition is one that worked, so look at the settings that changed since: `maelctl cfg ls`";
+
+/// What was observed of the current definition.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Observation {
+    /// For how long it has been tried: since its first instance or failed start, or since an instance
+    /// was last ready.
+    pub tried: Duration,
+    /// For how long one of its instances has been ready; `None` if none is.
+    pub ready: Option<Duration>,
+    /// Its failed starts on all nodes.
+    pub failures: u32,
+    /// Why the last start failed.
+    pub problem: Option<String>,
+    /// The fingerprints of the instances that serve at this moment.
+    pub serving: BTreeSet<String>,
+}
+
+/// What to record of the current revision.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Decision {
+    pub outcome: Outcome,
+    /// The revision to go back to.
+    pub back_to: Option<u32>,
+}
+
+/// Decides on revision `number`, which is the current one. `None` if there is nothing new to record.
+/// `is_other` says whether a revision differs from the current one in more than its settings: a
+/// rollback does not restore settings.
+pub fn decide(
+    all: &Revisions,
+    number: u32,
+    observed: &Observation,
+    rollout: Rollout,
+    is_other: impl FnOnce(&Revision) -> bool,
+) -> Option<Decision> {
+    let (outcome, back_to) = match judge(all, number, observed, rollout.deadline, rollout.rollback)
+    {
+        // A failed instance may still start.
+        Verdict::Open | Verdict::Settled => return None,
+        Verdict::Healthy => (Outcome::Healthy, None),
+        Verdict::Failed {
+            mut problem,
+            back_to,
+        } => {
+            let is_setting = match back_to.and_then(|to| all.get(to)) {
+                Some(good) => !is_other(good),
+                // There was never another definition, and instances of it serve.
+                None => all.iter().count() == 1 && !observed.serving.is_empty(),
+            };
+            if is_setting {
+                problem.push_str(SETTINGS_ADVICE);
+            }
+            (Outcome::Failed { problem }, back_to.filter(|_| !is_setting))
+        }
+    };
+    Some(Decision { outcome, back_to })
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum Verdict {
+    /// The outcome is known already.
+    Settled,
+    /// Too early to say.
+    Open,
+    /// It works.
+    Healthy,
+    /// It does not work.
+    Failed {
+        problem: String,
+        /// The revision to go back to, if rollbacks are enabled and an earlier revision worked.
+        back_to: Option<u32>,
+    },
+}
+
+/// Judges revision `number`, which is the current one. A rollback that fails is not rolled back
+/// again.
+fn judge(
+    all: &Revisions,
+    number: u32,
+    observed: &Observation,
+    deadline: Duration,
+    may_roll_back: bool,
+) -> Verdict {
+    let Some(revision) = all.get(number) else {
+        return Verdict::Open;
+    };
+    if revision.is_healthy() || revision.has_errors() {
+        return Verdict::Settled;
+    }
+    if let Some(ready) = observed.ready {
+        return if ready >= HEALTHY_AFTER {
+            Verdict::Healthy
+        } else {
+            Verdict::Open
+        };
+    }
+    if revision.has_failed() {
+        return Verdict::Settled;
+    }
+    let why = observed.problem.clone();
+    let problem = if observed.failures >= FAILED_STARTS {
+        format!(
+            "{} starts failed: {}",
+            observed.failures,
+            why.unwrap_or_else(|| "the reason is unknown".to_owned())
+        )
+    } else if observed.tried >= deadline {
+        let late = format!(
+            "not ready within {}",
+            crate::model::units::format_duration(deadline)
+        );
+        why.map_or_else(|| late.clone(), |why| format!("{late}: {why}"))
+    } else {
+        return Verdict::Open;
+    };
+    let may = may_roll_back && !matches!(revision.why, ChangeReason::Rollback { .. });
+    let back_to = all
+        .good_before(number, &observed.serving)
+        .filter(|_| may)
+        .map(|good| good.number);
+    Verdict::Failed { problem, back_to }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::base::time::Wall;
+    use crate::deploy::Outcome;
+
+    const DEADLINE: Duration = Duration::from_secs(60);
+
+    /// Two definitions, of which the first one served.
+    fn two() -> Revisions {
+        let mut all = Revisions::first("a".into(), Wall(1));
+        all.mark(1, Outcome::Healthy);
+        all.push(
+            ("a", &json!({})),
+            "b".into(),
+            Wall(2),
+            ChangeReason::Put,
+            json!({}),
+        );
+        all
+    }
+
+    fn observed(tried: u64, ready: Option<u64>, failures: u32) -> Observation {
+        let problem = (failures > 0).then(|| "exited with code 1".to_owned());
+        let (tried, ready) = (Duration::from_secs(tried), ready.map(Duration::from_secs));
+        Observation {
+            tried,
+            ready,
+            failures,
+            problem,
+            serving: BTreeSet::new(),
+        }
+    }
+
+    fn verdict(all: &Revisions, number: u32, observed: &Observation) -> Verdict {
+        judge(all, number, observed, DEADLINE, true)
+    }
+
+    #[test]
+    fn what_has_served_for_a_while_is_healthy_and_before_that_nothing_is_said() {
+        assert_eq!(verdict(&two(), 2, &observed(5, None, 0)), Verdict::Open);
+        assert_eq!(verdict(&two(), 2, &observed(15, Some(9), 0)), Verdict::Open);
+        assert_eq!(
+            verdict(&two(), 2, &observed(15, Some(10), 2)),
+            Verdict::Healthy
+        );
+        assert_eq!(
+            verdict(&two(), 1, &observed(999, None, 9)),
+            Verdict::Settled,
+            "it worked once: that is another matter"
+        );
+    }
+
+    #[test]
+    fn three_failed_starts_or_the_deadline_take_it_back_to_what_served() {
+        assert_eq!(verdict(&two(), 2, &observed(1, None, 2)), Verdict::Open);
+        let problem = "3 starts failed: exited with code 1".to_owned();
+        assert_eq!(
+            verdict(&two(), 2, &observed(1, None, 3)),
+            Verdict::Failed {
+                problem,
+                back_to: Some(1)
+            }
+        );
+        let problem = "not ready within 1m".to_owned();
+        assert_eq!(
+            verdict(&two(), 2, &observed(60, None, 0)),
+            Verdict::Failed {
+                problem,
+                back_to: Some(1)
+            }
+        );
+        let problem = "not ready within 1m: exited with code 1".to_owned();
+        assert_eq!(
+            verdict(&two(), 2, &observed(60, None, 1)),
+            Verdict::Failed {
+                problem,
+                back_to: Some(1)
+            }
+        );
+    }
+
+    #[test]
+    fn nothing_is_taken_back_where_nothing_served_or_nobody_wants_it() {
+        let mut all = two();
+        let failed = |verdict: Verdict| match verdict {
+            Verdict::Failed { back_to, .. } => back_to,
+            other @ (Verdict::Settled | Verdict::Open | Verdict::Healthy) => panic!("{other:?}"),
+        };
+        assert_eq!(
+            failed(judge(&all, 2, &observed(1, None, 3), DEADLINE, false)),
+            None
+        );
+        let alone = Revisions::first("a".into(), Wall(1));
+        assert_eq!(failed(verdict(&alone, 1, &observed(1, None, 3))), None);
+        let back = ChangeReason::Rollback {
+            of: 2,
+            to: 1,
+            problem: "x".into(),
+        };
+        all.push(("b", &json!({})), "a".into(), Wall(3), back, json!({}));
+        assert_eq!(
+            failed(verdict(&all, 3, &observed(1, None, 3))),
+            None,
+            "a rollback is not rolled back"
+        );
+    }
+
+    #[test]
+    fn what_serves_at_this_moment_is_good_enough_to_go_back_to() {
+        let mut all = Revisions::first("a".into(), Wall(1));
+        all.push(
+            ("a", &json!({})),
+            "b".into(),
+            Wall(2),
+            ChangeReason::Put,
+            json!({}),
+        );
+        let back_to = |observed: &Observation| match verdict(&all, 2, observed) {
+            Verdict::Failed { back_to, .. } => back_to,
+            other @ (Verdict::Settled | Verdict::Open | Verdict::Healthy) => panic!("{other:?}"),
+        };
+        let failed = observed(1, None, 3);
+        assert_eq!(back_to(&failed), None);
+        assert_eq!(
+            back_to(&Observation {
+                serving: ["a".to_owned()].into(),
+                ..failed
+            }),
+            Some(1)
+        );
+    }
+
+    #[test]
+    fn a_failure_is_said_once_and_what_serves_after_all_is_healthy() {
+        let mut all = two();
+        all.mark(
+            2,
+            Outcome::Failed {
+                problem: "x".into(),
+            },
+        );
+        assert_eq!(verdict(&all, 2, &observed(99, None, 9)), Verdict::Settled);
+        assert_eq!(
+            verdict(&all, 2, &observed(99, Some(10), 9)),
+            Verdict::Healthy
+        );
+    }
+}

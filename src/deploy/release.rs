@@ -1,0 +1,250 @@
+//! The release of a project: several components that change together, or not at all.
+//!
+//! A [`Project`] is a row of the registry. It is written together with each change that the release makes,
+//! so any node can go on where another one has ended. [`Release::next`] decides the next step, and
+//! [`Project::merge`] what follows if two nodes have acted at the same time.
+//!
+//! Knows nothing of definitions: the caller compares them, and says how each component is.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::base::id::{ComponentName, NodeId, SourceName};
+use crate::base::time::{Mono, Wall};
+
+/// How long all components must be ready for a release to be done. Many programs start and answer, but
+/// exit when they first need something that is missing.
+pub const STEADY: Duration = Duration::from_secs(3);
+
+/// A project, as the registry stores it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Project {
+    /// The latest release, whatever has become of it.
+    pub release: Release,
+    /// The ID of the last release before it that succeeded.
+    pub earlier: Option<u64>,
+    pub members: Members,
+}
+
+/// What the releases of a project have put, or are about to. Nothing else is ever changed or removed in
+/// its name.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Members {
+    pub components: BTreeSet<ComponentName>,
+    pub sources: BTreeSet<SourceName>,
+    /// Each as `COMPONENT/NAME`.
+    pub settings: BTreeSet<String>,
+}
+
+impl Members {
+    pub fn extend(&mut self, other: Self) {
+        self.components.extend(other.components);
+        self.sources.extend(other.sources);
+        self.settings.extend(other.settings);
+    }
+}
+
+/// One attempt to bring a project into a new state.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Release {
+    /// Grows with each release of the project.
+    pub number: u32,
+    /// Random. It tells releases apart that began at the same time, and names the rows with the
+    /// definitions.
+    pub id: u64,
+    pub began: Wall,
+    /// The node that carries it out as long as that node lives.
+    pub driver: NodeId,
+    /// Whether it takes back the release before it.
+    pub is_undo: bool,
+    pub stage: Stage,
+    /// The components that it has changed.
+    pub put: BTreeSet<ComponentName>,
+    /// The jobs that have run for it, and succeeded.
+    pub ran: BTreeSet<ComponentName>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Stage {
+    Rolling,
+    /// The components in [`Release::put`] are to get back what they had.
+    GoingBack(Problem),
+    Done,
+    /// The components have back what they had.
+    Failed(Problem),
+}
+
+/// Why a release was given up.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Problem {
+    pub component: Option<ComponentName>,
+    pub text: String,
+}
+
+/// One component of a release, as the node that carries it out sees it now.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Part {
+    /// It is changed only when these are ready, or have run.
+    pub after: BTreeSet<ComponentName>,
+    /// Whether its definition or settings are others than those of the release.
+    pub differs: bool,
+    /// Whether it is a job that has to run for this release.
+    pub runs: bool,
+    pub health: Health,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Health {
+    /// Its instances start, or its job has not ended.
+    Pending,
+    Ready,
+    Failed(String),
+}
+
+/// What the node that carries out a release has to do.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Step {
+    /// Write the component, and add it to [`Release::put`] in the same edit.
+    Put(ComponentName),
+    /// Run the job, unless it runs already.
+    Run(ComponentName),
+    /// Add the job to [`Release::ran`].
+    Ran(ComponentName),
+    /// Write the event sources, remove what is pruned, and enter [`Stage::Done`].
+    Finish,
+    /// Enter [`Stage::GoingBack`].
+    GiveUp(Problem),
+    /// Write what these components had before, and enter [`Stage::Failed`].
+    Restore(BTreeSet<ComponentName>, Problem),
+}
+
+impl Release {
+    pub fn is_open(&self) -> bool {
+        matches!(self.stage, Stage::Rolling | Stage::GoingBack(_))
+    }
+
+    /// The node that carries it out, among the live ones.
+    pub fn acting(&self, live: &BTreeSet<NodeId>) -> Option<NodeId> {
+        live.get(&self.driver).or_else(|| live.first()).copied()
+    }
+
+    /// The steps that are due. `ready_since` is the caller's memory of since when all parts are ready.
+    pub fn next(
+        &self,
+        parts: &BTreeMap<ComponentName, Part>,
+        ready_since: &mut Option<Mono>,
+        now: Mono,
+    ) -> Vec<Step> {
+        match &self.stage {
+            Stage::Rolling => {}
+            Stage::GoingBack(why) => return vec![Step::Restore(self.put.clone(), why.clone())],
+            Stage::Done | Stage::Failed(_) => return Vec::new(),
+        }
+        let mut problems = parts.iter();
+        if let Some(problem) = problems.find_map(|(name, part)| self.problem(name, part)) {
+            return vec![Step::GiveUp(problem)];
+        }
+        if parts.keys().all(|name| self.is_done(name, parts)) {
+            let is_steady = now.since(*ready_since.get_or_insert(now)) >= STEADY;
+            return Vec::from_iter(is_steady.then_some(Step::Finish));
+        }
+        *ready_since = None;
+        let step = |(name, part): (&ComponentName, &Part)| {
+            let may_begin = self.may_begin(name, parts);
+            let name = name.clone();
+            match (part.differs, part.runs && !self.ran.contains(&name)) {
+                (false, true) if part.health == Health::Ready => Some(Step::Ran(name)),
+                _ if !may_begin => None,
+                (true, _) => Some(Step::Put(name)),
+                (false, true) => Some(Step::Run(name)),
+                (false, false) => None,
+            }
+        };
+        parts.iter().filter_map(step).collect()
+    }
+
+    /// Whether all that comes before a component is done, also by way of components that do not change.
+    fn may_begin(&self, name: &ComponentName, parts: &BTreeMap<ComponentName, Part>) -> bool {
+        let (mut seen, mut open) = (BTreeSet::new(), vec![name]);
+        while let Some(next) = open.pop() {
+            let before = parts.get(next).into_iter().flat_map(|part| &part.after);
+            open.extend(before.filter(|one| seen.insert(*one)));
+        }
+        seen.into_iter().all(|one| self.is_done(one, parts))
+    }
+
+    /// Whether the release has no more to do for a component. One that it does not change is not waited
+    /// for: the release may be what repairs the project.
+    fn is_done(&self, name: &ComponentName, parts: &BTreeMap<ComponentName, Part>) -> bool {
+        parts.get(name).is_none_or(|part| match part.runs {
+            _ if part.differs => false,
+            true => self.ran.contains(name),
+            false => !self.put.contains(name) || part.health == Health::Ready,
+        })
+    }
+
+    fn problem(&self, name: &ComponentName, part: &Part) -> Option<Problem> {
+        let text = match &part.health {
+            Health::Failed(text) if self.put.contains(name) || part.runs => text.clone(),
+            Health::Pending | Health::Ready | Health::Failed(_) => return None,
+        };
+        let component = Some(name.clone());
+        Some(Problem { component, text })
+    }
+}
+
+impl Project {
+    /// The ID of the last release that succeeded.
+    pub fn current(&self) -> Option<u64> {
+        let is_done = self.release.stage == Stage::Done;
+        is_done.then_some(self.release.id).or(self.earlier)
+    }
+
+    /// Merges copies that were written at the same time; their order does not matter.
+    ///
+    /// One release wins. Each side has written components too, and of those the registry keeps the later
+    /// ones, whichever side they are from. So the release is open again until one node has compared them all.
+    pub fn merge(copies: impl IntoIterator<Item = Self>) -> Option<Self> {
+        let mut copies = Vec::from_iter(copies);
+        copies.sort_by_cached_key(|one| {
+            let Release { number, id, .. } = one.release;
+            // Whoever has given up has the last word.
+            let is_given_up = matches!(one.release.stage, Stage::GoingBack(_) | Stage::Failed(_));
+            (number, id, is_given_up, serde_json::to_vec(one).ok())
+        });
+        // Equal copies are no conflict for the registry, so no write of the same value would resolve them.
+        copies.dedup();
+        let mut merged = copies.pop()?;
+        let release = &mut merged.release;
+        let is_reopened = !copies.is_empty();
+        for other in copies {
+            merged.members.extend(other.members);
+            release.put.extend(other.release.put);
+            if other.release.id == release.id {
+                release.ran.extend(other.release.ran);
+            }
+        }
+        if is_reopened {
+            match release.stage.clone() {
+                Stage::Rolling | Stage::Done => release.stage = Stage::Rolling,
+                Stage::GoingBack(why) | Stage::Failed(why) => release.stage = Stage::GoingBack(why),
+            }
+        }
+        Some(merged)
+    }
+}
+
+/// The names in a circle of components that each come after the next. `None` if there is no circle.
+pub fn circle<N: Ord + Clone>(after: &BTreeMap<N, BTreeSet<N>>) -> Option<Vec<N>> {
+    let mut left: BTreeSet<&N> = after.keys().collect();
+    loop {
+        let before = left.clone();
+        left.retain(|name| after[name].iter().any(|one| before.contains(one)));
+        if left.len() == before.len() {
+            return Some(Vec::from_iter(left.into_iter().cloned())).filter(|all| !all.is_empty());
+        }
+    }
+}

@@ -1,0 +1,551 @@
+//! The definitions that a component had, newest last: what `history` shows and `undo` goes back to.
+//!
+//! They are one row of the registry. Copies that were written at the same time are merged by
+//! keeping the revisions of both, so that no definition is lost. Which one is current is not said
+//! here but by the component's own row.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use crate::base::time::Wall;
+use crate::model::trial::TRIAL_MAX;
+
+/// How many revisions are kept, including the current one. People go back by one or two, and
+/// Kubernetes keeps as many. At about 1 KiB each, the row stays small enough to be sent to all
+/// nodes with every change.
+pub const KEPT: usize = 10;
+
+/// Why a definition became the current one.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum ChangeReason {
+    /// A user wrote it.
+    Put,
+    /// A user went back to it.
+    Undo {
+        /// The revision that had this definition before.
+        to: u32,
+    },
+    /// The definition before it failed.
+    Rollback {
+        /// The revision that failed.
+        of: u32,
+        /// The revision that had this definition before.
+        to: u32,
+        /// How it failed.
+        problem: String,
+    },
+}
+
+impl fmt::Display for ChangeReason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Put => f.write_str("put"),
+            Self::Undo { to } => write!(f, "undo to revision {to}"),
+            Self::Rollback { of, to, problem } => {
+                write!(f, "rollback of revision {of} to revision {to}: {problem}")
+            }
+        }
+    }
+}
+
+/// How the rollout of a revision ended. The order matters: if copies disagree, the greater value wins.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Outcome {
+    /// Its instances did not become ready.
+    Failed { problem: String },
+    /// An instance of it served for a while.
+    Healthy,
+    /// It has passed its trial: its answers are no worse than those of the revision before.
+    Proven,
+    /// It has failed its trial.
+    Errors { problem: String },
+}
+
+impl Outcome {
+    /// Why the revision does not work.
+    pub fn problem(&self) -> Option<&String> {
+        match self {
+            Self::Failed { problem } | Self::Errors { problem } => Some(problem),
+            Self::Healthy | Self::Proven => None,
+        }
+    }
+}
+
+/// One definition in the history of a component.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Revision {
+    /// Grows with each change.
+    pub number: u32,
+    /// Covers everything that needs a new instance when it changes.
+    pub fingerprint: String,
+    /// When it became the current definition, in milliseconds since 1970.
+    at: u64,
+    pub why: ChangeReason,
+    /// `None` until the outcome is known.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub outcome: Option<Outcome>,
+    /// The whole definition; `None` if only the component's own row has it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub doc: Option<Value>,
+}
+
+impl Revision {
+    /// When it became the current definition.
+    pub fn at(&self) -> Wall {
+        Wall(self.at)
+    }
+
+    /// Whether it has served, and has not failed its trial.
+    pub fn is_healthy(&self) -> bool {
+        matches!(self.outcome, Some(Outcome::Healthy | Outcome::Proven))
+    }
+
+    /// Whether its instances did not start.
+    pub fn has_failed(&self) -> bool {
+        matches!(self.outcome, Some(Outcome::Failed { .. }))
+    }
+
+    /// Whether it has failed its trial.
+    pub fn has_errors(&self) -> bool {
+        matches!(self.outcome, Some(Outcome::Errors { .. }))
+    }
+}
+
+/// The revisions that are kept.
+///
+/// Invariant: the numbers grow.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Revisions {
+    revisions: Vec<Revision>,
+}
+
+impl Revisions {
+    /// The history of a component that has had only one definition, which is in its own row.
+    pub fn first(fingerprint: String, at: Wall) -> Self {
+        Self::default().with(fingerprint, at)
+    }
+
+    /// Adds the current definition if it is missing: a node of an earlier release may have written
+    /// it.
+    #[must_use]
+    pub fn with(mut self, fingerprint: String, at: Wall) -> Self {
+        if self.newest_of(&fingerprint).is_none() {
+            let number = self.next();
+            self.revisions.push(Revision {
+                number,
+                fingerprint,
+                at: at.0,
+                why: ChangeReason::Put,
+                outcome: None,
+                doc: None,
+            });
+        }
+        self.keep_newest(KEPT)
+    }
+
+    fn next(&self) -> u32 {
+        self.revisions
+            .last()
+            .map_or(1, |last| last.number.saturating_add(1))
+    }
+
+    /// Reads a row; `None` if this release cannot read it.
+    pub fn parse(bytes: &[u8]) -> Option<Self> {
+        let read: Self = serde_json::from_slice(bytes).ok()?;
+        Some(Self::merge([read]))
+    }
+
+    /// Merges copies that were written at the same time. Different revisions with the same number
+    /// are all kept, and the later ones get new numbers, so that nodes with the same copies agree
+    /// on the numbers.
+    pub fn merge(copies: impl IntoIterator<Item = Self>) -> Self {
+        let mut all: Vec<Revision> = copies.into_iter().flat_map(|copy| copy.revisions).collect();
+        all.sort_by(|a, b| (a.number, a.at, &a.fingerprint).cmp(&(b.number, b.at, &b.fingerprint)));
+        let mut revisions: Vec<Revision> = Vec::with_capacity(all.len());
+        let mut numbers: Vec<u32> = Vec::with_capacity(all.len());
+        for mut revision in all {
+            let same = numbers
+                .iter()
+                .zip(&mut revisions)
+                .rev()
+                .find(|(number, known)| {
+                    **number == revision.number && known.fingerprint == revision.fingerprint
+                });
+            if let Some((_, known)) = same {
+                known.outcome = known.outcome.take().max(revision.outcome);
+                // Any choice is fine, if all nodes make the same.
+                let text = |doc: &Option<Value>| doc.as_ref().map(Value::to_string);
+                if text(&known.doc) < text(&revision.doc) {
+                    known.doc = revision.doc;
+                }
+                continue;
+            }
+            numbers.push(revision.number);
+            let next = revisions
+                .last()
+                .map_or(0, |last| last.number.saturating_add(1));
+            revision.number = revision.number.max(next);
+            revisions.push(revision);
+        }
+        Self { revisions }.keep_newest(KEPT)
+    }
+
+    fn keep_newest(mut self, count: usize) -> Self {
+        self.revisions
+            .drain(..self.revisions.len().saturating_sub(count));
+        self
+    }
+
+    /// Encodes a row of at most `max` bytes; drops the oldest revisions until the rest fits.
+    pub fn encode(&self, max: usize) -> Vec<u8> {
+        let mut kept = self.clone();
+        loop {
+            // Strings, numbers and documents can always be serialized.
+            let bytes = serde_json::to_vec(&kept).unwrap_or_default();
+            if bytes.len() <= max || kept.revisions.is_empty() {
+                return bytes;
+            }
+            let fewer = kept.revisions.len() - 1;
+            kept = kept.keep_newest(fewer);
+        }
+    }
+
+    /// Adds the definition that replaces `current`, and returns its number. Keeps the document of
+    /// `current`, because the component's row is about to be overwritten. It may have changed since its
+    /// revision began: a change that replaces no instance, such as of their number, is no revision.
+    pub fn push(
+        &mut self,
+        current: (&str, &Value),
+        fingerprint: String,
+        at: Wall,
+        why: ChangeReason,
+        doc: Value,
+    ) -> u32 {
+        for known in &mut self.revisions {
+            if known.fingerprint == current.0 {
+                known.doc = Some(current.1.clone());
+            }
+        }
+        let number = self.next();
+        self.revisions.push(Revision {
+            number,
+            fingerprint,
+            at: at.0,
+            why,
+            outcome: None,
+            doc: Some(doc),
+        });
+        *self = std::mem::take(self).keep_newest(KEPT);
+        number
+    }
+
+    /// Records the outcome of the revision with this fingerprint, which is about to be replaced: a rollback
+    /// says that it failed. If its instances serve, it is good enough to go back to.
+    pub fn conclude(&mut self, fingerprint: &str, why: &ChangeReason, serves: bool) {
+        if let ChangeReason::Rollback { of, problem, .. } = why {
+            let problem = problem.clone();
+            let outcome = match self.get(*of).is_some_and(Revision::is_healthy) {
+                true => Outcome::Errors { problem },
+                false => Outcome::Failed { problem },
+            };
+            self.mark(*of, outcome);
+        }
+        let open = self
+            .newest_of(fingerprint)
+            .filter(|last| serves && last.outcome.is_none());
+        if let Some(number) = open.map(|open| open.number) {
+            self.mark(number, Outcome::Healthy);
+        }
+    }
+
+    /// Records the outcome of a revision. Returns false if the revision is unknown, or if its
+    /// recorded outcome is as great or greater.
+    pub fn mark(&mut self, number: u32, outcome: Outcome) -> bool {
+        let found = self
+            .revisions
+            .iter_mut()
+            .find(|revision| revision.number == number);
+        let Some(revision) = found.filter(|revision| revision.outcome.as_ref() < Some(&outcome))
+        else {
+            return false;
+        };
+        revision.outcome = Some(outcome);
+        true
+    }
+
+    /// Whether the answers of a revision that has been the current one for `age` are still judged. A first
+    /// revision has nothing to be compared with.
+    pub fn is_on_trial(&self, number: u32, age: Duration) -> bool {
+        let is_open = |one: &Revision| matches!(one.outcome, None | Some(Outcome::Healthy));
+        age < TRIAL_MAX
+            && self.get(number).is_some_and(is_open)
+            && self.iter().any(|one| one.number < number)
+    }
+
+    /// Oldest first.
+    pub fn iter(&self) -> impl DoubleEndedIterator<Item = &Revision> {
+        self.revisions.iter()
+    }
+
+    pub fn get(&self, number: u32) -> Option<&Revision> {
+        self.iter().find(|revision| revision.number == number)
+    }
+
+    /// The newest revision with this fingerprint. For the fingerprint of the current definition,
+    /// this is the current revision.
+    pub fn newest_of(&self, fingerprint: &str) -> Option<&Revision> {
+        self.iter()
+            .rev()
+            .find(|revision| revision.fingerprint == fingerprint)
+    }
+
+    /// The revision that `undo` goes back to: the newest one before `number` whose document is known,
+    /// that did not fail, and that `is_other` accepts: a revision may differ only in its settings.
+    pub fn before(&self, number: u32, is_other: impl Fn(&Revision) -> bool) -> Option<&Revision> {
+        self.others_before(number)
+            .filter(|revision| !revision.has_failed() && !revision.has_errors())
+            .find(|revision| is_other(revision))
+    }
+
+    /// The revision that a rollback goes back to: the newest one before `number` that has another
+    /// definition and has served, or is in `serving`.
+    pub fn good_before(&self, number: u32, serving: &BTreeSet<String>) -> Option<&Revision> {
+        self.others_before(number).find(|revision| {
+            let serves = serving.contains(&revision.fingerprint) && !revision.has_errors();
+            revision.is_healthy() || serves
+        })
+    }
+
+    /// The newest revision before `number` that has another definition, one of these fingerprints, and has not
+    /// failed its trial.
+    pub fn newest_before(&self, number: u32, fingerprints: &BTreeSet<String>) -> Option<&Revision> {
+        self.others_before(number)
+            .find(|one| fingerprints.contains(&one.fingerprint) && !one.has_errors())
+    }
+
+    fn others_before(&self, number: u32) -> impl Iterator<Item = &Revision> {
+        let fingerprint = self
+            .get(number)
+            .map(|revision| revision.fingerprint.as_str());
+        let older = self
+            .iter()
+            .rev()
+            .filter(move |revision| revision.number < number && revision.doc.is_some());
+        older.filter(move |revision| Some(revision.fingerprint.as_str()) != fingerprint)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn of(fingerprints: &[&str]) -> Revisions {
+        let mut all = Revisions::first(fingerprints[0].to_owned(), Wall(1));
+        for pair in fingerprints.windows(2) {
+            push(&mut all, pair[0], pair[1], 2);
+        }
+        all
+    }
+
+    fn push(all: &mut Revisions, current: &str, new: &str, at: u64) {
+        let current_doc = json!({"is": current});
+        all.push(
+            (current, &current_doc),
+            new.to_owned(),
+            Wall(at),
+            ChangeReason::Put,
+            json!({"is": new}),
+        );
+    }
+
+    fn shown(all: &Revisions) -> Vec<(u32, &str)> {
+        all.iter()
+            .map(|revision| (revision.number, revision.fingerprint.as_str()))
+            .collect()
+    }
+
+    #[test]
+    fn the_last_ten_are_kept_and_numbers_go_on() {
+        let names: Vec<String> = (1..=13).map(|number| format!("f{number}")).collect();
+        let all = of(&names.iter().map(String::as_str).collect::<Vec<_>>());
+        assert_eq!(all.iter().count(), KEPT);
+        assert_eq!((shown(&all)[0], shown(&all)[9]), ((4, "f4"), (13, "f13")));
+        assert_eq!(Revisions::parse(&all.encode(1 << 20)), Some(all));
+    }
+
+    #[test]
+    fn a_definition_in_force_that_nobody_noted_is_the_newest() {
+        assert_eq!(
+            shown(&of(&["a", "b"]).with("c".into(), Wall(9))),
+            [(1, "a"), (2, "b"), (3, "c")]
+        );
+        assert_eq!(
+            shown(&of(&["a", "b"]).with("a".into(), Wall(9))),
+            [(1, "a"), (2, "b")]
+        );
+    }
+
+    #[test]
+    fn the_first_definition_is_taken_over_from_the_row_that_is_about_to_be_overwritten() {
+        let all = of(&["a", "b"]);
+        assert_eq!(
+            all.get(1).and_then(|first| first.doc.clone()),
+            Some(json!({"is": "a"}))
+        );
+        assert_eq!(
+            Revisions::first("a".into(), Wall(1))
+                .get(1)
+                .and_then(|first| first.doc.clone()),
+            None
+        );
+    }
+
+    #[test]
+    fn a_revision_keeps_what_was_changed_while_it_was_in_force() {
+        let mut all = of(&["a", "b"]);
+        let scaled = json!({"is": "b", "min": 2});
+        let doc = json!({"is": "c"});
+        all.push(("b", &scaled), "c".into(), Wall(3), ChangeReason::Put, doc);
+        assert_eq!(
+            all.get(2).and_then(|second| second.doc.clone()),
+            Some(scaled)
+        );
+    }
+
+    #[test]
+    fn undo_goes_to_what_was_before_and_a_rollback_to_the_newest_that_served() {
+        let mut all = of(&["a", "b", "c", "c2"]);
+        let before = |all: &Revisions, number: u32| {
+            let found = all.before(number, |_| true);
+            found.map(|revision| revision.number)
+        };
+        assert_eq!(before(&all, 4), Some(3));
+        let skipped = all.before(4, |revision| revision.number < 3);
+        assert_eq!(skipped.map(|revision| revision.number), Some(2));
+        let none = BTreeSet::new();
+        assert_eq!(all.good_before(4, &none), None);
+        assert!(
+            all.mark(1, Outcome::Healthy)
+                && all.mark(
+                    3,
+                    Outcome::Failed {
+                        problem: "x".into()
+                    }
+                )
+        );
+        assert_eq!(
+            all.good_before(4, &none).map(|revision| revision.number),
+            Some(1)
+        );
+        assert_eq!(
+            all.good_before(4, &["b".to_owned()].into())
+                .map(|revision| revision.number),
+            Some(2)
+        );
+        assert_eq!(before(&all, 4), Some(2), "what failed is not put again");
+        // `undo` looks for another definition, not for an older revision of the current one.
+        let again = of(&["a", "b", "a"]);
+        assert_eq!(before(&again, 3), Some(2));
+        assert_eq!(before(&of(&["a"]), 1), None);
+    }
+
+    #[test]
+    fn a_definition_that_served_in_spite_of_a_failure_is_healthy_and_stays_so() {
+        let mut all = of(&["a", "b"]);
+        assert!(all.mark(
+            2,
+            Outcome::Failed {
+                problem: "x".into()
+            }
+        ));
+        assert!(
+            all.mark(2, Outcome::Healthy)
+                && !all.mark(
+                    2,
+                    Outcome::Failed {
+                        problem: "y".into()
+                    }
+                )
+        );
+        assert!(all.get(2).is_some_and(Revision::is_healthy) && !all.mark(7, Outcome::Healthy));
+    }
+
+    #[test]
+    fn puts_at_the_same_moment_are_both_kept_under_numbers_that_all_nodes_agree_on() {
+        let base = of(&["a"]);
+        let (mut left, mut right) = (base.clone(), base);
+        push(&mut left, "a", "b", 5);
+        push(&mut right, "a", "c", 6);
+        push(&mut right, "c", "d", 7);
+        left.mark(1, Outcome::Healthy);
+        let merged = Revisions::merge([left.clone(), right.clone()]);
+        assert_eq!(merged, Revisions::merge([right, left]));
+        assert_eq!(shown(&merged), [(1, "a"), (2, "b"), (3, "c"), (4, "d")]);
+        assert!(
+            merged.get(1).is_some_and(Revision::is_healthy),
+            "what one side knows is known"
+        );
+        assert_eq!(Revisions::merge([merged.clone(), merged.clone()]), merged);
+    }
+
+    #[test]
+    fn the_same_rollback_by_two_nodes_at_the_same_moment_is_one() {
+        let base = of(&["a", "b"]);
+        let (mut left, mut right) = (base.clone(), base);
+        let back = ChangeReason::Rollback {
+            of: 2,
+            to: 1,
+            problem: "it exits".into(),
+        };
+        for (side, at) in [(&mut left, 5), (&mut right, 6)] {
+            side.push(
+                ("b", &json!({"is": "b"})),
+                "a".into(),
+                Wall(at),
+                back.clone(),
+                json!({"is": "a"}),
+            );
+        }
+        assert_eq!(
+            shown(&Revisions::merge([left, right])),
+            [(1, "a"), (2, "b"), (3, "a")]
+        );
+    }
+
+    #[test]
+    fn a_row_that_would_be_too_long_leaves_out_the_oldest() {
+        let all = of(&["a", "b", "c"]);
+        let short = Revisions::parse(&all.encode(200)).expect("a row");
+        assert!(
+            shown(&short).ends_with(&[(3, "c")]) && short.iter().count() < 3,
+            "{short:?}"
+        );
+        assert!(all.encode(0).len() < 30);
+        assert_eq!(Revisions::parse(b"[]"), None);
+    }
+
+    #[test]
+    fn a_reason_is_a_sentence_part() {
+        assert_eq!(
+            ChangeReason::Undo { to: 3 }.to_string(),
+            "undo to revision 3"
+        );
+        let back = ChangeReason::Rollback {
+            of: 5,
+            to: 4,
+            problem: "it exits".into(),
+        };
+        assert_eq!(
+            back.to_string(),
+            "rollback of revision 5 to revision 4: it exits"
+        );
+    }
+}

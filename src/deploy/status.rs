@@ -1,0 +1,304 @@
+//! How far the rollout of the current definition is, from what all nodes report of their instances.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use crate::base::id::NodeId;
+use crate::deploy::revisions::{ChangeReason, Revision};
+use crate::model::instance::InstanceState;
+
+/// An instance, as its node reports it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct InstanceReport<'a> {
+    pub node: NodeId,
+    pub id: &'a str,
+    /// The fingerprint of the definition that it was started with.
+    pub fingerprint: &'a str,
+    pub state: InstanceState,
+}
+
+impl InstanceReport<'_> {
+    /// Whether the instance answers events, if necessary after a thaw.
+    pub fn serves(&self) -> bool {
+        matches!(self.state, InstanceState::Ready | InstanceState::Frozen)
+    }
+}
+
+/// The last failed start on a node, if none has succeeded since.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct StartFailure<'a> {
+    pub node: NodeId,
+    /// The fingerprint of the definition that was to be started.
+    pub fingerprint: &'a str,
+    /// How many starts of that definition failed in a row.
+    pub count: u32,
+    pub phase: &'a str,
+    pub problem: &'a str,
+}
+
+/// The instances on one node.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct NodeProgress {
+    /// Instances of the current definition that serve, or are frozen.
+    pub ready: u32,
+    /// Instances of the current definition that are starting.
+    pub starting: u32,
+    /// Instances of other definitions that still take events. Those that only finish their events
+    /// do not hold up the rollout.
+    pub old: u32,
+    /// Why the last start of the current definition failed.
+    pub problem: Option<String>,
+}
+
+/// The state of a rollout.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum State {
+    /// All instances have the current definition.
+    Done,
+    /// New instances are starting, old ones are being stopped.
+    Rolling,
+    /// New instances fail to start; more attempts follow.
+    Failing,
+    /// The definition was given up, and there is no working one to go back to, or rollbacks are
+    /// disabled.
+    Failed,
+    /// The previous definition was given up, and one that worked is the current one again.
+    RolledBack,
+    /// An operator has stopped the component, so no instance is to start.
+    Stopped,
+}
+
+impl State {
+    /// Whether the state will not change by waiting.
+    pub fn is_final(self) -> bool {
+        match self {
+            Self::Done | Self::Failed | Self::RolledBack | Self::Stopped => true,
+            Self::Rolling | Self::Failing => false,
+        }
+    }
+}
+
+impl fmt::Display for State {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(match self {
+            Self::Done => "done",
+            Self::Rolling => "rolling",
+            Self::Failing => "failing",
+            Self::Failed => "failed",
+            Self::RolledBack => "rolled-back",
+            Self::Stopped => "stopped",
+        })
+    }
+}
+
+/// Counts the instances on each node and derives the state of the rollout of `revision`, the
+/// current one. `min`: how many instances are always kept; `None` if the component is stopped.
+pub fn progress<'a>(
+    revision: &Revision,
+    min: Option<u32>,
+    instances: impl IntoIterator<Item = InstanceReport<'a>>,
+    failures: impl IntoIterator<Item = StartFailure<'a>>,
+) -> (State, BTreeMap<NodeId, NodeProgress>) {
+    let mut nodes: BTreeMap<NodeId, NodeProgress> = BTreeMap::new();
+    for instance in instances {
+        let counts = nodes.entry(instance.node).or_default();
+        if instance.fingerprint != revision.fingerprint {
+            counts.old += u32::from(!matches!(
+                instance.state,
+                InstanceState::Draining | InstanceState::Stopping
+            ));
+            continue;
+        }
+        match instance.state {
+            InstanceState::Ready | InstanceState::Frozen => counts.ready += 1,
+            InstanceState::Pulling | InstanceState::Starting => counts.starting += 1,
+            InstanceState::Draining | InstanceState::Stopping => {}
+        }
+    }
+    for failure in failures
+        .into_iter()
+        .filter(|failure| failure.fingerprint == revision.fingerprint)
+    {
+        let problem = format!("{} (phase {})", failure.problem, failure.phase);
+        nodes.entry(failure.node).or_default().problem = Some(problem);
+    }
+    let state = min.map_or(State::Stopped, |min| state(revision, min, &nodes));
+    (state, nodes)
+}
+
+fn state(revision: &Revision, min: u32, nodes: &BTreeMap<NodeId, NodeProgress>) -> State {
+    let ready: u32 = nodes.values().map(|node| node.ready).sum();
+    let old: u32 = nodes.values().map(|node| node.old).sum();
+    let has_problem = nodes.values().any(|node| node.problem.is_some());
+    if revision.has_failed() && ready == 0 {
+        State::Failed
+    } else if matches!(revision.why, ChangeReason::Rollback { .. }) {
+        State::RolledBack
+    } else if has_problem && ready < min.max(1) {
+        State::Failing
+    } else if old > 0 || ready < min || (ready == 0 && nodes.values().any(|node| node.starting > 0))
+    {
+        State::Rolling
+    } else {
+        State::Done
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::base::time::Wall;
+    use crate::deploy::{Outcome, Revisions};
+
+    fn new(why: ChangeReason, outcome: Option<Outcome>) -> Revision {
+        let mut all = Revisions::first("old".into(), Wall(1));
+        let number = all.push(("old", &json!({})), "new".into(), Wall(2), why, json!({}));
+        outcome.map(|outcome| all.mark(number, outcome));
+        all.get(number).cloned().expect("pushed")
+    }
+
+    fn instance(node: u64, fingerprint: &str, state: InstanceState) -> InstanceReport<'_> {
+        InstanceReport {
+            node: NodeId(node),
+            id: "api-1",
+            fingerprint,
+            state,
+        }
+    }
+
+    fn failure(fingerprint: &str) -> StartFailure<'_> {
+        StartFailure {
+            node: NodeId(1),
+            fingerprint,
+            count: 1,
+            phase: "start",
+            problem: "it exits",
+        }
+    }
+
+    fn check(
+        expected: State,
+        revision: &Revision,
+        min: u32,
+        instances: &[InstanceReport<'_>],
+        failures: &[StartFailure<'_>],
+    ) {
+        let (state, nodes) = progress(
+            revision,
+            Some(min),
+            instances.iter().copied(),
+            failures.iter().cloned(),
+        );
+        assert_eq!(state, expected, "{nodes:?}");
+    }
+
+    #[test]
+    fn it_is_done_when_nothing_old_is_left_and_what_is_kept_is_ready() {
+        use InstanceState::{Draining, Frozen, Ready, Starting};
+        let new = &new(ChangeReason::Put, None);
+        check(State::Done, new, 0, &[], &[]);
+        check(State::Rolling, new, 1, &[], &[]);
+        check(State::Rolling, new, 0, &[instance(1, "new", Starting)], &[]);
+        check(
+            State::Rolling,
+            new,
+            1,
+            &[instance(1, "new", Ready), instance(2, "old", Ready)],
+            &[],
+        );
+        // It finishes its events, which may be an upload of an hour.
+        check(
+            State::Done,
+            new,
+            1,
+            &[instance(1, "new", Ready), instance(2, "old", Draining)],
+            &[],
+        );
+        check(
+            State::Done,
+            new,
+            1,
+            &[instance(1, "new", Ready), instance(2, "new", Starting)],
+            &[],
+        );
+        check(State::Done, new, 1, &[instance(1, "new", Frozen)], &[]);
+    }
+
+    #[test]
+    fn failed_starts_of_the_new_definition_are_said_and_those_of_an_old_one_are_not() {
+        let put = &new(ChangeReason::Put, None);
+        let old = [instance(1, "old", InstanceState::Ready)];
+        check(State::Failing, put, 0, &old, &[failure("new")]);
+        check(State::Rolling, put, 0, &old, &[failure("old")]);
+        let failed = &new(
+            ChangeReason::Put,
+            Some(Outcome::Failed {
+                problem: "it exits".into(),
+            }),
+        );
+        check(State::Failed, failed, 0, &old, &[failure("new")]);
+        check(
+            State::Done,
+            failed,
+            0,
+            &[instance(1, "new", InstanceState::Ready)],
+            &[],
+        );
+    }
+
+    #[test]
+    fn after_a_rollback_that_is_what_is_said() {
+        let back = &new(
+            ChangeReason::Rollback {
+                of: 2,
+                to: 1,
+                problem: "x".into(),
+            },
+            Some(Outcome::Healthy),
+        );
+        check(
+            State::RolledBack,
+            back,
+            1,
+            &[instance(1, "new", InstanceState::Ready)],
+            &[],
+        );
+        assert!(State::RolledBack.is_final() && !State::Failing.is_final());
+    }
+
+    #[test]
+    fn a_stopped_component_waits_for_no_instance() {
+        let (state, _) = progress(&new(ChangeReason::Put, None), None, [], []);
+        assert_eq!(state.to_string(), "stopped");
+        assert!(state.is_final());
+    }
+
+    #[test]
+    fn each_node_is_counted_apart() {
+        use InstanceState::{Ready, Starting};
+        let all = [
+            instance(1, "new", Ready),
+            instance(1, "old", Ready),
+            instance(2, "new", Starting),
+        ];
+        let (_, nodes) = progress(
+            &new(ChangeReason::Put, None),
+            Some(0),
+            all,
+            [failure("new")],
+        );
+        let one = NodeProgress {
+            ready: 1,
+            starting: 0,
+            old: 1,
+            problem: Some("it exits (phase start)".into()),
+        };
+        let two = NodeProgress {
+            starting: 1,
+            ..NodeProgress::default()
+        };
+        assert_eq!(nodes, [(NodeId(1), one), (NodeId(2), two)].into());
+    }
+}

@@ -1,0 +1,166 @@
+//! Observes the rollouts whose outcome is open: for how long each definition has been tried, and what
+//! the nodes report of it.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use crate::base::id::ComponentName;
+use crate::base::time::Mono;
+use crate::deploy::evaluate::Observation;
+use crate::deploy::status::{InstanceReport, StartFailure};
+use crate::model::instance::InstanceState;
+
+/// How often rollouts are checked. Three failed starts take about a second, and nobody notices
+/// another half.
+pub const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The rollouts whose outcome is open.
+#[derive(Debug, Default)]
+pub struct Trials {
+    open: BTreeMap<ComponentName, Trial>,
+    /// Since when this node knows what the others do, as it was last seen.
+    current_since: Option<Mono>,
+}
+
+/// What was observed of a component while the outcome of its rollout is open.
+#[derive(Debug)]
+struct Trial {
+    fingerprint: String,
+    /// For how long it has been tried since an instance of it was last ready, without the time in which
+    /// its image was fetched: a large image over a thin line is no failure. A fetch that gets no bytes
+    /// ends by itself.
+    tried: Duration,
+    /// The last check.
+    at: Mono,
+    /// An instance that is ready, and since when.
+    ready: Option<(String, Mono)>,
+}
+
+impl Trials {
+    /// Whether this node stood still, and does not know yet what the others did. They may have finished
+    /// what is open here, and time in which nothing was observed does not count.
+    pub fn are_outdated(&mut self, current_since: Option<Mono>) -> bool {
+        let stood_still = self.current_since.is_some() && current_since != self.current_since;
+        if stood_still {
+            self.open.clear();
+        }
+        self.current_since = current_since.or(self.current_since);
+        stood_still && current_since.is_none()
+    }
+
+    /// Forgets the rollouts of all other components.
+    pub fn retain(&mut self, is_kept: impl Fn(&ComponentName) -> bool) {
+        self.open.retain(|name, _| is_kept(name));
+    }
+
+    /// Adds what the nodes report of a component, whose current definition has this fingerprint.
+    /// `None` if no node has tried to start that definition yet.
+    pub fn observe<'a>(
+        &mut self,
+        name: &ComponentName,
+        fingerprint: &str,
+        instances: impl Iterator<Item = InstanceReport<'a>>,
+        failures: impl Iterator<Item = StartFailure<'a>>,
+        now: Mono,
+    ) -> Option<Observation> {
+        let (mut ready, mut observation) = (Vec::new(), Observation::default());
+        let (mut is_tried, mut is_fetched) = (false, false);
+        for instance in instances {
+            if instance.fingerprint == fingerprint {
+                is_tried = true;
+                is_fetched |= instance.state == InstanceState::Pulling;
+                ready.extend(instance.serves().then_some(instance.id));
+            } else if instance.serves() {
+                observation.serving.insert(instance.fingerprint.to_owned());
+            }
+        }
+        for failure in failures.filter(|failure| failure.fingerprint == fingerprint) {
+            is_tried = true;
+            observation.failures = observation.failures.saturating_add(failure.count);
+            observation.problem = Some(failure.problem.to_owned());
+        }
+        let known = self.open.remove(name);
+        if !is_tried {
+            return None;
+        }
+        let known = known.filter(|trial| trial.fingerprint == fingerprint);
+        let trial = self.open.entry(name.clone()).or_insert_with(|| {
+            known.unwrap_or_else(|| Trial {
+                fingerprint: fingerprint.to_owned(),
+                tried: Duration::ZERO,
+                at: now,
+                ready: None,
+            })
+        });
+        // The instance that was ready at the last check, if it still is.
+        let known = trial
+            .ready
+            .take()
+            .filter(|(id, _)| ready.contains(&id.as_str()));
+        trial.ready = known.or_else(|| Some(((*ready.first()?).to_owned(), now)));
+        let passed = now.since(std::mem::replace(&mut trial.at, now));
+        if trial.ready.is_some() {
+            // The instances of a job come and go, and none serves long enough to end the trial.
+            trial.tried = Duration::ZERO;
+        } else if !is_fetched {
+            trial.tried += passed;
+        }
+        observation.tried = trial.tried;
+        observation.ready = trial.ready.as_ref().map(|(_, since)| now.since(*since));
+        Some(observation)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::base::id::NodeId;
+
+    /// For how many seconds a definition has been tried whose only instance is in this state.
+    fn tried(trials: &mut Trials, state: InstanceState, second: u64) -> u64 {
+        let instance = InstanceReport {
+            node: NodeId(1),
+            id: "api-1",
+            fingerprint: "a",
+            state,
+        };
+        let (name, now) = (
+            "api".parse().expect("a name"),
+            Mono(0).after(Duration::from_secs(second)),
+        );
+        let observed = trials.observe(&name, "a", [instance].into_iter(), std::iter::empty(), now);
+        observed.expect("it is tried").tried.as_secs()
+    }
+
+    #[test]
+    fn the_time_in_which_an_image_is_fetched_does_not_count_for_the_deadline() {
+        let mut trials = Trials::default();
+        assert_eq!(tried(&mut trials, InstanceState::Pulling, 0), 0);
+        assert_eq!(tried(&mut trials, InstanceState::Pulling, 600), 0);
+        assert_eq!(tried(&mut trials, InstanceState::Starting, 602), 2);
+        assert_eq!(tried(&mut trials, InstanceState::Pulling, 900), 2);
+    }
+
+    #[test]
+    fn the_deadline_begins_again_when_an_instance_was_ready() {
+        let mut trials = Trials::default();
+        tried(&mut trials, InstanceState::Starting, 0);
+        tried(&mut trials, InstanceState::Ready, 599);
+        assert_eq!(tried(&mut trials, InstanceState::Starting, 601), 2);
+    }
+
+    #[test]
+    fn after_a_standstill_an_open_rollout_is_observed_anew() {
+        let mut trials = Trials::default();
+        assert!(!trials.are_outdated(None), "it has just started");
+        assert!(!trials.are_outdated(Some(Mono(1))));
+        tried(&mut trials, InstanceState::Starting, 0);
+        assert!(!trials.are_outdated(Some(Mono(1))));
+        assert_eq!(tried(&mut trials, InstanceState::Starting, 5), 5);
+        assert!(trials.are_outdated(None));
+        assert!(trials.are_outdated(None));
+        assert_eq!(tried(&mut trials, InstanceState::Starting, 10), 0);
+        assert!(!trials.are_outdated(Some(Mono(2))));
+        assert_eq!(tried(&mut trials, InstanceState::Starting, 15), 0);
+    }
+}

@@ -1,0 +1,434 @@
+//! One turn of the node: passes what each core has decided to the others, until none has anything
+//! more to do.
+
+use std::time::Duration;
+
+use super::status::sees_majority;
+use super::status_sync::StatusRequest;
+use super::view::STANDSTILL;
+use super::{Node, Output, Pending, Request, status};
+use crate::activation::{Activation, Effect, Fact};
+use crate::base::id::{ComponentName, NodeId};
+use crate::base::time::{Mono, Now};
+use crate::crdt::Kind;
+use crate::crdt::PeerChange;
+use crate::gossip::{Event, Member, Output as Gossip, State};
+use crate::placement::assignments::{Assignments, Output as Assignment};
+use crate::placement::scheduler::{Definition, Output as Plan};
+
+/// How often one turn goes through all cores at most. Some rounds are enough; a node that needs more
+/// has two cores that answer each other without end.
+const ROUNDS_MAX: u32 = 1000;
+
+/// How often the load of each component is compared with the one that was published.
+const LOAD_CHECK: Duration = Duration::from_millis(100);
+
+/// How long a starting node waits for a peer before it treats itself as the only node: a handshake
+/// whose first packet was lost, and a second more. If there are peers, it takes some tens of
+/// milliseconds.
+const PEER_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How long it waits for the status of all live members. The first attempt of a peer may go to the
+/// process that ran before, which costs the peer two seconds ([`STATUS_TIMEOUT`]).
+const START_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long a peer may take to acknowledge a delta: many round trips.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How long another node may take to send its votes. A later answer would still count, but the next
+/// request does as well.
+const VOTE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How often a node has a turn at least, so that a longer pause is noticed as a standstill.
+const TURN_INTERVAL: Duration = Duration::from_millis(500);
+
+impl Node {
+    /// Lets all cores work until they have nothing more to do.
+    pub fn settle(&mut self, now: Now) {
+        self.notice_standstill(now);
+        self.handle_timeouts(now);
+        for _ in 0..ROUNDS_MAX {
+            let has_worked = [
+                self.run_membership(now),
+                self.run_instances(now),
+                self.run_scheduler(now),
+                self.run_assignments(now),
+                self.run_leases(now),
+                self.stop_the_last(),
+            ];
+            if has_worked == [false; 6] {
+                return self.run_status_sync(now);
+            }
+        }
+        self.outputs.push_back(Output::Restless);
+    }
+
+    /// The next thing to do.
+    pub fn poll_output(&mut self) -> Option<Output> {
+        self.outputs.pop_front()
+    }
+
+    /// When to call [`Self::settle`] again at the latest.
+    pub fn poll_timeout(&self) -> Option<Mono> {
+        let assignments = self.assignments.as_ref().filter(|_| self.has_planned);
+        let cores = [
+            self.membership.poll_timeout(),
+            self.instances.poll_timeout(),
+            self.scheduler.poll_timeout(),
+            assignments.and_then(Assignments::poll_timeout),
+            self.leases.poll_timeout(),
+            self.status_sync.poll_timeout(),
+            self.next_load_check,
+            self.next_voter_check,
+            self.last_turn.map(|last| last.mono.after(TURN_INTERVAL)),
+            (!self.has_planned).then(|| self.plans_at()),
+        ];
+        cores.into_iter().flatten().min()
+    }
+
+    /// If this node stood still, others may have worked its event sources. Then it listens to them as
+    /// after a start, and the source workers fire nothing until it has.
+    fn notice_standstill(&mut self, now: Now) {
+        let paused = self.last_turn.replace(now).map(|last| now.since(last));
+        if let Some(assignments) = &mut self.assignments
+            && let Some(paused) = paused.filter(|paused| *paused > STANDSTILL)
+        {
+            assignments.listen(now.mono);
+            self.outputs.push_back(Output::StoodStill(paused));
+        }
+        // What the last turn wanted is carried out, so the workers know which partitions were lost.
+        let assignments = self.assignments.as_ref();
+        let is_current = assignments.is_some_and(|assignments| !assignments.is_listening());
+        self.view.set_current(is_current, now);
+    }
+
+    fn handle_timeouts(&mut self, now: Now) {
+        let is_due = |due: Option<Mono>| due.is_some_and(|due| due <= now.mono);
+        if is_due(self.membership.poll_timeout()) {
+            self.membership.handle_timeout(now.mono);
+        }
+        if is_due(self.instances.poll_timeout()) {
+            self.instances.handle_timeout(now);
+        }
+        self.changes.is_plan_due |= is_due(self.scheduler.poll_timeout());
+        if is_due(self.next_voter_check) {
+            self.update_known(now.mono);
+        }
+        self.view.status().routes.expire(now.mono);
+        if is_due(self.next_load_check) {
+            self.next_load_check = None;
+            for name in Vec::from_iter(self.reported.keys().cloned()) {
+                self.publish_load(&name, now.mono);
+            }
+        }
+        if self.next_load_check.is_none() && !self.reported.is_empty() {
+            self.next_load_check = Some(now.mono.after(LOAD_CHECK));
+        }
+    }
+
+    // ---- members ----
+
+    /// Starts with a converged member list. For simulations that are too large to play every join.
+    pub fn preload(&mut self, members: &[Member], now: Now) {
+        self.membership.preload(members, now.mono);
+        self.update_members(now.mono);
+        self.changes.nodes = true;
+        for member in self.membership.live_members() {
+            self.status_sync.resume(member.peer, now.mono);
+        }
+    }
+
+    fn run_membership(&mut self, now: Now) -> bool {
+        let mut has_worked = false;
+        while let Some(output) = self.membership.poll_output() {
+            has_worked = true;
+            match output {
+                Gossip::Send { to, bytes } => self.outputs.push_back(Output::Packet { to, bytes }),
+                Gossip::Event(event) => self.handle_event(event, now),
+            }
+        }
+        has_worked
+    }
+
+    fn handle_event(&mut self, event: Event, now: Now) {
+        self.changes.nodes = true;
+        match event {
+            Event::Up(peer) => {
+                self.update_members(now.mono);
+                self.tell_registry(PeerChange::Connected(peer.node));
+                self.status_sync.resume(peer, now.mono);
+            }
+            Event::Down(peer) | Event::Left(peer) => {
+                self.drop_status(peer.node);
+                self.update_members(now.mono);
+                self.tell_registry(PeerChange::Unreachable(peer.node));
+            }
+            Event::Renewed(me) => self.status_sync.handle_renewed(me, now.mono),
+            Event::Suspect(_) | Event::Trusted(_) | Event::Usurped { .. } | Event::Frozen(_) => {}
+        }
+        self.outputs.push_back(Output::Member(event));
+    }
+
+    pub(super) fn tell_registry(&mut self, change: PeerChange) {
+        self.outputs.push_back(Output::Registry(change));
+    }
+
+    /// Tells the registry which nodes are alive and which belong to the cluster. It also waits for
+    /// nodes that were seen before the last restart: they may have writes of this node that its disk
+    /// has lost.
+    pub(super) fn update_members(&mut self, now: Mono) {
+        self.update_known(now);
+        self.status_sync.prune(|node| {
+            let state = self.membership.state(node);
+            state.is_some_and(|state| state != State::Left) && !self.membership.is_banned(node)
+        });
+        let members = self.membership.members().map(|member| member.peer.node);
+        let known = members.chain(self.known.others.iter().copied()).collect();
+        let alive = self.membership.live_members();
+        let alive = alive.map(|member| member.peer.node).collect();
+        self.tell_registry(PeerChange::Members { alive, known });
+    }
+
+    fn update_known(&mut self, now: Mono) {
+        let before = self.known.clone();
+        self.next_voter_check = self.known.update(&self.membership, now);
+        if self.known != before {
+            self.outputs
+                .push_back(Output::SaveKnown(self.known.clone()));
+        }
+    }
+
+    /// Removes the status of a node that is gone from the view.
+    fn drop_status(&mut self, node: NodeId) {
+        let name = self.view.status().node_name(node);
+        let instances = self.view.status().instance_counts(node);
+        let keys = self.status_sync.suspend(node);
+        self.apply_status(node, &keys);
+        self.outputs.push_back(Output::Gone {
+            node,
+            name,
+            instances,
+        });
+    }
+
+    // ---- instances ----
+
+    fn run_instances(&mut self, now: Now) -> bool {
+        let mut has_worked = false;
+        while let Some((name, effect)) = self.instances.poll_effect() {
+            has_worked = true;
+            if let Effect::RequestLease(is_claimed) = effect {
+                self.leases.handle_claim(&name, is_claimed, now.mono);
+                continue;
+            }
+            if matches!(effect, Effect::Forward(_)) {
+                // The event must not be counted here any more when the other node counts it.
+                self.publish_load(&name, now.mono);
+            }
+            self.outputs.push_back(Output::Component(name, effect));
+        }
+        for name in self.instances.take_changed() {
+            self.publish_load(&name, now.mono);
+        }
+        has_worked
+    }
+
+    // ---- the plan ----
+
+    fn run_scheduler(&mut self, now: Now) -> bool {
+        if !self.may_plan(now.mono) {
+            return false;
+        }
+        let is_due = std::mem::take(&mut self.changes.is_plan_due);
+        if !is_due && !self.changes.nodes && self.changes.components.is_empty() {
+            return false;
+        }
+        if std::mem::take(&mut self.changes.nodes) {
+            let (members, is_frozen) = (self.membership.members(), self.membership.is_frozen());
+            let status = self.view.status();
+            self.nodes = status.placement_nodes(&self.nodes, members, self.me, is_frozen);
+            drop(status);
+            let has_majority = sees_majority(&self.nodes, self.known.others.len());
+            self.scheduler
+                .handle_nodes(self.nodes.clone(), has_majority);
+            self.changes.source_nodes = true;
+        }
+        for name in std::mem::take(&mut self.changes.components) {
+            if !self.is_in_use(&name) {
+                continue;
+            }
+            let definition = self.summary(&name);
+            let observed = self.view.status().observe(self.me, &name, definition);
+            self.scheduler.handle_component(&name, observed);
+        }
+        self.scheduler.settle(now.mono);
+        if let Some(placement) = self.scheduler.take_snapshot() {
+            self.view.set_placement(placement);
+        }
+        while let Some(output) = self.scheduler.poll_output() {
+            match output {
+                Plan::AnnounceDesired(name, desired) => {
+                    let row = desired.as_ref().and_then(status::row);
+                    self.publish(Kind::DESIRED_COUNT, name.as_str(), row);
+                    self.view.status_mut().set_desired(&name, self.me, desired);
+                }
+                Plan::SetTarget(name, target) if !self.keeps_instances => {
+                    let target = self.view.status().follow(self.me, target);
+                    self.handle_fact(&name, Fact::SetTarget(target), now);
+                }
+                Plan::SetTarget(..) => {}
+                Plan::SpreadJob(name, targets) => {
+                    self.view.status_mut().set_job_targets(&name, targets);
+                }
+            }
+        }
+        if !std::mem::replace(&mut self.has_planned, true) {
+            self.outputs.push_back(Output::Planned);
+        }
+        true
+    }
+
+    /// If this node is to be empty and has only what no other node can run, that stops too.
+    fn stop_the_last(&mut self) -> bool {
+        let is_last = |one: &Activation| one.instance_count() == 0 || one.is_kept();
+        let is_planned = self.has_planned && !self.changes.nodes && !self.keeps_instances;
+        if !self.must_empty || !is_planned || !self.instances.iter().all(is_last) {
+            return false;
+        }
+        self.must_empty = false;
+        self.update_info(|info| info.keeps_bound = false);
+        true
+    }
+
+    /// Whether there is anything to plan for a component. Most are idle, and to read the definitions of
+    /// all would stop a node that joins a large cluster for seconds.
+    fn is_in_use(&self, name: &ComponentName) -> bool {
+        self.scheduler.knows(name)
+            || self.definitions.has_minimum(name)
+            || self.view.status().is_in_use(name)
+    }
+
+    /// Whether a peer has sent its member list, and every live member its status.
+    ///
+    /// Planning or serving earlier would treat this node as a cluster of one: it would start what
+    /// runs elsewhere, and refuse what only other nodes can run.
+    fn may_plan(&self, now: Mono) -> bool {
+        if self.has_planned || self.plans_at() <= now {
+            return true;
+        }
+        let status = self.view.status();
+        let mut alive = self
+            .membership
+            .members()
+            .filter(|member| member.state == State::Alive)
+            .peekable();
+        alive.peek().is_some()
+            && self.membership.is_informed()
+            && alive.all(|member| status.nodes.contains_key(&member.peer.node))
+    }
+
+    /// When to make the first plan even without the status of all others.
+    fn plans_at(&self) -> Mono {
+        match (self.has_peers, self.membership.alive_count()) {
+            (false, _) => self.started,
+            (true, 0) => self.started.after(PEER_TIMEOUT),
+            (true, _) => self.started.after(START_TIMEOUT),
+        }
+    }
+
+    pub(super) fn summary(&mut self, name: &ComponentName) -> Option<Definition> {
+        if let Some(known) = self.summaries.get(name) {
+            return Some(known.clone());
+        }
+        let (component, fingerprint) = self.component(name)?;
+        let summary = Definition::of(&component, &fingerprint);
+        self.summaries.insert(name.clone(), summary.clone());
+        Some(summary)
+    }
+
+    // ---- event sources ----
+
+    fn run_assignments(&mut self, now: Now) -> bool {
+        let lacks_status = self.nodes.len() < 2 && !self.known.others.is_empty();
+        let must_wait = self.assignments.is_none() && (self.known.is_joining || lacks_status);
+        if !self.has_planned || must_wait {
+            return false;
+        }
+        let me = self.me;
+        let assignments = self
+            .assignments
+            .get_or_insert_with(|| Assignments::new(me, now.mono));
+        if std::mem::take(&mut self.changes.sources) {
+            assignments.handle_sources(&self.sources);
+        }
+        if std::mem::take(&mut self.changes.source_nodes) {
+            let nodes = self.view.status().source_nodes(self.nodes.clone());
+            assignments.handle_nodes(nodes);
+        }
+        if std::mem::take(&mut self.changes.claims) {
+            assignments.handle_claims(&self.view.status().partitions);
+        }
+        assignments.settle(now.mono);
+        let mut has_worked = false;
+        while let Some(output) = self.assignments.as_mut().and_then(Assignments::poll_output) {
+            has_worked = true;
+            match output {
+                Assignment::Ready => {
+                    self.readiness.0 = true;
+                    self.publish_readiness();
+                }
+                Assignment::Announce(source, claim) => {
+                    let row = claim.as_ref().and_then(status::row);
+                    self.publish(Kind::PARTITIONS, source.as_str(), row);
+                    self.view
+                        .status_mut()
+                        .set_partitions(&source, self.me, claim);
+                }
+                output @ (Assignment::Start(..)
+                | Assignment::Stop(..)
+                | Assignment::PartitionCount(..)) => self.outputs.push_back(Output::Source(output)),
+            }
+        }
+        has_worked
+    }
+
+    // ---- singleton leases ----
+
+    fn run_leases(&mut self, now: Now) -> bool {
+        let request = self.leases.poll_request(now.mono);
+        let mut has_worked = request.is_some();
+        if let Some(request) = request {
+            let members = self.membership.members();
+            let members = members.filter(|member| member.state != State::Left);
+            let peers: Vec<_> = members.map(|member| member.peer).collect();
+            for peer in peers {
+                let (pending, request) = (
+                    Pending::Votes(request.number.1),
+                    Request::LeaseVotes(request.clone()),
+                );
+                self.call(peer, pending, request, VOTE_TIMEOUT);
+            }
+        }
+        while let Some((name, until)) = self.leases.poll_lease() {
+            has_worked = true;
+            self.outputs
+                .push_back(Output::LeaseExtended(name.clone(), until));
+            self.handle_fact(&name, Fact::LeaseExtended(until), now);
+        }
+        has_worked
+    }
+
+    // ---- the status of this node ----
+
+    fn run_status_sync(&mut self, now: Now) {
+        while let Some((peer, request)) =
+            self.status_sync.poll_request(now.mono, self.last_call + 1)
+        {
+            let (pending, request) = match request {
+                StatusRequest::Delta(delta) => (Pending::Delta, Request::StatusDelta(delta)),
+                StatusRequest::Refresh => (Pending::Refresh, Request::RefreshStatus),
+            };
+            self.call(peer, pending, request, STATUS_TIMEOUT);
+        }
+    }
+}

@@ -1,0 +1,360 @@
+//! Decides for one alert which problems its receiver is told, and when. Knows no address and no transport.
+//!
+//! Every node has a [`Notifier`] for each alert, and one of them, the owner, sends. What is to be told goes into the
+//! [`Ledger`] before it is sent, and is marked as told afterwards. So an owner that dies in between causes a
+//! second message, and never a lost one.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use crate::base::rng::Rng;
+use crate::base::time::{Backoff, Mono, Now};
+use crate::model::alert::{Alert, AlertFormat};
+
+mod message;
+mod notification_log;
+#[cfg(test)]
+mod tests;
+
+pub use message::Message;
+pub use notification_log::{Ledger, Mark, Problem};
+
+/// How long a receiver may take for one message.
+pub const SEND_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The pauses after failed deliveries, and after failed writes of the ledger.
+const RETRY: Backoff = Backoff::new(Duration::from_secs(5), Duration::from_secs(300));
+
+/// How often a heartbeat is sent, and how often Alertmanager hears of open problems. It forgets them after five
+/// minutes.
+const REPEAT: Duration = Duration::from_secs(60);
+
+/// A new owner waits so much longer than [`Alert::wait`] for the marks of the last one. By default that is longer
+/// than a delivery and than the pause between two comparisons of the registry.
+const TAKEOVER: Duration = Duration::from_secs(5);
+
+/// After such a pause between two turns, another node may have been the owner.
+const STANDSTILL: Duration = Duration::from_secs(10);
+
+/// How long a message waits for a disk that is full or hangs.
+const SAVE_PATIENCE: Duration = Duration::from_secs(3);
+
+/// A problem that keeps coming back must be gone so many times longer: an hour by default.
+const FLAPPING_FACTOR: u32 = 12;
+
+/// For how long a problem is remembered after its end. It is also the longest `Retry-After` that is obeyed.
+const HOUR: Duration = Duration::from_secs(3600);
+
+/// Why a message was not delivered.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Undelivered {
+    /// For users. It has no part of the address.
+    pub reason: String,
+    /// The pause that the receiver has asked for.
+    pub retry_after: Option<Duration>,
+}
+
+impl From<String> for Undelivered {
+    fn from(reason: String) -> Self {
+        Self {
+            reason,
+            retry_after: None,
+        }
+    }
+}
+
+/// A write of the ledger. It must fail if the registry no longer has `before`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Save {
+    pub before: Ledger,
+    pub after: Ledger,
+}
+
+/// A problem as this node has seen it.
+#[derive(Debug)]
+struct Sighting {
+    problem: Problem,
+    first: Mono,
+    last: Now,
+    /// Whether the ledger has had it as open.
+    is_marked: bool,
+}
+
+/// Something that is tried again after a failure.
+#[derive(Debug, Default)]
+struct Attempts {
+    failures: u32,
+    not_before: Mono,
+}
+
+impl Attempts {
+    fn fail(&mut self, at_least: Duration, now: Mono, rng: &mut Rng) {
+        self.failures = self.failures.saturating_add(1);
+        self.not_before = now.after(RETRY.pause(self.failures, rng.next_u64()).max(at_least));
+    }
+}
+
+/// One alert on one node.
+#[derive(Debug)]
+pub struct Notifier {
+    alert: Alert,
+    /// Tells the ledgers that this notifier wrote from all others.
+    id: u64,
+    rng: Rng,
+    sightings: BTreeMap<String, Sighting>,
+    is_all_well: bool,
+    last_turn: Mono,
+    owner_since: Option<Mono>,
+    /// The ledger with all that this node has done. A node that cannot write goes by it.
+    ledger: Ledger,
+    /// What the registry had at the last turn.
+    stored: Ledger,
+    /// The last ledger of another writer that was taken in.
+    foreign: Ledger,
+    unsaved_since: Option<Mono>,
+    untold_since: Option<Mono>,
+    next_repeat: Mono,
+    saving: Option<Ledger>,
+    sending: Option<Vec<Mark>>,
+    saves: Attempts,
+    sends: Attempts,
+}
+
+impl Notifier {
+    pub fn new(alert: Alert, mut rng: Rng) -> Self {
+        Self {
+            alert,
+            id: rng.next_u64().max(1),
+            rng,
+            sightings: BTreeMap::new(),
+            is_all_well: false,
+            last_turn: Mono(0),
+            owner_since: None,
+            ledger: Ledger::default(),
+            stored: Ledger::default(),
+            foreign: Ledger::default(),
+            unsaved_since: None,
+            untold_since: None,
+            next_repeat: Mono(0),
+            saving: None,
+            sending: None,
+            saves: Attempts::default(),
+            sends: Attempts::default(),
+        }
+    }
+
+    /// Takes the open problems, and the ledger that the registry has. Is called about once a second, and before
+    /// each poll.
+    pub fn handle_turn(
+        &mut self,
+        mut open: Vec<Problem>,
+        stored: Ledger,
+        is_owner: bool,
+        now: Now,
+    ) {
+        if now.mono.since(self.last_turn) > STANDSTILL {
+            self.owner_since = None;
+            for sighting in self.sightings.values_mut() {
+                (sighting.first, sighting.last.mono) = (now.mono, now.mono);
+            }
+        }
+        self.last_turn = now.mono;
+        self.owner_since = is_owner.then(|| self.owner_since.unwrap_or(now.mono));
+        self.take_in(stored);
+        open.retain(|problem| self.alert.on.contains(&problem.kind));
+        self.is_all_well = open.is_empty();
+        if self.alert.format == AlertFormat::Heartbeat {
+            open.clear();
+        }
+        self.observe(open, now);
+        self.change(now.mono, |this| {
+            this.begin(now);
+            this.end(now);
+        });
+        let is_untold = self.ledger.marks.values().any(|mark| !mark.is_told);
+        self.untold_since = is_untold.then(|| self.untold_since.unwrap_or(now.mono));
+    }
+
+    /// The next write of the ledger. [`Self::handle_saved`] takes its result.
+    pub fn poll_save(&mut self, now: Mono) -> Option<Save> {
+        if self.unsaved_since.is_none() || self.saving.is_some() || now < self.saves.not_before {
+            return None;
+        }
+        self.ledger.writer = self.id;
+        self.saving = Some(self.ledger.clone());
+        Some(Save {
+            before: self.stored.clone(),
+            after: self.ledger.clone(),
+        })
+    }
+
+    pub fn handle_saved(&mut self, is_saved: bool, now: Mono) {
+        let saved = self.saving.take();
+        if !is_saved {
+            return self.saves.fail(Duration::ZERO, now, &mut self.rng);
+        }
+        self.saves = Attempts::default();
+        self.unsaved_since = (saved.as_ref() != Some(&self.ledger)).then_some(now);
+    }
+
+    /// The next message, which is empty for a heartbeat. [`Self::handle_sent`] takes its result.
+    pub fn poll_send(&mut self, now: Mono) -> Option<Message> {
+        let is_saved = self
+            .unsaved_since
+            .is_none_or(|since| now.since(since) >= SAVE_PATIENCE);
+        if !self.acts(now) || !is_saved || self.sending.is_some() || now < self.sends.not_before {
+            return None;
+        }
+        let is_collected = self
+            .untold_since
+            .is_some_and(|since| now.since(since) >= self.alert.wait);
+        let is_end = |mark: &Mark| !mark.is_open() && !mark.is_told;
+        let has_news = is_collected || self.ledger.marks.values().any(is_end);
+        let is_repeated =
+            |mark: &Mark| self.alert.format == AlertFormat::Alertmanager && mark.is_open();
+        let marks = self.ledger.marks.values();
+        let marks = marks.filter(|mark| !mark.is_told || is_repeated(mark));
+        let is_due = match self.alert.format {
+            AlertFormat::Heartbeat => self.is_all_well && now >= self.next_repeat,
+            AlertFormat::Alertmanager => {
+                has_news || (now >= self.next_repeat && marks.clone().any(|mark| mark.is_told))
+            }
+            AlertFormat::Slack | AlertFormat::Ntfy | AlertFormat::Webhook | AlertFormat::Mail => {
+                has_news
+            }
+        };
+        if !is_due {
+            return None;
+        }
+        let marks: Vec<Mark> = marks.cloned().collect();
+        self.sending = Some(marks.clone());
+        self.next_repeat = now.after(REPEAT);
+        let more = self.sightings.values().filter(|one| !one.is_marked).count();
+        Some(Message { marks, more })
+    }
+
+    pub fn handle_sent(&mut self, result: Result<(), Undelivered>, now: Now) {
+        let sent = self.sending.take().unwrap_or_default();
+        self.unsaved_since.get_or_insert(now.mono);
+        match result {
+            Ok(()) => {
+                self.ledger.told(&sent);
+                (self.ledger.delivered, self.ledger.failed) = (Some(now.wall), None);
+                (self.sends, self.untold_since) = (Attempts::default(), None);
+            }
+            Err(Undelivered {
+                reason,
+                retry_after,
+            }) => {
+                self.ledger.failed = Some((now.wall, reason));
+                self.next_repeat = now.mono;
+                let asked = retry_after.unwrap_or_default().min(HOUR);
+                self.sends.fail(asked, now.mono, &mut self.rng);
+                if self.alert.format == AlertFormat::Heartbeat {
+                    // A long pause would be a false alarm.
+                    self.sends.failures = self.sends.failures.min(3);
+                }
+            }
+        }
+    }
+
+    fn takeover(&self) -> Duration {
+        self.alert.wait + TAKEOVER
+    }
+
+    fn acts(&self, now: Mono) -> bool {
+        self.owner_since
+            .is_some_and(|since| now.since(since) >= self.takeover())
+    }
+
+    /// Takes in what others have written. The registry also shows our own writes, and undoes those that fail.
+    fn take_in(&mut self, stored: Ledger) {
+        if stored.writer != self.id && stored != self.foreign {
+            self.ledger = match self.unsaved_since {
+                Some(_) => std::mem::take(&mut self.ledger).merge(stored.clone()),
+                None => stored.clone(),
+            };
+            self.foreign = stored.clone();
+        }
+        self.stored = stored;
+    }
+
+    fn change(&mut self, now: Mono, change: impl FnOnce(&mut Self)) {
+        let before = self.ledger.clone();
+        change(self);
+        if self.ledger != before {
+            self.unsaved_since.get_or_insert(now);
+        }
+    }
+
+    fn observe(&mut self, open: Vec<Problem>, now: Now) {
+        let marks = &self.ledger.marks;
+        self.sightings
+            .retain(|key, sighting| match sighting.is_marked {
+                true => marks.get(key).is_some_and(Mark::is_open),
+                false => now.mono.since(sighting.last.mono) < HOUR,
+            });
+        let new = |problem: &Problem| Sighting {
+            problem: problem.clone(),
+            first: now.mono,
+            last: now,
+            is_marked: false,
+        };
+        for problem in open {
+            let sighting = self.sightings.entry(problem.key.clone());
+            let sighting = sighting.or_insert_with(|| new(&problem));
+            (sighting.problem, sighting.last) = (problem, now);
+        }
+        // For a problem that only others have seen, the quiet time begins now.
+        for (key, mark) in marks.iter().filter(|(_, mark)| mark.is_open()) {
+            let sighting = self.sightings.entry(key.clone());
+            sighting.or_insert_with(|| new(&mark.problem)).is_marked = true;
+        }
+    }
+
+    /// Marks new problems. Any node does so for a problem that the owner has missed, such as during its restart.
+    fn begin(&mut self, now: Now) {
+        let (acts, missed_after) = (self.acts(now.mono), self.takeover() * 2);
+        for sighting in self.sightings.values_mut().filter(|one| !one.is_marked) {
+            if acts || now.mono.since(sighting.first) >= missed_after {
+                sighting.is_marked = self.ledger.open(&sighting.problem, now.wall);
+            }
+        }
+    }
+
+    /// Marks problems as over, and forgets old ones.
+    fn end(&mut self, now: Now) {
+        if !self.acts(now.mono) {
+            return;
+        }
+        let alert = &self.alert;
+        self.ledger.marks.retain(|_, mark| {
+            let is_old =
+                mark.is_told && mark.until.is_some_and(|until| now.wall.since(until) > HOUR);
+            !is_old
+                && alert.format != AlertFormat::Heartbeat
+                && alert.on.contains(&mark.problem.kind)
+        });
+        let ending = self.ledger.marks.iter_mut().filter_map(|(key, mark)| {
+            let last = self.sightings.get(key)?.last;
+            let factor = if mark.is_flapping() {
+                FLAPPING_FACTOR
+            } else {
+                1
+            };
+            let overdue = now
+                .mono
+                .since(last.mono)
+                .checked_sub(alert.quiet * factor)?;
+            (mark.is_open() && mark.is_told).then_some((mark, last.wall, overdue))
+        });
+        let ending = Vec::from_iter(ending);
+        // Ends are collected before they are marked, and then sent at once. A problem that returned in between
+        // would be told a second time.
+        if self.sending.is_none() && ending.iter().any(|(_, _, overdue)| *overdue >= alert.wait) {
+            for (mark, until, _) in ending {
+                (mark.until, mark.is_told) = (Some(until), false);
+            }
+        }
+    }
+}

@@ -1,0 +1,221 @@
+//! A message of an alert, in the form that each kind of receiver takes.
+
+use jiff::Timestamp;
+use serde_json::{Value, json};
+
+use super::{Mark, Problem};
+use crate::base::hash::hash64;
+use crate::base::time::Wall;
+use crate::model::alert::ProblemKind;
+
+/// The longest text for people, in bytes. ntfy makes an attachment of more than 4,096, and Slack cuts at 4,000.
+const TEXT_MAX: usize = 3500;
+
+/// Problems that have begun or ended at about the same time.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Message {
+    pub marks: Vec<Mark>,
+    /// How many further problems wait for room in the ledger.
+    pub more: usize,
+}
+
+impl Message {
+    /// The message of `maelctl alert test`.
+    pub fn test(alert: &str, node: &str, now: Wall) -> Self {
+        let problem = Problem {
+            key: format!("test/{alert}"),
+            kind: ProblemKind::Node,
+            subject: node.to_owned(),
+            component: None,
+            title: format!("Test of the alert {alert}"),
+            text: format!(
+                "Nothing is wrong. Node {node} sent this message for `maelctl alert test`."
+            ),
+            since: now,
+        };
+        let mark = Mark {
+            problem,
+            until: None,
+            is_told: false,
+            times: 1,
+            first: now,
+        };
+        Self {
+            marks: vec![mark],
+            more: 0,
+        }
+    }
+
+    /// For an incoming webhook of Slack or Mattermost.
+    pub fn slack(&self) -> Value {
+        let sign = if self.has_open() {
+            ":rotating_light:"
+        } else {
+            ":white_check_mark:"
+        };
+        let text = format!("{sign} *{}*\n{}", self.title(), self.text());
+        json!({"text": text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;")})
+    }
+
+    /// For the root address of an ntfy server.
+    pub fn ntfy(&self, topic: &str) -> Value {
+        let (priority, tag) = match self.has_open() {
+            true => (4, "rotating_light"),
+            false => (3, "white_check_mark"),
+        };
+        json!({"topic": topic, "title": self.title(), "message": self.text(), "priority": priority, "tags": [tag]})
+    }
+
+    /// For `/api/v2/alerts` of Alertmanager.
+    pub fn alertmanager(&self) -> Value {
+        self.marks.iter().map(alert).collect()
+    }
+
+    /// What Alertmanager sends to a webhook, which many receivers read, and a `text` for people.
+    pub fn webhook(&self, receiver: &str) -> Value {
+        let status = |is_open| if is_open { "firing" } else { "resolved" };
+        let alerts = self.marks.iter().map(|mark| {
+            let mut alert = alert(mark);
+            alert["status"] = json!(status(mark.is_open()));
+            alert["fingerprint"] = json!(format!("{:016x}", hash64(mark.problem.key.as_bytes())));
+            alert["generatorURL"] = json!("");
+            if mark.is_open() {
+                alert["endsAt"] = json!("0001-01-01T00:00:00Z");
+            }
+            alert
+        });
+        json!({
+            "version": "4",
+            "status": status(self.has_open()),
+            "receiver": receiver,
+            "groupKey": receiver,
+            "externalURL": "",
+            "truncatedAlerts": self.more,
+            "groupLabels": {},
+            "commonLabels": {},
+            "commonAnnotations": {"summary": self.title()},
+            "alerts": alerts.collect::<Value>(),
+            "text": format!("{}\n{}", self.title(), self.text()),
+        })
+    }
+
+    /// For `sendmail -t`. The same news get the same `Message-ID`, by which mail programs drop the second copy.
+    pub fn mail(&self, to: &str) -> String {
+        let news = self.marks.iter().map(|mark| {
+            let (key, since) = (&mark.problem.key, mark.problem.since);
+            format!("{key} {since} {} {}", mark.times, mark.is_open())
+        });
+        let id = hash64(news.collect::<String>().as_bytes());
+        let subject = self
+            .title()
+            .replace(|sign: char| !matches!(sign, ' '..='~'), "?");
+        format!(
+            "To: {to}\nSubject: [Maelstrom] {subject}\nMessage-ID: <{id:016x}@maelstrom.invalid>\n\
+             Auto-Submitted: auto-generated\nMIME-Version: 1.0\nContent-Type: text/plain; charset=utf-8\n\
+             Content-Transfer-Encoding: 8bit\n\n{}\n",
+            self.text()
+        )
+    }
+
+    fn has_open(&self) -> bool {
+        self.marks.iter().any(Mark::is_open)
+    }
+
+    /// The open problems first.
+    fn sorted(&self) -> impl Iterator<Item = &Mark> {
+        let over = self.marks.iter().filter(|mark| !mark.is_open());
+        self.marks.iter().filter(|mark| mark.is_open()).chain(over)
+    }
+
+    fn title(&self) -> String {
+        let first = self.sorted().next().map(title).unwrap_or_default();
+        match self.marks.len() + self.more {
+            0 | 1 => first,
+            all => format!("{first} (and {} more)", all - 1),
+        }
+    }
+
+    fn text(&self) -> String {
+        if let ([only], 0) = (&*self.marks, self.more) {
+            return details(only);
+        }
+        let (mut parts, mut length) = (Vec::new(), 0);
+        for mark in self.sorted() {
+            let part = format!("{}\n{}", title(mark), details(mark));
+            length += part.len() + 2;
+            if length <= TEXT_MAX {
+                parts.push(part);
+            }
+        }
+        let left_out = self.marks.len() + self.more - parts.len();
+        if left_out > 0 {
+            parts.push(format!("And {left_out} more: `maelctl top` shows all."));
+        }
+        parts.join("\n\n")
+    }
+}
+
+fn title(mark: &Mark) -> String {
+    match (mark.is_open(), mark.is_flapping()) {
+        (false, _) => format!("Over: {}", mark.problem.title),
+        (true, true) => format!("Again and again: {}", mark.problem.title),
+        (true, false) => mark.problem.title.clone(),
+    }
+}
+
+fn details(mark: &Mark) -> String {
+    let Problem { text, since, .. } = &mark.problem;
+    match (mark.until, mark.is_flapping()) {
+        (Some(until), _) => format!("It lasted from {} to {}.", moment(*since), moment(until)),
+        (None, true) => format!(
+            "{text}\nIt has begun {} times since {}. The next message comes when it has been gone for long.",
+            mark.times,
+            moment(mark.first)
+        ),
+        (None, false) => format!("{text}\nSince {}.", moment(*since)),
+    }
+}
+
+/// Such as `2026-12-26 14:05:09 UTC`.
+fn moment(at: Wall) -> String {
+    format!("{:.0}", Timestamp::from(at))
+        .replace('T', " ")
+        .replace('Z', " UTC")
+}
+
+/// A problem in the terms of Prometheus. Its labels identify it.
+fn alert(mark: &Mark) -> Value {
+    let Problem {
+        key,
+        subject,
+        component,
+        text,
+        since,
+        ..
+    } = &mark.problem;
+    let kind = key.split('/').next().unwrap_or_default();
+    let capital = |word: &str| {
+        let (first, rest) = word.split_at_checked(1).unwrap_or_default();
+        first.to_uppercase() + rest
+    };
+    let is_mild = kind == "test"
+        || [ProblemKind::Slow, ProblemKind::Disk, ProblemKind::Clock].contains(&mark.problem.kind);
+    let mut alert = json!({
+        "labels": {
+            "alertname": format!("Maelstrom{}", kind.split('-').map(capital).collect::<String>()),
+            "kind": kind,
+            "subject": subject,
+            "severity": if is_mild { "warning" } else { "critical" },
+        },
+        "annotations": {"summary": mark.problem.title, "description": text},
+        "startsAt": since.to_string(),
+    });
+    if let Some(component) = component {
+        alert["labels"]["component"] = json!(component);
+    }
+    if let Some(until) = mark.until {
+        // Two clocks may have given the two times, and Alertmanager refuses an end before the start.
+        alert["endsAt"] = json!(until.max(*since).to_string());
+    }
+    alert
+}

@@ -1,0 +1,184 @@
+//! One notifier with a disk and a receiver. `simulations/alerts.rs` has several nodes.
+
+use std::ops::Range;
+
+use super::*;
+use crate::base::time::Wall;
+use crate::model::alert::ProblemKind;
+
+struct Rig {
+    format: AlertFormat,
+    /// The subject of each problem, and the seconds in which it is open.
+    problems: Vec<(String, Range<u64>)>,
+    is_disk_full: bool,
+    /// The receiver refuses messages before this second, and asks for a pause of 100 s.
+    busy_until: u64,
+}
+
+fn rig(format: AlertFormat, problems: &[(&str, Range<u64>)]) -> Rig {
+    let problems = problems
+        .iter()
+        .map(|(name, open)| ((*name).to_owned(), open.clone()));
+    Rig {
+        format,
+        problems: problems.collect(),
+        is_disk_full: false,
+        busy_until: 0,
+    }
+}
+
+impl Rig {
+    /// The messages that are sent, each with its second.
+    fn play(&self, seconds: u64) -> Vec<(u64, Message)> {
+        let mut notifier = Notifier::new(Alert::usual(self.format), Rng::from_seed(1));
+        let (mut stored, mut sent) = (Ledger::default(), Vec::new());
+        for second in 0..seconds {
+            let now = Now {
+                mono: Mono(second * 1_000_000_000),
+                wall: Wall(second * 1000),
+            };
+            let open = self
+                .problems
+                .iter()
+                .filter(|(_, open)| open.contains(&second));
+            let open = open.map(|(name, open)| Problem {
+                key: format!("crash/{name}"),
+                kind: ProblemKind::Crash,
+                subject: name.clone(),
+                component: Some(name.clone()),
+                title: format!("{name} crashes"),
+                text: "It says <é>. ".repeat(100),
+                since: Wall(open.start * 1000),
+            });
+            notifier.handle_turn(open.collect(), stored.clone(), true, now);
+            if let Some(save) = notifier.poll_save(now.mono) {
+                stored = if self.is_disk_full {
+                    save.before
+                } else {
+                    save.after
+                };
+                notifier.handle_saved(!self.is_disk_full, now.mono);
+            }
+            if let Some(message) = notifier.poll_send(now.mono) {
+                sent.push((second, message));
+                let busy = Undelivered {
+                    reason: "429".to_owned(),
+                    retry_after: Some(Duration::from_secs(100)),
+                };
+                notifier.handle_sent(
+                    if second < self.busy_until {
+                        Err(busy)
+                    } else {
+                        Ok(())
+                    },
+                    now,
+                );
+            }
+        }
+        sent
+    }
+
+    fn titles(&self, seconds: u64) -> Vec<String> {
+        let title = |(second, message): (u64, Message)| {
+            format!(
+                "{second} {}",
+                message.ntfy("")["title"].as_str().expect("a title")
+            )
+        };
+        self.play(seconds).into_iter().map(title).collect()
+    }
+}
+
+#[test]
+fn problems_that_begin_together_are_one_message_also_on_a_full_disk() {
+    for is_disk_full in [false, true] {
+        let rig = Rig {
+            is_disk_full,
+            ..rig(AlertFormat::Ntfy, &[("a", 100..201), ("b", 105..106)])
+        };
+        let expected = [
+            "110 a crashes (and 1 more)",
+            "415 Over: b crashes",
+            "510 Over: a crashes",
+        ];
+        assert_eq!(rig.titles(1000), expected);
+    }
+}
+
+#[test]
+fn a_problem_that_keeps_coming_back_is_told_three_times_and_ends_after_a_quiet_hour() {
+    let problems = [100, 200, 700, 1300, 1900, 2500].map(|start| ("a", start..start + 1));
+    let expected = [
+        "110 a crashes",
+        "510 Over: a crashes",
+        "710 a crashes",
+        "1010 Over: a crashes",
+        "1310 Again and again: a crashes",
+        "6110 Over: a crashes",
+    ];
+    assert_eq!(rig(AlertFormat::Ntfy, &problems).titles(7000), expected);
+}
+
+#[test]
+fn a_busy_receiver_gets_its_pause_and_then_hears_what_it_has_missed() {
+    let rig = Rig {
+        busy_until: 450,
+        ..rig(AlertFormat::Ntfy, &[("a", 100..101)])
+    };
+    let attempts = [110, 210, 310, 410, 510].map(|second| format!("{second} a crashes"));
+    assert_eq!(
+        rig.titles(1000),
+        [&attempts[..], &["511 Over: a crashes".to_owned()]].concat()
+    );
+}
+
+#[test]
+fn a_heartbeat_stops_during_a_problem_and_alertmanager_is_reminded_of_it() {
+    let seconds = |format| {
+        let sent = rig(format, &[("a", 100..200)]).play(300);
+        Vec::from_iter(sent.into_iter().map(|(second, _)| second))
+    };
+    assert_eq!(seconds(AlertFormat::Heartbeat), [15, 75, 200, 260]);
+    assert_eq!(seconds(AlertFormat::Alertmanager), [110, 170, 230, 290]);
+}
+
+#[test]
+fn a_flood_of_problems_fits_into_messages_and_each_is_told_in_the_end() {
+    let problems = (0..150)
+        .map(|number| (format!("c{number}"), 20..21))
+        .collect();
+    let sent = Rig {
+        problems,
+        ..rig(AlertFormat::Slack, &[])
+    }
+    .play(400);
+    let first = &sent[0].1;
+    assert_eq!(
+        (first.marks.len(), first.more),
+        (notification_log::MARKS_MAX, 50)
+    );
+    assert!(first.ntfy("")["message"].as_str().expect("a text").len() < 4096);
+    assert!(
+        first.slack()["text"]
+            .as_str()
+            .expect("a text")
+            .contains("says &lt;é&gt;")
+    );
+    let marks = sent.iter().flat_map(|(_, message)| &message.marks);
+    assert_eq!(marks.filter(|mark| mark.is_open()).count(), 150);
+}
+
+#[test]
+fn a_problem_of_which_two_nodes_have_told_the_opposite_is_told_again() {
+    let told = |until| {
+        let mut ledger = Ledger::default();
+        let mut marks = Message::test("a", "n", Wall(1)).marks;
+        marks[0].until = until;
+        ledger.told(&marks);
+        ledger
+    };
+    let is_told = |one: Ledger, other| one.merge(other).marks["test/a"].is_told;
+    assert!(is_told(told(None), told(None)));
+    assert!(!is_told(told(None), told(Some(Wall(2)))));
+    assert!(!is_told(told(Some(Wall(2))), told(None)));
+}

@@ -1,0 +1,422 @@
+//! The entries of all nodes, merged into one event log. Entries of nodes that are gone are kept as
+//! long as there is room.
+//!
+//! Knows nothing of how blocks are replicated.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use crate::base::id::NodeId;
+use crate::base::time::Wall;
+use crate::observe::events::{Block, Entry, KEPT, Subject};
+
+/// How many nodes that are gone keep their entries, some 100 KiB each. To find out what went wrong,
+/// people look at the last few nodes that died.
+const GONE_MAX: usize = 16;
+
+/// An entry and the node that wrote it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EventRecord {
+    pub node: NodeId,
+    pub name: String,
+    /// The incarnation of the node when it wrote the entry.
+    pub incarnation: u64,
+    /// The number of the entry in that incarnation.
+    pub number: u64,
+    pub entry: Entry,
+}
+
+/// Selects entries. All conditions that are set must be met.
+#[derive(Debug, Clone, Default)]
+pub struct Filter {
+    /// Entries that concern this component.
+    pub component: Option<String>,
+    /// Entries by or about the node that has these names and IDs.
+    pub nodes: BTreeSet<String>,
+    /// Entries from this time on.
+    pub since: Option<Wall>,
+    /// Entries up to this time.
+    pub until: Option<Wall>,
+}
+
+impl Filter {
+    /// Whether an entry meets all conditions.
+    #[must_use]
+    pub fn takes(&self, record: &EventRecord) -> bool {
+        let is_about =
+            || matches!(&record.entry.subject, Subject::Node(name) if self.nodes.contains(name));
+        let is_by =
+            || self.nodes.contains(&record.name) || self.nodes.contains(&record.node.to_string());
+        self.component
+            .as_ref()
+            .is_none_or(|component| record.entry.component.as_ref() == Some(component))
+            && (self.nodes.is_empty() || is_by() || is_about())
+            && self.since.is_none_or(|since| record.entry.at >= since)
+            && self.until.is_none_or(|until| record.entry.at <= until)
+    }
+}
+
+/// The incarnation, and the number of the entry in it.
+type Position = (u64, u64);
+
+/// The entries of all nodes. Invariant: at most [`KEPT`] per node, and of at most 16 nodes that are
+/// gone.
+#[derive(Debug, Default)]
+pub struct Timeline {
+    nodes: BTreeMap<NodeId, BTreeMap<Position, Arc<EventRecord>>>,
+    /// The last entry that each node itself has reported.
+    reported: BTreeMap<NodeId, Position>,
+    /// Nodes that are gone, the earliest first.
+    gone: VecDeque<NodeId>,
+    /// The `once` keys of all entries that are held.
+    once_keys: BTreeSet<String>,
+}
+
+impl Timeline {
+    /// Adds a block that its own node has reported, which is therefore alive. Returns the new
+    /// entries in order.
+    pub fn take(&mut self, node: NodeId, block: Block) -> Vec<Arc<EventRecord>> {
+        self.gone.retain(|gone| *gone != node);
+        let reported = self.reported.get(&node).copied();
+        let last = (
+            block.incarnation,
+            (block.first + block.entries.len() as u64).saturating_sub(1),
+        );
+        let mut added = self.put(node, block);
+        if let Some(reported) = reported {
+            added.retain(|record| (record.incarnation, record.number) > reported);
+        }
+        self.reported
+            .insert(node, reported.map_or(last, |reported| reported.max(last)));
+        added
+    }
+
+    /// Adds a block that another node remembers.
+    pub fn add_remembered(&mut self, node: NodeId, block: Block) {
+        if !self.nodes.contains_key(&node) {
+            self.gone.push_back(node);
+        }
+        self.put(node, block);
+        self.drop_oldest();
+    }
+
+    /// Marks a node as gone. Its entries are kept as long as there is room.
+    pub fn mark_gone(&mut self, node: NodeId) {
+        if self.nodes.contains_key(&node) && !self.gone.contains(&node) {
+            self.gone.push_back(node);
+            self.drop_oldest();
+        }
+    }
+
+    fn drop_oldest(&mut self) {
+        while self.gone.len() > GONE_MAX {
+            let Some(node) = self.gone.pop_front() else {
+                return;
+            };
+            self.reported.remove(&node);
+            for record in self.nodes.remove(&node).unwrap_or_default().into_values() {
+                record
+                    .entry
+                    .once
+                    .as_ref()
+                    .map(|key| self.once_keys.remove(key));
+            }
+        }
+    }
+
+    fn put(&mut self, node: NodeId, block: Block) -> Vec<Arc<EventRecord>> {
+        let Block {
+            incarnation,
+            name,
+            first,
+            entries,
+        } = block;
+        let known = self.nodes.entry(node).or_default();
+        let mut added = Vec::new();
+        for (number, entry) in (first..).zip(entries) {
+            let is_old = known.len() >= KEPT
+                && known
+                    .first_key_value()
+                    .is_some_and(|(least, _)| (incarnation, number) < *least);
+            if is_old || known.contains_key(&(incarnation, number)) {
+                continue;
+            }
+            if entry
+                .once
+                .as_ref()
+                .is_some_and(|key| !self.once_keys.insert(key.clone()))
+            {
+                // Another node has reported the same event.
+                continue;
+            }
+            let record = Arc::new(EventRecord {
+                node,
+                name: name.clone(),
+                incarnation,
+                number,
+                entry,
+            });
+            known.insert((incarnation, number), Arc::clone(&record));
+            added.push(record);
+        }
+        while known.len() > KEPT {
+            let Some((_, record)) = known.pop_first() else {
+                break;
+            };
+            record
+                .entry
+                .once
+                .as_ref()
+                .map(|key| self.once_keys.remove(key));
+        }
+        added
+    }
+
+    /// All entries that pass the filter, sorted by time.
+    #[must_use]
+    pub fn read(&self, filter: &Filter) -> Vec<Arc<EventRecord>> {
+        let all = self
+            .nodes
+            .values()
+            .flat_map(BTreeMap::values)
+            .filter(|record| filter.takes(record));
+        let mut all: Vec<_> = all.map(Arc::clone).collect();
+        all.sort_by_key(|record| {
+            (
+                record.entry.at,
+                record.node,
+                record.incarnation,
+                record.number,
+            )
+        });
+        all
+    }
+
+    /// The blocks that no node reports about itself any more: those of nodes that are gone, and of
+    /// earlier incarnations of the others. It also includes everything known of `asker`.
+    #[must_use]
+    pub fn past(&self, asker: NodeId) -> Vec<(NodeId, Block)> {
+        let mut blocks = Vec::new();
+        for (node, entries) in &self.nodes {
+            let now = self
+                .reported
+                .get(node)
+                .filter(|_| *node != asker && !self.gone.contains(node));
+            let mut block: Option<Block> = None;
+            for record in entries.values().filter(|record| {
+                now.is_none_or(|(incarnation, _)| record.incarnation < *incarnation)
+            }) {
+                let fits = |block: &Block| {
+                    block.incarnation == record.incarnation
+                        && block.first + block.entries.len() as u64 == record.number
+                };
+                if !block.as_ref().is_some_and(fits) {
+                    blocks.extend(block.take().map(|block| (*node, block)));
+                }
+                let new = || Block {
+                    incarnation: record.incarnation,
+                    name: record.name.clone(),
+                    first: record.number,
+                    entries: Vec::new(),
+                };
+                block
+                    .get_or_insert_with(new)
+                    .entries
+                    .push(record.entry.clone());
+            }
+            blocks.extend(block.map(|block| (*node, block)));
+        }
+        blocks
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::event_kind::EventKind;
+
+    fn entry(at: u64, component: &str) -> Entry {
+        Entry::new(
+            Wall(at),
+            EventKind::Put,
+            Subject::Component(component.into()),
+            Some(component),
+            "by the API",
+        )
+    }
+
+    fn block(incarnation: u64, first: u64, entries: Vec<Entry>) -> Block {
+        Block {
+            incarnation,
+            name: format!("n{incarnation}"),
+            first,
+            entries,
+        }
+    }
+
+    fn times(timeline: &Timeline) -> Vec<u64> {
+        timeline
+            .read(&Filter::default())
+            .iter()
+            .map(|record| record.entry.at.0)
+            .collect()
+    }
+
+    fn down(at: u64) -> Entry {
+        let entry = Entry::new(
+            Wall(at),
+            EventKind::Down,
+            Subject::Node("n9".into()),
+            None,
+            "no answer",
+        );
+        entry.once("down:9:1".into())
+    }
+
+    #[test]
+    fn what_nodes_say_is_put_together_by_time_and_nothing_is_news_twice() {
+        let mut timeline = Timeline::default();
+        assert_eq!(
+            timeline
+                .take(NodeId(1), block(1, 0, vec![entry(10, "a"), entry(30, "b")]))
+                .len(),
+            2
+        );
+        assert_eq!(
+            timeline
+                .take(NodeId(2), block(2, 0, vec![entry(20, "a")]))
+                .len(),
+            1
+        );
+        // The same block again, with a new entry.
+        let again = block(1, 0, vec![entry(10, "a"), entry(30, "b"), entry(40, "a")]);
+        let added = timeline.take(NodeId(1), again);
+        assert_eq!(
+            added
+                .iter()
+                .map(|record| record.entry.at.0)
+                .collect::<Vec<_>>(),
+            [40]
+        );
+        assert_eq!(times(&timeline), [10, 20, 30, 40]);
+    }
+
+    #[test]
+    fn a_filter_takes_a_component_what_a_node_says_or_is_said_of_it_and_what_is_late_enough() {
+        let mut timeline = Timeline::default();
+        timeline.take(NodeId(1), block(1, 0, vec![entry(10, "a"), entry(30, "b")]));
+        timeline.take(NodeId(2), block(2, 0, vec![down(20)]));
+        let check = |filter: Filter, expected: &[u64]| {
+            let found: Vec<u64> = timeline
+                .read(&filter)
+                .iter()
+                .map(|record| record.entry.at.0)
+                .collect();
+            assert_eq!(found, expected, "{filter:?}");
+        };
+        check(
+            Filter {
+                component: Some("b".into()),
+                ..Filter::default()
+            },
+            &[30],
+        );
+        check(
+            Filter {
+                nodes: ["n9".to_owned()].into(),
+                ..Filter::default()
+            },
+            &[20],
+        );
+        check(
+            Filter {
+                nodes: ["n1".to_owned()].into(),
+                ..Filter::default()
+            },
+            &[10, 30],
+        );
+        check(
+            Filter {
+                nodes: [NodeId(2).to_string()].into(),
+                ..Filter::default()
+            },
+            &[20],
+        );
+        check(
+            Filter {
+                since: Some(Wall(20)),
+                ..Filter::default()
+            },
+            &[20, 30],
+        );
+    }
+
+    #[test]
+    fn what_several_nodes_saw_is_shown_once() {
+        let mut timeline = Timeline::default();
+        assert_eq!(
+            timeline.take(NodeId(1), block(1, 0, vec![down(20)])).len(),
+            1
+        );
+        assert!(
+            timeline
+                .take(NodeId(2), block(2, 0, vec![down(21)]))
+                .is_empty()
+        );
+        assert_eq!(times(&timeline), [20]);
+    }
+
+    #[test]
+    fn of_each_node_the_last_stay_and_of_nodes_that_are_gone_the_last_that_went() {
+        let mut timeline = Timeline::default();
+        for first in 0..(2 * KEPT as u64) {
+            timeline.take(NodeId(1), block(1, first, vec![entry(first, "a")]));
+        }
+        assert_eq!(
+            (times(&timeline).len(), times(&timeline)[0]),
+            (KEPT, KEPT as u64)
+        );
+        for node in 2..(2 + 2 * GONE_MAX as u64) {
+            timeline.take(NodeId(node), block(node, 0, vec![entry(node, "a")]));
+            timeline.mark_gone(NodeId(node));
+            timeline.mark_gone(NodeId(node));
+        }
+        assert_eq!(
+            (timeline.nodes.len(), timeline.gone.len()),
+            (1 + GONE_MAX, GONE_MAX)
+        );
+        // A node that is back is not dropped with those that are gone.
+        let back = NodeId(1 + 2 * GONE_MAX as u64);
+        timeline.take(back, block(back.0, 1, vec![entry(9, "a")]));
+        assert!(!timeline.gone.contains(&back));
+        assert_eq!(timeline.nodes[&back].len(), 2);
+    }
+
+    #[test]
+    fn who_was_away_gets_what_the_others_remember_of_him_and_of_the_dead() {
+        let mut other = Timeline::default();
+        other.take(NodeId(1), block(1, 0, vec![entry(10, "a"), entry(11, "b")]));
+        other.take(NodeId(3), block(1, 0, vec![entry(12, "dead")]));
+        other.mark_gone(NodeId(3));
+        other.take(NodeId(2), block(1, 5, vec![entry(13, "earlier")]));
+        other.take(NodeId(2), block(2, 0, vec![entry(14, "now")]));
+        // Node 1 has restarted and knows only the entries of its second incarnation.
+        let mut timeline = Timeline::default();
+        timeline.take(NodeId(1), block(2, 0, vec![entry(20, "again")]));
+        for (node, block) in other.past(NodeId(1)) {
+            timeline.add_remembered(node, block);
+        }
+        assert_eq!(times(&timeline), [10, 11, 12, 13, 20]);
+        // Node 2 reports its current entries itself, and each of them is new only once.
+        assert_eq!(
+            timeline
+                .take(NodeId(2), block(2, 0, vec![entry(14, "now")]))
+                .len(),
+            1
+        );
+        assert_eq!(times(&timeline), [10, 11, 12, 13, 14, 20]);
+        assert_eq!(Vec::from(timeline.gone), [NodeId(3)]);
+    }
+}

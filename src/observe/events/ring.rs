@@ -1,0 +1,194 @@
+//! The latest entries of one node, in blocks that are replicated as they are.
+//!
+//! Knows nothing of other nodes.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::base::time::Wall;
+use crate::observe::events::Entry;
+
+/// The maximum number of entries in a block. Each new entry sends its whole block again: at some
+/// 200 bytes per entry that is 1.5 KiB to each peer on average, about two packets.
+const BLOCK_ENTRIES: usize = 16;
+
+/// A block with this many bytes takes no more entries, so that long texts do not make it larger
+/// than many entries would. A row may have 64 KiB.
+const BLOCK_BYTES: usize = 4096;
+
+/// How many blocks a node keeps. Their 512 entries cover 170 instances from start to end, and take
+/// at most 150 KiB, usually 100. All nodes keep the blocks of all others: some 5 MiB with 50 nodes.
+pub const BLOCKS: usize = 32;
+
+/// How many entries are kept per node.
+pub const KEPT: usize = BLOCKS * BLOCK_ENTRIES;
+
+/// A clock that is set back by more than this was wrong before. Entries then have the new time, or a search
+/// by time would not find them.
+const SET_BACK_MAX: Duration = Duration::from_secs(60);
+
+/// Consecutive entries of one node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Block {
+    /// The incarnation of the node that wrote them.
+    pub incarnation: u64,
+    pub name: String,
+    /// The number of the first entry, counted from the start of the node.
+    pub first: u64,
+    /// In the order in which they were written.
+    pub entries: Vec<Entry>,
+}
+
+impl Block {
+    /// Encodes the block as the value of a row: JSON, to which later releases can add fields.
+    #[must_use]
+    pub fn encode(&self) -> Vec<u8> {
+        // A struct of texts and numbers can always be serialized.
+        serde_json::to_vec(self).unwrap_or_default()
+    }
+
+    /// Decodes the value of a row; `None` if it is not a block.
+    #[must_use]
+    pub fn parse(bytes: &[u8]) -> Option<Self> {
+        // No node writes that many entries. The limit prevents an overflow where numbers are added.
+        serde_json::from_slice(bytes)
+            .ok()
+            .filter(|block: &Self| block.first < u64::MAX / 2)
+    }
+}
+
+fn size(entry: &Entry) -> usize {
+    // The rest of an entry takes about a hundred bytes.
+    100 + entry.text.len()
+        + entry.subject.parts().1.len()
+        + entry.component.as_ref().map_or(0, String::len)
+}
+
+/// The latest entries of one node, in its current incarnation.
+#[derive(Debug)]
+pub struct Ring {
+    incarnation: u64,
+    name: String,
+    /// The number of blocks so far.
+    block_count: u64,
+    blocks: VecDeque<Block>,
+    /// The size of the newest block.
+    bytes: usize,
+}
+
+impl Ring {
+    /// An empty ring. `incarnation` must be greater than at any earlier start of this node.
+    #[must_use]
+    pub fn new(incarnation: u64, name: &str) -> Self {
+        Self {
+            incarnation,
+            name: name.to_owned(),
+            block_count: 0,
+            blocks: VecDeque::new(),
+            bytes: 0,
+        }
+    }
+
+    /// Adds an entry. Returns the block that holds it, and the index of that block among
+    /// [`BLOCKS`]. If the clock was set back a little, the entry gets the time of the last one, so that the
+    /// order is kept.
+    pub fn push(&mut self, mut entry: Entry) -> (u64, &Block) {
+        let last = self.blocks.back().and_then(|block| block.entries.last());
+        let last = last.filter(|last| last.at.since(entry.at) <= SET_BACK_MAX);
+        entry.at = entry.at.max(last.map_or(Wall(0), |last| last.at));
+        let is_full =
+            |block: &Block| block.entries.len() >= BLOCK_ENTRIES || self.bytes >= BLOCK_BYTES;
+        let next = self
+            .blocks
+            .back()
+            .map_or(0, |block| block.first + block.entries.len() as u64);
+        if self.blocks.back().is_none_or(is_full) {
+            self.block_count += 1;
+            self.bytes = 0;
+            if self.blocks.len() == BLOCKS {
+                self.blocks.pop_front();
+            }
+            let (incarnation, name) = (self.incarnation, self.name.clone());
+            self.blocks.push_back(Block {
+                incarnation,
+                name,
+                first: next,
+                entries: Vec::new(),
+            });
+        }
+        self.bytes += size(&entry);
+        let index = self.block_count.saturating_sub(1) % BLOCKS as u64;
+        let newest = self.blocks.len() - 1;
+        let block = &mut self.blocks[newest];
+        block.entries.push(entry);
+        (index, block)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::event_kind::EventKind;
+    use crate::observe::events::Subject;
+
+    fn entry(at: u64, text: &str) -> Entry {
+        Entry::new(
+            Wall(at),
+            EventKind::Put,
+            Subject::Component("api".into()),
+            Some("api"),
+            text,
+        )
+    }
+
+    #[test]
+    fn entries_are_numbered_on_and_the_places_of_blocks_are_used_again() {
+        let mut ring = Ring::new(7, "n0");
+        let mut indexes = Vec::new();
+        for at in 0..(KEPT as u64 + 20) {
+            let (index, block) = ring.push(entry(at, "x"));
+            assert_eq!(block.first + block.entries.len() as u64 - 1, at);
+            assert_eq!(Block::parse(&block.encode()).as_ref(), Some(block));
+            indexes.push(index);
+        }
+        indexes.dedup();
+        let expected: Vec<u64> = (0..BLOCKS as u64).chain([0, 1]).collect();
+        assert_eq!(indexes, expected);
+        assert_eq!(ring.blocks.len(), BLOCKS);
+    }
+
+    #[test]
+    fn long_texts_fill_a_block_early_and_no_block_comes_near_the_longest_row() {
+        let mut ring = Ring::new(7, "n0");
+        let lengths: Vec<usize> = (0..100)
+            .map(|at| {
+                let block = ring.push(entry(at, &"x".repeat(9999))).1;
+                assert!(block.encode().len() < 2 * BLOCK_BYTES);
+                block.entries.len()
+            })
+            .collect();
+        assert!(
+            lengths.iter().all(|length| *length < BLOCK_ENTRIES),
+            "{lengths:?}"
+        );
+    }
+
+    #[test]
+    fn a_clock_that_was_set_back_keeps_the_order_unless_it_was_far_ahead() {
+        let mut ring = Ring::new(7, "n0");
+        ring.push(entry(50, "a"));
+        let block = ring.push(entry(20, "b")).1;
+        assert_eq!(
+            block
+                .entries
+                .iter()
+                .map(|entry| entry.at.0)
+                .collect::<Vec<_>>(),
+            [50, 50]
+        );
+        ring.push(entry(1 << 40, "a clock that is far ahead"));
+        assert_eq!(ring.push(entry(60, "c")).1.entries[3].at, Wall(60));
+    }
+}

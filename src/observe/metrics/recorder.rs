@@ -1,0 +1,192 @@
+//! What a node remembers of its components: the last seconds and minutes, the totals since its start, and the
+//! minute that goes to the disk next.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::blocks::{Block, MINUTE_MS, Record};
+use super::spikes::{Wave, Waves};
+use super::{Levels, Sums};
+use crate::base::id::ComponentName;
+use crate::base::time::{Mono, Now, Wall};
+
+/// The most recent time for which there are sums.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Span {
+    TenSeconds,
+    FiveMinutes,
+}
+
+impl Span {
+    pub fn length(self) -> Duration {
+        match self {
+            Self::TenSeconds => Duration::from_secs(10),
+            Self::FiveMinutes => Duration::from_secs(300),
+        }
+    }
+
+    /// A span has ten slots, of which the oldest is dropped as a whole.
+    fn slot(self) -> Duration {
+        self.length() / 10
+    }
+}
+
+const SPANS: [Span; 2] = [Span::TenSeconds, Span::FiveMinutes];
+
+/// The numbers of one component.
+#[derive(Debug, Default)]
+struct Series {
+    /// For each span, its slots with the time at which each begins.
+    slots: [VecDeque<(Mono, Sums)>; 2],
+    total: Sums,
+    levels: Levels,
+    waves: Waves,
+}
+
+/// The numbers of all components on one node.
+#[derive(Debug, Default)]
+pub struct Recorder {
+    components: BTreeMap<ComponentName, Series>,
+    /// When the open minute begins, and what each revision has in it.
+    minute: Wall,
+    open: BTreeMap<(ComponentName, u32), Sums>,
+}
+
+impl Recorder {
+    /// Adds what each revision has counted since the last call, with its levels now. Returns the last minute
+    /// if another one has begun.
+    pub fn record(
+        &mut self,
+        samples: BTreeMap<(ComponentName, u32), Sums>,
+        now: Now,
+    ) -> Option<Block> {
+        let minute = Wall(now.wall.0 - now.wall.0 % MINUTE_MS);
+        let ended = (minute != self.minute).then(|| self.take_minute());
+        self.minute = minute;
+        let mut by_component: BTreeMap<ComponentName, Sums> = BTreeMap::new();
+        for (key, sums) in samples {
+            by_component.entry(key.0.clone()).or_default().add(&sums);
+            self.components.entry(key.0.clone()).or_default();
+            self.open.entry(key).or_default().append(&sums);
+        }
+        for (name, series) in &mut self.components {
+            series.record(&by_component.remove(name).unwrap_or_default(), now);
+        }
+        ended.filter(|block| !block.records.is_empty())
+    }
+
+    /// The open minute so far.
+    pub fn minute(&self) -> Block {
+        let record = |((component, revision), sums): (&(ComponentName, u32), &Sums)| Record {
+            component: component.to_string(),
+            revision: *revision,
+            sums: sums.clone(),
+        };
+        Block {
+            at: self.minute,
+            records: self.open.iter().map(record).collect(),
+        }
+    }
+
+    /// The same, and the minute begins anew.
+    pub fn take_minute(&mut self) -> Block {
+        let block = self.minute();
+        self.open.clear();
+        block
+    }
+
+    /// Forgets the other components.
+    pub fn retain(&mut self, is_kept: impl Fn(&ComponentName) -> bool) {
+        self.components.retain(|name, _| is_kept(name));
+    }
+
+    /// The components that had requests in a span, or have some now. The levels are those of now.
+    pub fn recent(&self, span: Span) -> Vec<(ComponentName, Sums)> {
+        let of = |(name, series): (&ComponentName, &Series)| {
+            let mut sums = Sums::default();
+            let slots = series.slots[span as usize].iter();
+            slots.for_each(|(_, slot)| sums.append(slot));
+            sums.peak = series.levels;
+            let is_used = sums.requests() + sums.peak.in_flight + sums.peak.waiting > 0;
+            is_used.then(|| (name.clone(), sums))
+        };
+        self.components.iter().filter_map(of).collect()
+    }
+
+    /// What each component has counted since the start of the node, and its levels now.
+    pub fn totals(&self) -> impl Iterator<Item = (&ComponentName, &Sums, Levels)> {
+        let components = self.components.iter();
+        components.map(|(name, series)| (name, &series.total, series.levels))
+    }
+
+    /// The waves of errors and of slow answers that last now.
+    pub fn waves(&self) -> impl Iterator<Item = (&ComponentName, &Wave)> {
+        let components = self.components.iter();
+        components.flat_map(|(name, series)| series.waves.open().map(move |wave| (name, wave)))
+    }
+}
+
+impl Series {
+    fn record(&mut self, sums: &Sums, now: Now) {
+        self.levels = sums.peak;
+        self.total.append(sums);
+        self.waves.observe(sums, now);
+        for (span, slots) in SPANS.into_iter().zip(&mut self.slots) {
+            slots.retain(|(from, _)| now.mono.since(*from) < span.length());
+            match slots.back_mut() {
+                _ if sums.requests() + sums.cold_starts == 0 => {}
+                Some((from, slot)) if now.mono.since(*from) < span.slot() => slot.append(sums),
+                Some(_) | None => slots.push_back((now.mono, sums.clone())),
+            }
+            if slots.is_empty() {
+                slots.shrink_to_fit();
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::tests::sums;
+    use super::*;
+
+    fn record(recorder: &mut Recorder, second: u64, wall: u64, requests: u64) -> Option<Block> {
+        let now = Now {
+            mono: Mono(0).after(Duration::from_secs(second)),
+            wall: Wall(wall * 1000),
+        };
+        let key = ("shop".parse().expect("a name"), 1);
+        recorder.record([(key, sums(requests, 5, 0))].into(), now)
+    }
+
+    #[test]
+    fn a_span_has_its_own_requests_and_the_totals_have_all() {
+        let mut recorder = Recorder::default();
+        for second in 0..600 {
+            record(&mut recorder, second, second, 1);
+        }
+        let requests = |span| recorder.recent(span)[0].1.requests();
+        assert_eq!(SPANS.map(requests), [10, 300]);
+        assert_eq!(recorder.totals().next().expect("one").1.requests(), 600);
+        record(&mut recorder, 611, 611, 0);
+        assert_eq!(recorder.recent(Span::TenSeconds), []);
+    }
+
+    #[test]
+    fn every_request_is_in_one_minute_also_if_the_clock_jumps() {
+        let mut recorder = Recorder::default();
+        let walls = [600, 601, 660, 60, 61, 9_000_000, 661];
+        let blocks = (0..)
+            .zip(walls)
+            .filter_map(|(second, wall)| record(&mut recorder, second, wall, 1));
+        let minutes =
+            blocks.map(|block| (block.at.0 / MINUTE_MS, block.records[0].sums.requests()));
+        assert_eq!(
+            Vec::from_iter(minutes),
+            [(10, 2), (11, 1), (1, 2), (150_000, 1)]
+        );
+        assert_eq!(recorder.take_minute().records[0].sums.requests(), 1);
+    }
+}

@@ -1,0 +1,374 @@
+//! Decides when the certificate of a name is ordered, renewed, tried again and forgotten.
+//!
+//! Each name has a [`Record`] in the registry. One node at a time is the orderer: it asks [`next`] for a step,
+//! carries it out, and saves [`Record::after`]. An order is saved before the certificate authority (CA) is asked
+//! to check it. So if the orderer dies, the next one completes the same order, and nothing is issued twice.
+//!
+//! Does no IO, and knows neither ACME nor keys: these are encrypted texts here.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::base::time::{Backoff, Wall};
+
+const MINUTE: Duration = Duration::from_secs(60);
+const HOUR: Duration = Duration::from_secs(3600);
+
+/// After a failure that the CA does not count, such as a name that DNS does not know yet.
+const RETRY: Backoff = Backoff::new(Duration::from_secs(2), MINUTE.saturating_mul(5));
+
+/// After a refusal. Let's Encrypt allows five failed checks of a name in an hour, and these pauses allow no more.
+const RETRY_REFUSED: Backoff = Backoff::new(MINUTE.saturating_mul(5), HOUR.saturating_mul(6));
+
+/// Failures are a problem after this time, and a refusal at once.
+const PATIENCE: Duration = MINUTE.saturating_mul(10);
+
+/// A certificate that a user has put is a problem so long before its end, or in the last third of its life.
+const NOTICE: Duration = HOUR.saturating_mul(14 * 24);
+
+/// For how long one key encrypts session tickets. It decrypts them for as long again.
+pub const TICKET_PERIOD: Duration = HOUR.saturating_mul(12);
+
+/// All that the cluster knows of the certificate of one name.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Record {
+    pub certificate: Option<Certificate>,
+    /// The URL and the private key of an order that is under way, encrypted.
+    pub order: Option<String>,
+    pub failures: Option<Failures>,
+}
+
+/// A certificate and its key.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Certificate {
+    /// PEM, beginning with the certificate of the name.
+    pub chain: String,
+    /// The private key, encrypted.
+    pub key: String,
+    pub issuer: String,
+    pub not_before: Wall,
+    pub not_after: Wall,
+    /// When it was stored, by the clock of that node.
+    pub stored: Wall,
+    /// A user has put it, so it is not renewed.
+    pub is_own: bool,
+}
+
+/// The attempts that have failed since the last certificate.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Failures {
+    pub since: Wall,
+    /// Of the last one, in the words of the CA if it has said any.
+    pub reason: String,
+    pub next_try: Wall,
+    pub count: u32,
+    /// How many of them the CA has refused.
+    pub refusals: u32,
+}
+
+/// What the orderer does next for a name.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Step {
+    /// Check that the name leads to the cluster, and place an order.
+    Order,
+    /// Take this order from whatever state it has to its certificate.
+    Complete(String),
+    /// No source has the name any more.
+    Abandon,
+}
+
+/// The result of a [`Step`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Outcome {
+    Ordered(String),
+    Issued(Certificate),
+    Abandoned,
+    Failed(Fault, String),
+}
+
+/// What a failure means for the order.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Fault {
+    /// The CA was not asked, or did not answer. The order stays.
+    Passing,
+    /// The CA does not know the order, or not under this account.
+    OrderLost,
+    /// The CA has said no, and may count that against a limit.
+    Refused,
+}
+
+impl Certificate {
+    fn life(&self) -> Duration {
+        self.not_after.since(self.not_before)
+    }
+
+    /// When two thirds of its life are over.
+    pub fn renews_at(&self) -> Wall {
+        self.not_before.after(self.life() / 3 * 2)
+    }
+
+    /// A node whose clock is far ahead would find each new certificate due at once, and use up the limits of the CA.
+    fn is_due(&self, now: Wall) -> bool {
+        let age = now.since(self.stored).max(self.stored.since(now));
+        now >= self.renews_at() && age >= self.life() / 10
+    }
+}
+
+impl Record {
+    /// Of two records that were written at the same time, the better one: a user's certificate, or the one that
+    /// lasts longer, or the one with an order. If they are equally good, `self`.
+    #[must_use]
+    pub fn merge(self, other: Self) -> Self {
+        let rank = |record: &Self| {
+            let certificate = record.certificate.as_ref();
+            let end = certificate.map(|one| {
+                (
+                    one.is_own,
+                    if one.is_own {
+                        one.stored
+                    } else {
+                        one.not_after
+                    },
+                )
+            });
+            (end, record.order.is_some())
+        };
+        if rank(&other) > rank(&self) {
+            other
+        } else {
+            self
+        }
+    }
+
+    /// Whether a user has put its certificate.
+    pub fn is_own(&self) -> bool {
+        self.certificate.as_ref().is_some_and(|one| one.is_own)
+    }
+
+    /// Whether a new certificate can be ordered now, although this one may not be due: its key may be known to others.
+    pub fn may_replace(&self, now: Wall) -> bool {
+        let without = Self {
+            certificate: None,
+            ..self.clone()
+        };
+        !self.is_own() && without.step(true, now) == Some(Step::Order)
+    }
+
+    fn step(&self, is_wanted: bool, now: Wall) -> Option<Step> {
+        if self.is_own() {
+            return None;
+        }
+        if !is_wanted {
+            let is_over = self
+                .certificate
+                .as_ref()
+                .is_none_or(|one| one.not_after <= now);
+            return (is_over || self.order.is_some() || self.failures.is_some())
+                .then_some(Step::Abandon);
+        }
+        // A longer pause was planned by a wrong clock.
+        let pause = self
+            .failures
+            .as_ref()
+            .map_or(Duration::ZERO, |all| all.next_try.since(now));
+        if !pause.is_zero() && pause <= RETRY_REFUSED.most {
+            return None;
+        }
+        match &self.order {
+            Some(order) => Some(Step::Complete(order.clone())),
+            None => (self.certificate.as_ref())
+                .is_none_or(|one| one.is_due(now))
+                .then_some(Step::Order),
+        }
+    }
+
+    /// The record after a step; `None` if nothing is left of it. A certificate that nobody uses stays until its
+    /// end, so that a name that comes back needs no order. `random` is any number.
+    pub fn after(mut self, outcome: Outcome, now: Wall, random: u64) -> Option<Self> {
+        match outcome {
+            Outcome::Ordered(order) => self.order = Some(order),
+            Outcome::Issued(certificate) => return Some(certificate.into()),
+            Outcome::Abandoned => {
+                return self
+                    .certificate
+                    .filter(|one| one.not_after > now)
+                    .map(Self::from);
+            }
+            Outcome::Failed(fault, reason) => {
+                let earlier = self.failures.as_ref();
+                let count = earlier.map_or(0, |all| all.count).saturating_add(1);
+                let refusals =
+                    earlier.map_or(0, |all| all.refusals) + u32::from(fault == Fault::Refused);
+                let pause = match fault {
+                    Fault::Refused => RETRY_REFUSED.pause(refusals, random),
+                    Fault::Passing | Fault::OrderLost => RETRY.pause(count, random),
+                };
+                self.failures = Some(Failures {
+                    since: earlier.map_or(now, |all| all.since),
+                    next_try: now.after(pause),
+                    reason,
+                    count,
+                    refusals,
+                });
+                if fault != Fault::Passing {
+                    self.order = None;
+                }
+            }
+        }
+        Some(self)
+    }
+
+    /// Since when a person is needed, and why.
+    pub fn problem(&self, now: Wall) -> Option<(Wall, String)> {
+        if let Some(own) = self.certificate.as_ref().filter(|one| one.is_own) {
+            let since = own
+                .not_before
+                .after(own.life() - NOTICE.min(own.life() / 3));
+            let text = || {
+                format!(
+                    "It ends at {}, and is not renewed because it was put by hand.",
+                    own.not_after
+                )
+            };
+            return (now >= since).then(|| (since, text()));
+        }
+        let failures = self.failures.as_ref()?;
+        let end = self.certificate.as_ref().map(|one| one.not_after);
+        let is_urgent = failures.refusals > 0 || end.is_some_and(|end| end <= now);
+        let state = match end {
+            Some(end) => format!("It ends at {end}, and its renewal fails"),
+            None => "The order fails".to_owned(),
+        };
+        let text = format!("{state}: {}.", failures.reason);
+        (is_urgent || now.since(failures.since) >= PATIENCE).then_some((failures.since, text))
+    }
+}
+
+impl From<Certificate> for Record {
+    fn from(certificate: Certificate) -> Self {
+        Self {
+            certificate: Some(certificate),
+            ..Self::default()
+        }
+    }
+}
+
+/// The entry for a host: its own, or else that of the wildcard one label above.
+pub fn covering<'a, T>(by_name: &'a BTreeMap<String, T>, host: &str) -> Option<&'a T> {
+    (by_name.get(host)).or_else(|| by_name.get(&format!("*.{}", host.split_once('.')?.1)))
+}
+
+/// Of the hosts of event sources, those for which certificates are ordered: no wildcards, addresses, single
+/// words and `.localhost`, and none that a certificate of a user covers.
+pub fn wanted<'a>(
+    hosts: impl Iterator<Item = &'a str>,
+    records: &BTreeMap<String, Record>,
+) -> BTreeSet<String> {
+    let is_wanted = |host: &&str| {
+        let Some(((_, domain), (_, last))) = host.split_once('.').zip(host.rsplit_once('.')) else {
+            return false;
+        };
+        let is_own = |name: &str| records.get(name).is_some_and(Record::is_own);
+        last.starts_with(|first: char| first.is_ascii_lowercase())
+            && last != "localhost"
+            && !host.contains(['*', '_', '['])
+            && !is_own(host)
+            && !is_own(&format!("*.{domain}"))
+    };
+    hosts.filter(is_wanted).map(str::to_owned).collect()
+}
+
+/// The next step, with its name. Names that fail come last, so that they delay no other.
+pub fn next(
+    wanted: &BTreeSet<String>,
+    records: &BTreeMap<String, Record>,
+    now: Wall,
+) -> Option<(String, Step)> {
+    let new = wanted.iter().filter(|name| !records.contains_key(*name));
+    let known = records.iter().filter_map(|(name, record)| {
+        let next_try = record.failures.as_ref().map(|all| all.next_try);
+        Some((next_try, name, record.step(wanted.contains(name), now)?))
+    });
+    let steps = known.chain(new.map(|name| (None, name, Step::Order)));
+    let (_, name, step) = steps.min_by_key(|(next_try, ..)| *next_try)?;
+    Some((name.clone(), step))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const DAY: u64 = 24 * 3600 * 1000;
+
+    fn certificate(day: u64, is_own: bool) -> Record {
+        Record::from(Certificate {
+            chain: String::new(),
+            key: String::new(),
+            issuer: String::new(),
+            not_before: Wall(day * DAY),
+            not_after: Wall((day + 90) * DAY),
+            stored: Wall(day * DAY),
+            is_own,
+        })
+    }
+
+    #[test]
+    fn only_public_names_without_a_certificate_of_a_user_are_ordered() {
+        let records = BTreeMap::from([("*.own.example".to_owned(), certificate(0, true))]);
+        let hosts = "shop.example a.own.example a.b.own.example *.example intranet a.localhost 192.0.2.7 [::1]";
+        assert_eq!(
+            Vec::from_iter(wanted(hosts.split(' '), &records)),
+            ["a.b.own.example", "shop.example"]
+        );
+    }
+
+    #[test]
+    fn a_certificate_is_renewed_after_two_thirds_and_an_unused_one_stays_until_its_end() {
+        let (record, day) = (certificate(0, false), |day| Wall(day * DAY));
+        assert_eq!(
+            [59, 60].map(|at| record.step(true, day(at))),
+            [None, Some(Step::Order)]
+        );
+        assert_eq!(
+            [89, 90].map(|at| record.step(false, day(at))),
+            [None, Some(Step::Abandon)]
+        );
+        assert_eq!(record.after(Outcome::Abandoned, day(90), 0), None);
+        let own = certificate(0, true);
+        assert_eq!(own.step(true, day(100)), None);
+        assert_eq!(
+            [75, 76].map(|at| own.problem(day(at)).is_some()),
+            [false, true]
+        );
+    }
+
+    #[test]
+    fn a_clock_that_is_a_year_ahead_does_not_order_again_and_again() {
+        let (mut record, now) = (certificate(0, false), Wall(365 * DAY));
+        record.certificate.as_mut().expect("a certificate").stored = now;
+        assert_eq!(record.step(true, now.after(HOUR)), None);
+    }
+
+    #[test]
+    fn a_name_that_is_refused_is_checked_at_most_five_times_in_an_hour() {
+        let (mut record, mut now) = (Record::default(), Wall(0));
+        for _ in 0..5 {
+            let refused = Outcome::Failed(Fault::Refused, "no".to_owned());
+            record = record.after(refused, now, 0).expect("a record");
+            assert_eq!(record.step(true, now), None);
+            now = record.failures.as_ref().expect("failures").next_try;
+        }
+        assert!(now > Wall(0).after(HOUR) && record.problem(now).is_some());
+    }
+
+    #[test]
+    fn of_two_records_that_of_a_user_wins_and_then_the_one_that_lasts_longer() {
+        for (better, worse) in [((0, true), (9, false)), ((9, false), (0, false))] {
+            let [better, worse] = [better, worse].map(|(day, is_own)| certificate(day, is_own));
+            assert_eq!(better.clone().merge(worse.clone()), better);
+            assert_eq!(worse.merge(better.clone()), better);
+        }
+    }
+}

@@ -1,0 +1,25 @@
+//! Component lookup for the data plane.
+
+use std::fmt;
+use std::sync::Arc;
+
+use crate::activation::endpoints::EndpointSet;
+use crate::base::id::ComponentName;
+use crate::model::Component;
+use crate::model::cfg::CfgName;
+
+/// A component and its live instances.
+pub type Live = (Arc<Component>, Arc<EndpointSet>);
+
+/// Looks up components; implemented by the daemon's catalog.
+pub trait Components: fmt::Debug + Send + Sync + 'static {
+    /// The current definition and its live instances; `None` if there is no such component.
+    fn live(&self, name: &ComponentName) -> Option<Live>;
+
+    /// A host under which clients reach the component.
+    fn host(&self, name: &ComponentName) -> Option<String>;
+
+    /// The value of a setting: that of the component, or else the global one. `None` if there is none
+    /// that this node can read.
+    fn setting(&self, component: &ComponentName, name: &CfgName) -> Option<Vec<u8>>;
+}

@@ -1,0 +1,276 @@
+//! Sends an HTTP request for a [`Delivery`]: one attempt with an instance or with a peer.
+//!
+//! Acquires no permits, and does not choose the instance or the peer.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use http::{Method, Request, StatusCode, Version};
+use tokio::io::AsyncWrite;
+use tokio::time::error::Elapsed;
+
+use super::response::{Delivered, LocalResponse};
+use super::{Forwarder, Timing, trial};
+use crate::activation::endpoints::{Endpoint, EndpointSet};
+use crate::base::connections::Client;
+use crate::base::id::{InstanceId, NodeId};
+use crate::model::Component;
+use crate::model::component::Kind;
+use crate::model::failure::{Failure, Phase};
+use crate::observe::metrics::Class;
+use crate::placement::dispatch::Dispatch;
+use crate::proxy::admission::Permit;
+use crate::proxy::body::{Payload, Progress};
+use crate::proxy::deliver::{Attempt, Carrier, Delivery};
+use crate::proxy::headers;
+use crate::proxy::hop::call::{HopRequest, Outcome};
+use crate::proxy::hop::serve::request_body;
+use crate::proxy::retry::{AttemptError, Retries};
+
+/// Bytes of memory that a request uses while it waits for a permit: hyper's first read buffer (8
+/// KiB) and the parsed head.
+const REQUEST_MEMORY: u64 = 12 * 1024;
+
+/// How often a request that takes long looks whether its instance is given up.
+const LOOK: Duration = Duration::from_secs(1);
+
+/// What stays the same in all attempts of one request, and the retries that are left.
+pub(super) struct HttpCarrier<'a> {
+    pub(super) forwarder: &'a Forwarder,
+    /// The port of the instances; `None` for their main port.
+    pub(super) port: Option<u16>,
+    pub(super) is_grpc: bool,
+    /// The client asks to switch the protocol.
+    pub(super) is_upgrade: bool,
+    /// Browsers open event streams with GET, and reopen them when they end.
+    is_get: bool,
+    pub(super) progress: Option<Arc<Progress>>,
+    pub(super) retries: Retries,
+    /// The stream to the peer that forwarded the request, until that peer was asked for the body.
+    pub(super) body_owner: Option<&'a mut Box<dyn AsyncWrite + Send + Unpin>>,
+    /// As in [`Timing`].
+    pub(super) connect: Duration,
+    pub(super) first_byte: Duration,
+}
+
+impl Forwarder {
+    /// Prepares the delivery of a request whose response must begin within `limit`.
+    pub(super) fn prepare<'a>(
+        &'a self,
+        live: &'a (Arc<Component>, Arc<EndpointSet>),
+        port: Option<u16>,
+        limit: Duration,
+        request: &Request<Payload>,
+        dispatch: &Dispatch,
+    ) -> (Delivery<'a>, HttpCarrier<'a>) {
+        let kind = live.0.kind;
+        let mut delivery = Delivery::new(&self.admission, live, limit, self.options.backoff);
+        delivery.held = REQUEST_MEMORY + request.body().held();
+        // Clients cannot send this header.
+        delivery.is_internal = request.headers().contains_key(headers::EVENT);
+        delivery.client = dispatch.instance().map(|_| {
+            let (proxies, unknown) = (&self.options.trusted_proxies, [0; 4].into());
+            Client::from(proxies.client_behind(unknown, request.headers())).address()
+        });
+        // An event stream needs a permit until its response shows what it is.
+        delivery.is_connection =
+            kind == Kind::Service && headers::opens_websocket(request.method(), request.headers());
+        let carrier = HttpCarrier {
+            forwarder: self,
+            port,
+            is_grpc: request.version() == Version::HTTP_2,
+            is_upgrade: request.headers().contains_key(http::header::UPGRADE),
+            is_get: request.method() == Method::GET,
+            progress: request.body().progress(),
+            retries: Retries::new(self.options.tries, kind, request),
+            body_owner: None,
+            connect: Duration::ZERO,
+            first_byte: Duration::ZERO,
+        };
+        (delivery, carrier)
+    }
+}
+
+impl HttpCarrier<'_> {
+    /// The time until the answer that has just come.
+    pub(super) fn took(&self, delivery: &Delivery<'_>) -> Duration {
+        delivery.waited + self.connect + self.first_byte
+    }
+
+    /// The phases of the attempt that has just got its answer.
+    pub(super) fn timing(&self, delivery: &Delivery<'_>, permit: &Permit) -> Timing {
+        Timing {
+            wait: delivery.waited,
+            connect: self.connect,
+            first_byte: self.first_byte,
+            tries: u32::try_from(delivery.failed.len() + 1).unwrap_or(u32::MAX),
+            instance: permit.endpoint().instance.clone(),
+        }
+    }
+}
+
+impl Carrier for HttpCarrier<'_> {
+    type Event = Request<Payload>;
+    type Answer = Delivered;
+
+    async fn try_instance(
+        &mut self,
+        delivery: &Delivery<'_>,
+        mut permit: Permit,
+        mut request: Request<Payload>,
+    ) -> Result<Attempt<Self>, Failure> {
+        if let Some(peer) = self.body_owner.take() {
+            request_body(peer).await;
+        }
+        let (component, remaining) = (delivery.component, delivery.remaining());
+        headers::set_remaining(request.headers_mut(), remaining);
+        if delivery.limit > component.request_timeout {
+            permit.endpoint().hold_until(delivery.deadline);
+        }
+        let is_job = component.kind == Kind::Job;
+        if is_job {
+            permit.endpoint().take();
+        }
+        let limit = remaining.saturating_add(component.kind.end_grace());
+        let may_repeat = self.retries.may_repeat();
+        let is_event = request.headers().contains_key(headers::EVENT);
+        let is_visit = component.kind == Kind::Service && !is_event;
+        let sender = trial::sender(request.headers(), is_event, || {
+            self.forwarder.admission.random()
+        });
+        let exchange = self.exchange(component, &permit, request);
+        let answered = answer(permit.endpoint(), exchange, limit, may_repeat).await;
+        let is_good = matches!(&answered, Ok(Ok((answer, _))) if answer.status().is_success());
+        // A service goes on for a while after the order, and its visitors may get another instance.
+        let is_cut_off = match component.kind {
+            Kind::Service => !is_visit && matches!(answered, Ok(Err(AttemptError::Lost(_)))),
+            Kind::Job | Kind::Function | Kind::Worker => !is_good,
+        };
+        if is_cut_off && permit.endpoint().is_ended() {
+            return Err(Failure::Ended(component.name.clone()));
+        }
+        let meter = &permit.endpoint().meter;
+        if is_visit {
+            meter.note_visitor();
+        }
+        let has_failed = match &answered {
+            Ok(Ok((response, _))) => {
+                meter.count(Class::of(response.status().as_u16()), self.took(delivery));
+                Some(response.status().is_server_error())
+            }
+            // The instance is not to blame for a body that does not arrive.
+            _ if self.progress.as_deref().is_some_and(|body| !body.is_done()) => None,
+            Ok(Err(AttemptError::Lost(_))) | Err(_) => Some(true),
+            Ok(Err(AttemptError::Unsent(..) | AttemptError::GivenUp)) => None,
+        };
+        match sender.zip(has_failed) {
+            Some((_, false)) => meter.tally_good(),
+            Some((sender, true)) => {
+                meter.tally_failure(sender);
+                // Boxed, or it would enlarge the future of every request.
+                if is_visit && let Some(better) = Box::pin(self.ask_standby(delivery, meter)).await
+                {
+                    if !matches!(answered, Ok(Ok(_))) {
+                        meter.count(Class::Unanswered, self.took(delivery));
+                    }
+                    return Ok(Attempt::Answered(Delivered::Local(better)));
+                }
+            }
+            None => {}
+        }
+        let (response, link) = match answered {
+            // It was told to end, and has ended.
+            Ok(Ok(_)) if is_job && self.forwarder.admission.now() > delivery.deadline => {
+                return Err(delivery.deadline_passed(Phase::Handler));
+            }
+            Ok(Ok(answered)) => answered,
+            Ok(Err(error)) => {
+                if let AttemptError::Unsent(..) = error {
+                    permit.endpoint().give_back();
+                }
+                let request = self.retries.next(&component.name, error)?;
+                return Ok(match self.retries.is_sent() {
+                    true => Attempt::Failed(request),
+                    false => Attempt::Refused(request),
+                });
+            }
+            Err(_) => return Err(delivery.deadline_passed(Phase::Handler)),
+        };
+        let timing = self.timing(delivery, &permit);
+        let is_events = self.is_get && headers::is_event_stream(response.headers());
+        if is_events || response.status() == StatusCode::SWITCHING_PROTOCOLS {
+            _ = permit.become_connection(component.connections.get());
+        }
+        Ok(Attempt::Answered(Delivered::Local(LocalResponse {
+            is_events,
+            response,
+            link,
+            permit,
+            timing,
+        })))
+    }
+
+    async fn ask_peer(
+        &mut self,
+        delivery: &mut Delivery<'_>,
+        node: NodeId,
+        instance: Option<InstanceId>,
+        request: Request<Payload>,
+    ) -> Result<Attempt<Self>, Failure> {
+        let component = &delivery.component.name;
+        let hop = HopRequest {
+            peers: &*self.forwarder.peers,
+            node,
+            component,
+            instance,
+            port: self.port,
+            is_tcp: false,
+            remaining: delivery.remaining(),
+            end_grace: delivery.component.kind.end_grace(),
+            is_grpc: self.is_grpc,
+            is_upgrade: self.is_upgrade,
+            may_repeat: self.retries.may_repeat(),
+        };
+        let outstanding = self.forwarder.admission.begin_hop(component, node);
+        Ok(match hop.send(request).await {
+            Outcome::Answer(head, rest) => {
+                if let Some(outstanding) = outstanding {
+                    outstanding.complete(head.load);
+                }
+                Attempt::Answered(Delivered::Remote(head, rest))
+            }
+            Outcome::Failed(failure) => return Err(failure),
+            Outcome::Deadline => return Err(delivery.deadline_passed(Phase::Handler)),
+            Outcome::Back {
+                request,
+                reason,
+                why,
+            } => {
+                tracing::debug!(%node, %component, reason, "a peer does not take a request");
+                delivery.not_taken = Some(reason);
+                Attempt::NotTaken(*request, why)
+            }
+            Outcome::Lost(reason) => Attempt::Failed(self.retries.next_node(component, &reason)?),
+        })
+    }
+}
+
+/// Waits for the answer of an instance, for at most `limit`. If the request may be repeated, it does
+/// not wait for an instance that is given up.
+async fn answer<T>(
+    endpoint: &Endpoint,
+    exchange: impl Future<Output = Result<T, AttemptError>>,
+    limit: Duration,
+    may_repeat: bool,
+) -> Result<Result<T, AttemptError>, Elapsed> {
+    let (mut exchange, mut left) = (pin!(exchange), limit);
+    while may_repeat && left > LOOK {
+        match tokio::time::timeout(LOOK, exchange.as_mut()).await {
+            Ok(answered) => return Ok(answered),
+            Err(_) if endpoint.is_given_up() => return Ok(Err(AttemptError::GivenUp)),
+            Err(_) => left -= LOOK,
+        }
+    }
+    tokio::time::timeout(left, exchange).await
+}

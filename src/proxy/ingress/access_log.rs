@@ -1,0 +1,181 @@
+//! The access log: one line for each request, in a format that GoAccess and other tools read.
+//!
+//! The node that a client reaches writes the line, when the last byte of the response is sent or the
+//! client has left. Cookies and credentials are never logged. Knows nothing of files.
+
+use std::fmt::Write as _;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use http::{HeaderValue, Method, Request, Response, Version, header};
+use jiff::Timestamp;
+use serde_json::json;
+
+use super::Options;
+use crate::base::id::ComponentName;
+use crate::base::time::Now;
+use crate::model::component::AccessLog;
+use crate::proxy::headers::REQUEST_ID;
+use crate::proxy::ingress::log_sink::LogSink;
+use crate::proxy::{Body, ByteCount, Payload};
+
+/// The status if the client left before the response began, as in nginx.
+const CLIENT_LEFT: u16 = 499;
+
+/// The longest target and the longest header in a line, in bytes. With these limits a line is shorter
+/// than the 16 KiB at which a log splits it.
+const TARGET_MAX: usize = 8192;
+const HEADER_MAX: usize = 1024;
+
+/// A request under way. Dropping it writes its line.
+#[derive(Debug)]
+pub(super) struct Access {
+    sink: Arc<dyn LogSink>,
+    format: AccessLog,
+    component: ComponentName,
+    began: Now,
+    client: Option<IpAddr>,
+    method: Method,
+    version: Version,
+    host: String,
+    target: String,
+    referer: String,
+    agent: String,
+    status: u16,
+    request_id: String,
+    /// Of the body of the response, in bytes.
+    size: u64,
+}
+
+impl Access {
+    /// `None` if the listener has no access log.
+    #[cold]
+    pub(super) fn begin(
+        options: &Options,
+        (component, format): (&ComponentName, AccessLog),
+        client: Option<IpAddr>,
+        request: &Request<Payload>,
+        host: &str,
+    ) -> Option<Box<Self>> {
+        let (sink, headers) = (Arc::clone(options.logs.as_ref()?), request.headers());
+        let target = request
+            .uri()
+            .path_and_query()
+            .map_or("/", |target| target.as_str());
+        Some(Box::new(Self {
+            began: sink.now(),
+            sink,
+            format,
+            component: component.clone(),
+            client,
+            method: request.method().clone(),
+            version: request.version(),
+            host: escaped(host.as_bytes(), HEADER_MAX),
+            target: escaped(target.as_bytes(), TARGET_MAX),
+            referer: text(headers.get(header::REFERER)),
+            agent: text(headers.get(header::USER_AGENT)),
+            status: CLIENT_LEFT,
+            request_id: String::new(),
+            size: 0,
+        }))
+    }
+
+    /// Goes along with the body of the response.
+    #[cold]
+    pub(super) fn follow(mut self: Box<Self>, response: &mut Response<Body>) {
+        self.status = response.status().as_u16();
+        self.request_id = text(response.headers().get(REQUEST_ID));
+        response.body_mut().count_bytes(self);
+    }
+
+    fn line(&self, now: Now) -> String {
+        let client = self
+            .client
+            .map_or_else(|| "-".to_owned(), |client| client.to_string());
+        let (method, version) = (
+            escaped(self.method.as_str().as_bytes(), HEADER_MAX),
+            self.version,
+        );
+        match self.format {
+            // The names are Caddy's.
+            AccessLog::Json => json!({
+                "ts": now.wall.0 as f64 / 1000.0,
+                "request": {
+                    "remote_ip": client,
+                    "client_ip": client,
+                    "proto": format!("{version:?}"),
+                    "method": method,
+                    "host": self.host,
+                    "uri": self.target,
+                    "headers": {"User-Agent": [self.agent], "Referer": [self.referer]},
+                },
+                "status": self.status,
+                "size": self.size,
+                "duration": now.mono.since(self.began.mono).as_micros() as f64 / 1e6,
+                "component": self.component,
+                "request_id": self.request_id,
+            })
+            .to_string(),
+            AccessLog::Combined => format!(
+                "{client} - - [{}] \"{method} {} {version:?}\" {} {} \"{}\" \"{}\"",
+                Timestamp::from(now.wall).strftime("%d/%b/%Y:%H:%M:%S +0000"),
+                self.target,
+                self.status,
+                self.size,
+                or_dash(&self.referer),
+                or_dash(&self.agent),
+            ),
+        }
+    }
+}
+
+impl ByteCount for Access {
+    fn sent(&mut self, bytes: usize) {
+        self.size += bytes as u64;
+    }
+}
+
+impl Drop for Access {
+    fn drop(&mut self) {
+        let now = self.sink.now();
+        self.sink.access(&self.component, now.wall, self.line(now));
+    }
+}
+
+fn text(value: Option<&HeaderValue>) -> String {
+    escaped(
+        value.map(HeaderValue::as_bytes).unwrap_or_default(),
+        HEADER_MAX,
+    )
+}
+
+fn or_dash(text: &str) -> &str {
+    if text.is_empty() { "-" } else { text }
+}
+
+/// Writes quotes and all that is not printable ASCII as nginx does, so that a client cannot forge a field.
+/// Ends after about `max` bytes.
+fn escaped(bytes: &[u8], max: usize) -> String {
+    let mut text = String::with_capacity(bytes.len().min(max));
+    for &byte in bytes {
+        if text.len() >= max {
+            break;
+        }
+        match byte {
+            b' '..=b'~' if byte != b'"' && byte != b'\\' => text.push(char::from(byte)),
+            _ => _ = write!(text, "\\x{byte:02X}"),
+        }
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_client_cannot_forge_a_field() {
+        assert_eq!(escaped(b"a\" \\\t\xff", 99), r"a\x22 \x5C\x09\xFF");
+        assert_eq!(escaped(b"abcdef", 3), "abc");
+    }
+}

@@ -1,0 +1,282 @@
+//! Keeps slow clients from occupying instances, as gunicorn and unicorn ask of the proxy in front of them.
+//!
+//! The body of a request is taken whole before an instance is asked. A response goes out as it comes; only
+//! when its client falls behind does a task take the rest from the instance.
+
+use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::task::AtomicWaker;
+use http::{HeaderValue, Request, header};
+use http_body::{Body as HttpBody, Frame, SizeHint};
+use http_body_util::BodyExt as _;
+use tokio::sync::{Notify, mpsc};
+
+use super::Options;
+use super::spool::{Disk, Spool};
+use crate::base::connections::{Client, Share, Taken};
+use crate::base::telemetry;
+use crate::proxy::body::BodyError;
+use crate::proxy::ingress::error_response::Refusal;
+use crate::proxy::{Body, Payload};
+
+/// The bytes of one body that stay in memory. The second number holds while more than [`FEW`] requests
+/// are waiting, or for a response, whose connections have buffers too.
+const MEMORY: (usize, usize) = (64 << 10, 4 << 10);
+const FEW: u64 = 256;
+
+/// The most requests that wait for their body, or for the end of a hold. Each may have a file.
+const WAITING_MAX: u64 = 8192;
+
+/// While more than so many responses are under way, a connection gets a large piece only when it has sent the
+/// one before. That costs some speed, but hyper would keep three pieces for each client that is stuck.
+const FEW_RESPONSES: usize = 16;
+const LARGE: usize = 8 << 10;
+
+/// How often responses are checked. One that waits for its client at two checks in a row is buffered.
+const CHECK: Duration = Duration::from_millis(50);
+
+/// A buffered response ends if its connection takes nothing for this long. TCP notices a client that reads
+/// nothing, but not one that keeps its HTTP/2 window closed. The buffers of a socket may last minutes on a slow line.
+const STALLED: Duration = Duration::from_secs(300);
+
+#[derive(Debug)]
+pub(super) struct Buffers {
+    disk: Arc<Disk>,
+    waiting: Arc<Share>,
+    body_timeout: Duration,
+    responses: Mutex<Vec<Weak<Mutex<Sending>>>>,
+    has_responses: Notify,
+    /// Each response under way has a clone.
+    under_way: Arc<()>,
+}
+
+/// A response on its way.
+#[derive(Debug)]
+struct Sending {
+    body: Body,
+    client: Client,
+    /// Whether the connection has asked for more, and the instance has sent nothing yet.
+    waits_for_instance: bool,
+    /// At how many checks in a row it has waited for the client.
+    lags: u8,
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl Buffers {
+    pub(super) fn new(options: &Options) -> Self {
+        let folder = options.buffer_folder.clone();
+        Self {
+            disk: Arc::new(Disk {
+                folder: folder.unwrap_or_else(|| std::env::temp_dir().into()),
+                room: Share::new(options.buffer_max),
+                logs: options.logs.clone(),
+            }),
+            waiting: Share::new(WAITING_MAX),
+            body_timeout: options.body_timeout,
+            responses: Mutex::default(),
+            has_responses: Notify::new(),
+            under_way: Arc::default(),
+        }
+    }
+
+    /// The place of a request that waits at the node.
+    ///
+    /// # Errors
+    /// The client has its share of such requests.
+    pub(super) fn wait(&self, client: Client) -> Result<Taken, Refusal> {
+        let mut place = self.waiting.open(client);
+        if place.grow(1) {
+            return Ok(place);
+        }
+        if let Some(logs) = &self.disk.logs {
+            logs.limited(client, "has its share of unfinished requests; more get 429");
+        }
+        Err(Refusal::TooMany(Duration::from_secs(1)))
+    }
+
+    /// Reads the body of a request, as far as there is room, and puts what was read in its place.
+    ///
+    /// # Errors
+    /// The body stands still, breaks off or has more than `max` bytes, or the client has too many unfinished ones.
+    pub(super) async fn take_request(
+        &self,
+        request: &mut Request<Payload>,
+        client: Client,
+        max: u64,
+    ) -> Result<(), Refusal> {
+        let mut length = request.body().size_hint().exact();
+        if length.is_some_and(|length| length > max) {
+            return Err(Refusal::BodyTooLarge(max));
+        }
+        let _place = self.wait(client)?;
+        let memory = if self.waiting.used() > FEW {
+            MEMORY.1
+        } else {
+            MEMORY.0
+        };
+        let mut spool = Spool::new(&self.disk, client, memory);
+        let (mut rest, mut read) = (Some(std::mem::take(request.body_mut())), 0);
+        while let Some(body) = &mut rest
+            && spool.make_room().await
+        {
+            let frame = tokio::time::timeout(self.body_timeout, body.frame()).await;
+            let frame = frame.map_err(|_| Refusal::BodyTimeout)?;
+            let frame = frame.transpose().map_err(|_| Refusal::BrokenBody)?;
+            if frame.is_none() || body.is_end_stream() {
+                rest = None;
+            }
+            if let Some(frame) = frame {
+                read += frame.data_ref().map_or(0, |data| data.len() as u64);
+                spool.push(frame);
+            }
+            if read > max {
+                return Err(Refusal::BodyTooLarge(max));
+            }
+        }
+        let is_complete = rest.is_none();
+        if length.is_none() && is_complete && !spool.has_trailers() {
+            // As nginx does. WSGI and CGI programs read no body without it.
+            (request.headers_mut()).insert(header::CONTENT_LENGTH, HeaderValue::from(read));
+            length = Some(read);
+        }
+        let is_small = is_complete && read <= MEMORY.0 as u64;
+        *request.body_mut() = match is_small.then(|| spool.whole()).flatten() {
+            Some(bytes) => bytes.into(),
+            None => {
+                let (sender, pieces) = mpsc::channel(1);
+                telemetry::spawn("buffered request", spool.pump(rest, sender, Duration::MAX));
+                Payload::pieces(pieces, length)
+            }
+        };
+        Ok(())
+    }
+
+    /// Makes the body of a response one that is buffered if its client falls behind.
+    pub(super) fn watch_response(&self, body: &mut Body, client: Client) {
+        let sending = Arc::new(Mutex::new(Sending {
+            body: std::mem::take(body),
+            client,
+            waits_for_instance: false,
+            lags: 0,
+        }));
+        let mut all = lock(&self.responses);
+        if all.is_empty() {
+            self.has_responses.notify_one();
+        }
+        all.push(Arc::downgrade(&sending));
+        *body = Body::of(Watched {
+            sending,
+            under_way: Arc::clone(&self.under_way),
+            loan: None,
+        });
+    }
+
+    /// Checks the responses while there are any. Never returns.
+    pub(super) async fn run(&self) {
+        let mut watched = Vec::new();
+        loop {
+            if watched.is_empty() {
+                self.has_responses.notified().await;
+            }
+            tokio::time::sleep(CHECK).await;
+            watched.append(&mut lock(&self.responses));
+            watched.retain(|one| one.upgrade().is_some_and(|one| self.check(&mut lock(&one))));
+        }
+    }
+
+    /// Returns whether the response must be checked again.
+    fn check(&self, sending: &mut Sending) -> bool {
+        sending.lags = if sending.waits_for_instance {
+            0
+        } else {
+            sending.lags + 1
+        };
+        if sending.lags < 2 {
+            return true;
+        }
+        if !sending.body.is_end_stream() {
+            let (sender, pieces) = mpsc::channel(1);
+            let buffered = Body::pieces(pieces, sending.body.size_hint().exact());
+            let rest = std::mem::replace(&mut sending.body, buffered);
+            let spool = Spool::new(&self.disk, sending.client, MEMORY.1);
+            telemetry::spawn("buffered response", spool.pump(Some(rest), sender, STALLED));
+        }
+        false
+    }
+}
+
+/// The connection's end of a [`Sending`].
+struct Watched {
+    sending: Arc<Mutex<Sending>>,
+    under_way: Arc<()>,
+    /// Of the last piece, if the next one waits for it.
+    loan: Option<Arc<Loan>>,
+}
+
+#[derive(Default)]
+struct Loan {
+    is_returned: AtomicBool,
+    waker: AtomicWaker,
+}
+
+/// A piece that tells when the connection has sent it.
+struct Lent(Bytes, Arc<Loan>);
+
+impl AsRef<[u8]> for Lent {
+    fn as_ref(&self) -> &[u8] {
+        &self.0
+    }
+}
+
+impl Drop for Lent {
+    fn drop(&mut self) {
+        self.1.is_returned.store(true, Ordering::Release);
+        self.1.waker.wake();
+    }
+}
+
+impl HttpBody for Watched {
+    type Data = Bytes;
+    type Error = BodyError;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
+        if let Some(loan) = &self.loan {
+            loan.waker.register(cx.waker());
+            if !loan.is_returned.load(Ordering::Acquire) {
+                return Poll::Pending;
+            }
+            self.loan = None;
+        }
+        let mut sending = lock(&self.sending);
+        let frame = Pin::new(&mut sending.body).poll_frame(cx);
+        // The body is replaced only while this is false, so no waker is left with the old one.
+        sending.waits_for_instance = frame.is_pending();
+        drop(sending);
+        let lend = |data: Bytes| {
+            if data.len() < LARGE || Arc::strong_count(&self.under_way) <= FEW_RESPONSES {
+                return data;
+            }
+            Bytes::from_owner(Lent(data, Arc::clone(self.loan.insert(Arc::default()))))
+        };
+        frame.map_ok(|frame| frame.map_data(lend))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        lock(&self.sending).body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        lock(&self.sending).body.size_hint()
+    }
+}

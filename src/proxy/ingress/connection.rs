@@ -1,0 +1,304 @@
+//! One connection of a client, from its first byte to its end: TLS, HTTP/1 or HTTP/2, and the time limits.
+//!
+//! Does not know what carries the bytes.
+
+use std::convert::Infallible;
+use std::io;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use http::{HeaderValue, StatusCode, header};
+use hyper::body::Incoming;
+use hyper::server::conn::{http1, http2};
+use hyper::service::{HttpService, service_fn};
+use hyper_util::rt::{TokioIo, TokioTimer};
+use tokio::io::AsyncReadExt as _;
+use tokio::time::timeout;
+use tokio_util::either::Either;
+
+use super::stream::{self, Activity, ClientStream, Stream};
+use super::{Port, Routes, Server, request};
+use crate::base::connections::Usage;
+use crate::base::telemetry;
+use crate::proxy::headers::FIELDS_MAX;
+use crate::proxy::{Body, Ends, Origin};
+
+/// How often a connection is checked within `head_timeout`. A slow head is cut off late by one such
+/// interval at most.
+const CHECKS: u32 = 4;
+
+/// The shortest time between two checks, so that no setting makes the timer spin.
+const CHECK_MIN: Duration = Duration::from_millis(10);
+
+/// HTTP/2 flow control windows: what a client may send ahead on one stream, and on the whole
+/// connection. They open again as a buffer or an instance takes the bytes. The latter is larger, so that a
+/// stream that waits for its instance does not stall the others.
+const WINDOWS: (u32, u32) = (256 << 10, 1 << 20);
+
+/// What all requests of a connection have in common.
+#[derive(Debug)]
+pub(super) struct Connection {
+    pub(super) server: Arc<Server>,
+    pub(super) origin: Origin,
+    pub(super) ends: Ends,
+    /// Whether the other end is a proxy that may name the clients.
+    pub(super) is_trusted: bool,
+    /// Whether hosts with a certificate are redirected to https.
+    pub(super) redirects: bool,
+    /// `None` for HTTP/2.
+    pub(super) head: Option<Arc<Activity>>,
+}
+
+/// Serves the requests of a connection to this port until it ends, or gives its seat to another one.
+pub(super) async fn serve<S: Stream>(
+    server: &Arc<Server>,
+    mut stream: S,
+    mut ends: Ends,
+    port: Port,
+) {
+    let (usage, peer) = (Arc::<Usage>::default(), ends.client);
+    let mut seat = server.seat(peer.ip(), &usage);
+    let first = usage
+        .unless_closed(pin!(first_bytes(server, &mut stream, &mut ends)))
+        .await;
+    let Some(Some(mut read)) = first else { return };
+    if ends.client != peer {
+        drop(seat);
+        seat = server.seat(ends.client.ip(), &usage);
+    }
+    let options = &server.options;
+    let is_trusted = options.trusted_proxies.contains(ends.client.ip());
+    let begin = async {
+        let mut stream = match options.tls.as_ref().filter(|_| port == Port::Https) {
+            None => Either::Left(stream),
+            Some(tls) => {
+                let turn = seat
+                    .as_ref()
+                    .filter(|_| !is_trusted)
+                    .map(|seat| &*seat.turn);
+                // Both are large, and connections without TLS would have room for them.
+                let handshake = Box::pin(tls.accept(stream, std::mem::take(&mut read), turn));
+                Either::Right(Box::new(timeout(options.head_timeout, handshake).await??))
+            }
+        };
+        if read.is_empty() && port == Port::Https {
+            // Browsers make the handshake in advance too.
+            first_read(server, &mut stream, &mut read)
+                .await
+                .ok_or(io::ErrorKind::UnexpectedEof)?;
+        }
+        let is_http2 = timeout(
+            options.head_timeout,
+            stream::is_http2(&mut stream, &mut read),
+        )
+        .await??;
+        Ok::<_, io::Error>((is_http2, stream))
+    };
+    let begun = usage.unless_closed(pin!(begin)).await;
+    let (is_http2, stream) = match begun {
+        Some(Ok(begun)) => begun,
+        Some(Err(error)) => {
+            return tracing::debug!(%peer, %error, "connection ended before its first request");
+        }
+        None => return,
+    };
+    let activity = Activity::new(Arc::clone(&usage), options.head_max);
+    let head = (!is_http2).then(|| Arc::clone(&activity));
+    let io = TokioIo::new(ClientStream::new(stream, read, head.clone()));
+    let connection = Arc::new(Connection {
+        server: Arc::clone(server),
+        origin: match &server.routes {
+            Routes::Table(_) => Origin::connection(ends, is_trusted),
+            Routes::Call(call) => Origin::call(ends, &call.caller),
+        },
+        ends,
+        is_trusted,
+        redirects: port == Port::Redirect,
+        head,
+    });
+    let service = service_fn(|request| {
+        let (active, connection) = (usage.begin(), Arc::clone(&connection));
+        async move {
+            let mut response = request::answer(&connection, request).await;
+            let switched = response.status() == StatusCode::SWITCHING_PROTOCOLS;
+            let is_last = |head: &Arc<Activity>| {
+                connection.server.connections.closing().is_cancelled() || head.should_end()
+            };
+            if !switched && connection.head.as_ref().is_some_and(is_last) {
+                response
+                    .headers_mut()
+                    .insert(header::CONNECTION, HeaderValue::from_static("close"));
+            }
+            Ok::<_, Infallible>(response.map(|body| body.keep(active)))
+        }
+    });
+    let result = match is_http2 {
+        true => {
+            usage
+                .unless_closed(pin!(serve_http2(server, &activity, io, service)))
+                .await
+        }
+        false => {
+            usage
+                .unless_closed(pin!(serve_http1(server, &activity, io, service)))
+                .await
+        }
+    };
+    if let Some(Err(error)) = result {
+        tracing::debug!(%peer, %error, "connection ended");
+    }
+}
+
+/// Reads only what tells the protocols apart, so that it does not split a body. That may take as long as the
+/// idle timeout, because load balancers open connections in advance.
+async fn first_read(server: &Server, stream: &mut impl Stream, read: &mut Vec<u8>) -> Option<()> {
+    read.reserve_exact(stream::PREFACE.len());
+    tokio::select! {
+        biased;
+        first = timeout(server.options.idle_timeout, stream.read_buf(read)) => matches!(first, Ok(Ok(1..))).then_some(()),
+        () = server.connections.lingered() => None,
+    }
+}
+
+/// Waits for the first bytes of a client. A header of the PROXY protocol before them changes `ends`.
+async fn first_bytes(
+    server: &Server,
+    stream: &mut impl Stream,
+    ends: &mut Ends,
+) -> Option<Vec<u8>> {
+    let (options, peer) = (&server.options, ends.client);
+    let mut read = Vec::new();
+    first_read(server, stream, &mut read).await?;
+    if options.proxy_protocol && options.trusted_proxies.contains(peer.ip()) {
+        let header = timeout(options.head_timeout, stream::proxied(stream, &mut read))
+            .await
+            .ok()?;
+        let header =
+            header.inspect_err(|error| tracing::debug!(%peer, %error, "invalid PROXY header"));
+        if let Some(original) = header.ok()? {
+            (ends.client, ends.local) = original;
+        }
+    }
+    Some(read)
+}
+
+async fn serve_http2(
+    server: &Server,
+    activity: &Activity,
+    io: TokioIo<impl Stream>,
+    service: impl HttpService<Incoming, ResBody = Body, Error = Infallible, Future: Send + 'static>,
+) -> hyper::Result<()> {
+    let options = &server.options;
+    let connection = http2::Builder::new(Spawner)
+        .timer(TokioTimer::new())
+        .max_concurrent_streams(options.streams)
+        .max_header_list_size(u32::try_from(options.head_max).unwrap_or(u32::MAX))
+        .keep_alive_interval(options.idle_timeout)
+        .initial_stream_window_size(WINDOWS.0)
+        .initial_connection_window_size(WINDOWS.1)
+        .serve_connection(io, service);
+    let mut connection = pin!(connection);
+    let end = async {
+        // A connection accepted after `closing` has not sent its first request yet.
+        if server.connections.closing().is_cancelled() {
+            server.connections.lingered().await;
+        }
+        until_closing_slow(server, activity).await;
+    };
+    tokio::select! {
+        biased;
+        result = connection.as_mut() => result,
+        () = end => {
+            connection.as_mut().graceful_shutdown();
+            connection.await
+        }
+    }
+}
+
+async fn serve_http1(
+    server: &Server,
+    activity: &Activity,
+    io: TokioIo<impl Stream>,
+    service: impl HttpService<Incoming, ResBody = Body, Error = Infallible>,
+) -> hyper::Result<()> {
+    let options = &server.options;
+    let connection = http1::Builder::new()
+        // hyper's own timer also runs between requests and is created again for each one;
+        // `until_closing_slow` covers both.
+        .header_read_timeout(None)
+        .max_header_size(options.head_max)
+        // Room for the largest head and what arrived with it.
+        .max_buf_size(options.head_max * 2)
+        .max_headers(FIELDS_MAX)
+        // Some old clients and applications depend on it.
+        .preserve_header_case(true)
+        .serve_connection(io, service)
+        .with_upgrades();
+    let mut connection = pin!(connection);
+    tokio::select! {
+        biased;
+        result = connection.as_mut() => result,
+        slow = until_closing_slow(server, activity) => {
+            if slow {
+                return Ok(());
+            }
+            // From now on each response is the last on its connection.
+            tokio::select! {
+                biased;
+                result = connection.as_mut() => result,
+                () = server.connections.lingered() => {
+                    connection.as_mut().graceful_shutdown();
+                    connection.await
+                }
+            }
+        }
+    }
+}
+
+/// Waits until connections must end (false) or this one made no progress for too long (true),
+/// between requests or within a head.
+async fn until_closing_slow(server: &Server, activity: &Activity) -> bool {
+    let options = &server.options;
+    let step = (options.head_timeout / CHECKS).max(CHECK_MIN);
+    let mut tick = tokio::time::interval(step);
+    let (mut before, mut idle) = (activity.state(), Duration::ZERO);
+    while server
+        .connections
+        .closing()
+        .run_until_cancelled(tick.tick())
+        .await
+        .is_some()
+    {
+        let now = activity.state();
+        idle = if now == before && now.0 == 0 {
+            idle + step
+        } else {
+            Duration::ZERO
+        };
+        before = now;
+        let limit = if activity.in_head() {
+            options.head_timeout
+        } else {
+            options.idle_timeout
+        };
+        if idle >= limit {
+            return true;
+        }
+    }
+    false
+}
+
+/// Runs the streams of HTTP/2 connections.
+#[derive(Debug, Clone, Copy)]
+struct Spawner;
+
+impl<F> hyper::rt::Executor<F> for Spawner
+where
+    F: Future + Send + 'static,
+    F::Output: Send + 'static,
+{
+    fn execute(&self, future: F) {
+        telemetry::spawn("http stream", future);
+    }
+}

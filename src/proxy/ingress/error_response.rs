@@ -1,0 +1,509 @@
+//! The only place where the failure of an event becomes an HTTP response: status, `Retry-After`,
+//! and a body for programs or people. The admin API has errors of its own (`admin/api/error.rs`).
+//!
+//! hyper itself responds to what it cannot parse, with an empty body: 400, 414 and 431. Does not
+//! know how failures come about.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::header::{self, HeaderMap, HeaderValue};
+use http::{Response, StatusCode};
+use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
+use serde::Serialize;
+
+use crate::base::id::ComponentName;
+use crate::model::failure::{Failure, Phase};
+use crate::proxy::{Body, headers};
+
+/// When to retry if there is no memory. Not too soon, since each attempt asks all nodes again; soon
+/// enough for a page that reloads by itself.
+const NO_ROOM: Duration = Duration::from_secs(5);
+
+/// Why a request was rejected before an instance was asked.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum Refusal {
+    /// It is ambiguous where the request ends.
+    #[error(
+        "the request has two lengths (Content-Length twice, or with Transfer-Encoding); send only \
+         one"
+    )]
+    TwoLengths,
+    /// Not exactly one `Host`, or not a valid one.
+    #[error("the request needs exactly one valid Host header")]
+    Host,
+    /// The path could lead out of the source's prefix.
+    #[error("the path has a segment `..`; resolve it before you send the request")]
+    Path,
+    /// The body has a coding that we would have to decode.
+    #[error("this Transfer-Encoding is not supported; use chunked")]
+    Coding,
+    /// This is no forward proxy.
+    #[error("CONNECT is not supported")]
+    Connect,
+    /// The source does not allow the client's network.
+    #[error("this address is not allowed here")]
+    Forbidden,
+    /// With the value of `WWW-Authenticate`.
+    #[error("a valid login is required")]
+    Login(&'static str),
+    /// With the time until the client may try again.
+    #[error("too many requests; try again later")]
+    TooMany(Duration),
+    /// The source was on hold for the whole request timeout.
+    #[error("the service is being changed; try again later")]
+    Held,
+    #[error("the request body did not arrive in time")]
+    BodyTimeout,
+    #[error("the request body is incomplete or invalid")]
+    BrokenBody,
+    #[error("the request body is larger than {0} bytes, the max_body of its component")]
+    BodyTooLarge(u64),
+}
+
+/// What a client learns of the reason for a failure.
+#[derive(Debug)]
+pub enum Shown {
+    Reason(String),
+    /// What `maelctl explain` takes, if the reason was logged.
+    Id(Option<String>),
+}
+
+impl Refusal {
+    fn status(self) -> (StatusCode, &'static str) {
+        match self {
+            Self::TwoLengths | Self::Host | Self::Path => (StatusCode::BAD_REQUEST, "bad_request"),
+            Self::Coding => (StatusCode::NOT_IMPLEMENTED, "not_implemented"),
+            Self::Connect => (StatusCode::METHOD_NOT_ALLOWED, "method_not_allowed"),
+            Self::Forbidden => (StatusCode::FORBIDDEN, "forbidden"),
+            Self::Login(_) => (StatusCode::UNAUTHORIZED, "unauthorized"),
+            Self::TooMany(_) => (StatusCode::TOO_MANY_REQUESTS, "too_many_requests"),
+            Self::Held => (StatusCode::SERVICE_UNAVAILABLE, "held"),
+            Self::BodyTimeout => (StatusCode::REQUEST_TIMEOUT, "body_timeout"),
+            Self::BrokenBody => (StatusCode::BAD_REQUEST, "broken_body"),
+            Self::BodyTooLarge(_) => (StatusCode::PAYLOAD_TOO_LARGE, "body_too_large"),
+        }
+    }
+}
+
+/// The format in which the client wants to read a failure. Taken from the request before it is
+/// forwarded.
+#[derive(Debug, Clone)]
+pub struct ErrorFormat {
+    accept: Option<HeaderValue>,
+    grpc: bool,
+}
+
+impl ErrorFormat {
+    /// Reads `Accept` and `Content-Type`.
+    pub fn of(request: &HeaderMap) -> Self {
+        Self {
+            accept: request.get(header::ACCEPT).cloned(),
+            grpc: headers::is_grpc(request),
+        }
+    }
+
+    /// Whether the request is a gRPC call.
+    pub fn is_grpc(&self) -> bool {
+        self.grpc
+    }
+
+    /// Text for clients that accept some kind of text and not JSON, as browsers do.
+    fn wants_text(&self) -> bool {
+        let accept = self
+            .accept
+            .as_ref()
+            .and_then(|value| value.to_str().ok())
+            .unwrap_or_default();
+        accept.contains("text/") && !accept.contains("application/json")
+    }
+}
+
+#[derive(Serialize)]
+struct Problem<'a> {
+    error: String,
+    code: &'static str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    phase: Option<Phase>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    component: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    id: Option<String>,
+}
+
+/// The response to a request that failed. `show` gets the component and the reason, if that is not the
+/// client's own business.
+pub fn failed(
+    failure: &Failure,
+    format: &ErrorFormat,
+    show: impl FnOnce(&ComponentName, String) -> Shown,
+) -> Response<Body> {
+    use Failure as F;
+    let (status, code, phase, component) = match failure {
+        F::NoRoute => (StatusCode::NOT_FOUND, "no_route", None, None),
+        F::NoComponent(name) => (StatusCode::NOT_FOUND, "no_component", None, Some(name)),
+        F::QueueFull { component, .. } => (
+            StatusCode::SERVICE_UNAVAILABLE,
+            "queue_full",
+            Some(Phase::Queue),
+            Some(component),
+        ),
+        F::Deadline {
+            component, phase, ..
+        } => (
+            StatusCode::GATEWAY_TIMEOUT,
+            "deadline",
+            Some(*phase),
+            Some(component),
+        ),
+        F::NotStarted {
+            component, phase, ..
+        } => (
+            StatusCode::SERVICE_UNAVAILABLE,
+            "not_started",
+            Some(*phase),
+            Some(component),
+        ),
+        F::NoRoom { component, .. } | F::Nowhere { component, .. } => (
+            StatusCode::SERVICE_UNAVAILABLE,
+            "no_capacity",
+            Some(Phase::Start),
+            Some(component),
+        ),
+        F::Draining => (StatusCode::SERVICE_UNAVAILABLE, "draining", None, None),
+        F::Stopped(name) => (StatusCode::SERVICE_UNAVAILABLE, "stopped", None, Some(name)),
+        F::Upstream { component, .. } | F::NodeLost { component, .. } | F::Ended(component) => (
+            StatusCode::BAD_GATEWAY,
+            "upstream",
+            Some(Phase::Handler),
+            Some(component),
+        ),
+        F::BodyTooLarge { component, .. } => (
+            StatusCode::PAYLOAD_TOO_LARGE,
+            "body_too_large",
+            None,
+            Some(component),
+        ),
+        F::BrokenBody(component) => (
+            StatusCode::BAD_REQUEST,
+            "broken_body",
+            None,
+            Some(component),
+        ),
+    };
+    let retry_after = match failure {
+        F::QueueFull { retry_after, .. } | F::NotStarted { retry_after, .. } => Some(*retry_after),
+        // Another node responds at once; one second is the least that the header can express.
+        F::Draining => Some(Duration::from_secs(1)),
+        // Memory becomes free when an instance reaches its idle timeout; that time is unknown.
+        F::NoRoom { .. } | F::Nowhere { .. } => Some(NO_ROOM),
+        F::NoRoute
+        | F::NoComponent(_)
+        | F::Deadline { .. }
+        | F::Upstream { .. }
+        | F::NodeLost { .. }
+        | F::BodyTooLarge { .. }
+        | F::BrokenBody(_)
+        | F::Stopped(_)
+        | F::Ended(_) => None,
+    };
+    let (error, id) = words(failure, component, show);
+    let problem = Problem {
+        error,
+        code,
+        phase,
+        component: component.map(|name| name.as_str()),
+        id,
+    };
+    let mut response = build(status, &problem, format);
+    if let Some(after) = retry_after {
+        set_retry_after(&mut response, after);
+    }
+    response
+}
+
+/// The text for the client, and the ID of the reason if the text leaves that out.
+fn words(
+    failure: &Failure,
+    component: Option<&ComponentName>,
+    show: impl FnOnce(&ComponentName, String) -> Shown,
+) -> (String, Option<String>) {
+    use Failure as F;
+    let general = match failure {
+        F::NoRoute => {
+            return (
+                "no event source matches this host and path".to_owned(),
+                None,
+            );
+        }
+        F::Draining | F::BodyTooLarge { .. } | F::BrokenBody(_) => {
+            return (failure.to_string(), None);
+        }
+        F::NoComponent(_) => "the service does not exist",
+        F::QueueFull { .. } | F::NoRoom { .. } | F::Nowhere { .. } => {
+            "the service has no capacity; try again later"
+        }
+        F::Deadline { .. } => "the service did not answer in time",
+        F::NotStarted { .. } => "the service could not be started",
+        F::Stopped(_) => "the service is stopped",
+        F::Upstream { .. } | F::NodeLost { .. } | F::Ended(_) => {
+            "the service failed while it had the request"
+        }
+    };
+    // The instance's output is left out: only its owners may read it, since it may contain
+    // passwords.
+    let mut reason = failure.to_string();
+    if let F::NotStarted { component, log, .. } = failure
+        && !log.is_empty()
+    {
+        reason.push_str(&format!("; `maelctl logs {component}` shows its output"));
+    }
+    match component.map(|component| show(component, reason)) {
+        Some(Shown::Reason(reason)) => (reason, None),
+        Some(Shown::Id(Some(id))) => (format!("{general} (error ID {id})"), Some(id)),
+        Some(Shown::Id(None)) | None => (general.to_owned(), None),
+    }
+}
+
+/// Whole seconds and never 0, which would make clients retry in a loop.
+fn set_retry_after(response: &mut Response<Body>, after: Duration) {
+    let seconds = after.as_secs() + u64::from(after.subsec_nanos() > 0);
+    (response.headers_mut()).insert(header::RETRY_AFTER, HeaderValue::from(seconds.max(1)));
+}
+
+/// The response to a request that is rejected. With `close` an HTTP/1 connection ends after it,
+/// because the bytes that follow cannot be trusted. HTTP/2 separates requests reliably and has no
+/// such header.
+pub fn refused(refusal: Refusal, format: &ErrorFormat, close: bool) -> Response<Body> {
+    let (status, code) = refusal.status();
+    let problem = Problem {
+        error: refusal.to_string(),
+        code,
+        phase: None,
+        component: None,
+        id: None,
+    };
+    let mut response = build(status, &problem, format);
+    if let Refusal::Login(scheme) = refusal {
+        (response.headers_mut()).insert(header::WWW_AUTHENTICATE, HeaderValue::from_static(scheme));
+    } else if let Refusal::TooMany(after) = refusal {
+        set_retry_after(&mut response, after);
+    }
+    if close {
+        response
+            .headers_mut()
+            .insert(header::CONNECTION, HeaderValue::from_static("close"));
+    }
+    response
+}
+
+/// The response to a load balancer's health check.
+pub fn health(draining: bool) -> Response<Body> {
+    let (status, text) = if draining {
+        (StatusCode::SERVICE_UNAVAILABLE, "draining\n")
+    } else {
+        (StatusCode::OK, "ok\n")
+    };
+    plain(
+        status,
+        "text/plain; charset=utf-8",
+        Bytes::from_static(text.as_bytes()),
+    )
+}
+
+/// A text of the node itself, with status 200.
+pub fn text(text: String) -> Response<Body> {
+    plain(StatusCode::OK, "text/plain", text.into())
+}
+
+/// A redirect for which clients keep the method and the body. `None` if the URL is no header value.
+pub fn redirect(url: &str) -> Option<Response<Body>> {
+    let mut response = plain(StatusCode::PERMANENT_REDIRECT, "text/plain", Bytes::new());
+    (response.headers_mut()).insert(header::LOCATION, HeaderValue::try_from(url).ok()?);
+    Some(response)
+}
+
+fn build(status: StatusCode, problem: &Problem<'_>, format: &ErrorFormat) -> Response<Body> {
+    if format.grpc {
+        return grpc(status, &problem.error);
+    }
+    if format.wants_text() {
+        return plain(
+            status,
+            "text/plain; charset=utf-8",
+            format!("{}\n", problem.error).into(),
+        );
+    }
+    let json = serde_json::to_vec(problem).unwrap_or_default();
+    plain(status, "application/json", json.into())
+}
+
+/// A gRPC client reads its status from the headers of a response without a body ("trailers only"),
+/// always with HTTP status 200.
+fn grpc(status: StatusCode, message: &str) -> Response<Body> {
+    const ESCAPED: &AsciiSet = &CONTROLS.add(b'%');
+    // Codes of the gRPC specification; what a client may retry is UNAVAILABLE.
+    let code = match status {
+        StatusCode::NOT_FOUND => 12,
+        StatusCode::GATEWAY_TIMEOUT => 4,
+        StatusCode::PAYLOAD_TOO_LARGE | StatusCode::TOO_MANY_REQUESTS => 8,
+        StatusCode::FORBIDDEN => 7,
+        StatusCode::UNAUTHORIZED => 16,
+        StatusCode::BAD_REQUEST | StatusCode::METHOD_NOT_ALLOWED => 13,
+        _ => 14,
+    };
+    let text = utf8_percent_encode(message, ESCAPED).to_string();
+    let mut response = Response::new(Body::empty());
+    let headers = response.headers_mut();
+    headers.insert(
+        header::CONTENT_TYPE,
+        HeaderValue::from_static("application/grpc"),
+    );
+    headers.insert("grpc-status", HeaderValue::from(code));
+    if let Ok(text) = HeaderValue::try_from(text) {
+        headers.insert("grpc-message", text);
+    }
+    response
+}
+
+fn plain(status: StatusCode, kind: &'static str, body: Bytes) -> Response<Body> {
+    let mut response = Response::new(Body::from(body));
+    *response.status_mut() = status;
+    response
+        .headers_mut()
+        .insert(header::CONTENT_TYPE, HeaderValue::from_static(kind));
+    response
+        .headers_mut()
+        .insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    response
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn failed(failure: &Failure, format: &ErrorFormat) -> Response<Body> {
+        super::failed(failure, format, |_, reason| Shown::Reason(reason))
+    }
+
+    fn format(accept: &'static str) -> ErrorFormat {
+        ErrorFormat {
+            accept: Some(HeaderValue::from_static(accept)),
+            grpc: false,
+        }
+    }
+
+    #[test]
+    fn every_failure_has_the_status_of_the_manual() {
+        let component = || "api".parse().expect("a name");
+        let second = Duration::from_millis(1500);
+        for (failure, status, retry) in [
+            (Failure::NoRoute, 404, None),
+            (Failure::NoComponent(component()), 404, None),
+            (
+                Failure::QueueFull {
+                    component: component(),
+                    what: "10 events".into(),
+                    retry_after: second,
+                },
+                503,
+                Some("2"),
+            ),
+            (
+                Failure::Deadline {
+                    component: component(),
+                    phase: Phase::Pull,
+                    limit: second,
+                },
+                504,
+                None,
+            ),
+            (
+                Failure::NotStarted {
+                    component: component(),
+                    phase: Phase::Start,
+                    reason: "no".into(),
+                    log: vec![],
+                    retry_after: Duration::ZERO,
+                },
+                503,
+                Some("1"),
+            ),
+            (Failure::Draining, 503, Some("1")),
+            (Failure::Stopped(component()), 503, None),
+            (
+                Failure::Nowhere {
+                    component: component(),
+                    reason: "node n1 is draining".into(),
+                },
+                503,
+                Some("5"),
+            ),
+            (
+                Failure::NoRoom {
+                    component: component(),
+                    reserve: "1GiB".into(),
+                    left: "0".into(),
+                    capacity: "1GiB".into(),
+                },
+                503,
+                Some("5"),
+            ),
+            (
+                Failure::Upstream {
+                    component: component(),
+                    sent: true,
+                    reason: "reset".into(),
+                },
+                502,
+                None,
+            ),
+            (
+                Failure::BodyTooLarge {
+                    component: component(),
+                    limit: 1,
+                },
+                413,
+                None,
+            ),
+            (Failure::BrokenBody(component()), 400, None),
+        ] {
+            let response = failed(&failure, &format("*/*"));
+            assert_eq!(response.status().as_u16(), status, "{failure}");
+            assert_eq!(
+                response
+                    .headers()
+                    .get("retry-after")
+                    .map(|value| value.to_str().expect("text")),
+                retry
+            );
+        }
+    }
+
+    #[test]
+    fn a_browser_reads_text_and_everyone_else_json() {
+        for (accept, text) in [
+            ("text/html,application/xhtml+xml,*/*;q=0.8", true),
+            ("*/*", false),
+            ("application/json, text/plain, */*", false),
+        ] {
+            assert_eq!(format(accept).wants_text(), text, "{accept}");
+        }
+    }
+
+    #[test]
+    fn a_grpc_client_reads_its_own_status() {
+        let format = ErrorFormat {
+            accept: None,
+            grpc: true,
+        };
+        let response = failed(&Failure::Draining, &format);
+        assert_eq!(
+            (
+                response.status().as_u16(),
+                &response.headers()["grpc-status"]
+            ),
+            (200, &HeaderValue::from(14))
+        );
+    }
+}

@@ -1,0 +1,158 @@
+//! Applies the guards of a source to a request: allowed networks, a rate, a login.
+//!
+//! Each node counts for itself. No password gets into an answer or a log.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use http::{HeaderMap, header};
+use ring::digest::{SHA256, digest};
+
+use super::Server;
+use crate::base::connections::Client;
+use crate::base::id::SourceName;
+use crate::base::time::Mono;
+use crate::model::source::Rate;
+use crate::proxy::ingress::error_response::Refusal;
+use crate::proxy::router::Target;
+
+/// The most clients whose rates are remembered, in some 100 bytes each.
+const CLIENTS_MAX: usize = 100_000;
+
+/// For each source and client, the time at which its whole allowance is back (the generic cell rate algorithm).
+#[derive(Debug, Default)]
+pub(super) struct Rates(Mutex<Allowances>);
+
+#[derive(Debug, Default)]
+struct Allowances {
+    full_at: BTreeMap<(Client, Option<SourceName>), Mono>,
+    /// The number of entries at which old ones are removed.
+    sweep_at: usize,
+}
+
+impl Rates {
+    /// Counts a request. The error is the time until the client may send one.
+    fn count(
+        &self,
+        key: (Client, Option<SourceName>),
+        rate: Rate,
+        now: Mono,
+    ) -> Result<(), Duration> {
+        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if all.full_at.len() >= all.sweep_at {
+            all.full_at.retain(|_, at| *at > now);
+            if all.full_at.len() > CLIENTS_MAX / 2 {
+                // Whoever has so many addresses is not stopped by a rate for each.
+                all.full_at.clear();
+            }
+            all.sweep_at = (all.full_at.len() * 2).max(1024);
+        }
+        let full_at = all.full_at.entry(key).or_default();
+        let next = now.max(*full_at).after(rate.period / rate.requests.get());
+        if next.since(now) > rate.period {
+            return Err(next.since(now) - rate.period);
+        }
+        *full_at = next;
+        Ok(())
+    }
+}
+
+/// Checks a request from `address`. The rate comes before the login, so that it slows down guessing. Without
+/// `rates` the request was counted before.
+pub(super) fn check(
+    server: &Server,
+    rates: Option<&Rates>,
+    target: &Target,
+    address: IpAddr,
+    headers: &HeaderMap,
+) -> Result<(), Refusal> {
+    let Some(guards) = &target.guards else {
+        return Ok(());
+    };
+    let is_allowed = guards
+        .allow
+        .iter()
+        .any(|network| network.contains(&address.to_canonical()));
+    if !is_allowed && !guards.allow.is_empty() {
+        return Err(Refusal::Forbidden);
+    }
+    if let Some((rate, rates)) = guards.rate.zip(rates) {
+        let (client, now) = (address.into(), server.forwarder.admission().now());
+        if let Err(wait) = rates.count((client, target.source.clone()), rate, now) {
+            server.limited(
+                client,
+                "sends more requests than the rate of an event source allows, and gets 429",
+            );
+            return Err(Refusal::TooMany(wait));
+        }
+    }
+    let settings = server.options.settings.as_ref();
+    let accepts = |name: Option<_>, sent: Option<Vec<u8>>| {
+        let known = || settings?.setting(&target.component, name?);
+        sent.is_some_and(|sent| known().is_some_and(|known| has_line(&known, &sent)))
+    };
+    let (basic, bearer) = (guards.basic_auth.as_ref(), guards.bearer_auth.as_ref());
+    let password =
+        || credentials(headers, "basic").and_then(|text| BASE64_STANDARD.decode(text).ok());
+    if (basic.is_none() && bearer.is_none())
+        || accepts(basic, password())
+        || accepts(bearer, credentials(headers, "bearer").map(Vec::from))
+    {
+        return Ok(());
+    }
+    Err(Refusal::Login(match basic {
+        Some(_) => "Basic realm=\"Login\", charset=\"UTF-8\"",
+        None => "Bearer",
+    }))
+}
+
+/// What follows the scheme in `Authorization`.
+fn credentials<'a>(headers: &'a HeaderMap, scheme: &str) -> Option<&'a str> {
+    let (found, rest) = headers
+        .get(header::AUTHORIZATION)?
+        .to_str()
+        .ok()?
+        .split_once(' ')?;
+    found.eq_ignore_ascii_case(scheme).then(|| rest.trim())
+}
+
+/// Compares hashes, so that the time tells nothing of the secret.
+fn has_line(known: &[u8], sent: &[u8]) -> bool {
+    let sent = digest(&SHA256, sent);
+    let lines = known.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii);
+    lines
+        .filter(|line| !line.is_empty())
+        .any(|line| digest(&SHA256, line).as_ref() == sent.as_ref())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_client_may_use_its_rate_at_once_and_then_gets_it_back_bit_by_bit() {
+        let (rates, rate) = (Rates::default(), Rate::parse("4/s").expect("a rate"));
+        let count = |client: u8, millis: u64| {
+            let client = IpAddr::from([192, 0, 2, client]).into();
+            rates.count((client, None), rate, Mono(millis * 1_000_000))
+        };
+        assert!((0..4).all(|_| count(1, 0).is_ok()));
+        assert_eq!(count(1, 0), Err(Duration::from_millis(250)));
+        assert_eq!(count(2, 0), Ok(()));
+        assert_eq!(count(1, 250), Ok(()));
+        assert!(count(1, 250).is_err());
+    }
+
+    #[test]
+    fn only_a_whole_line_of_the_setting_is_a_login() {
+        let known = b"ann:one\r\n\nbob:two\n";
+        assert!(has_line(known, b"ann:one") && has_line(known, b"bob:two"));
+        for wrong in ["", "ann:", "ann:two", "ann:one\r\n\nbob:two\n"] {
+            assert!(!has_line(known, wrong.as_bytes()), "{wrong:?}");
+        }
+    }
+}

@@ -1,0 +1,394 @@
+//! One request of a client: checks it, looks up its route, applies the guards, and hands it to the proxy.
+//!
+//! Knows nothing of how the connection is carried or when it ends.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use http::{HeaderValue, Method, Request, Response, StatusCode, Version, header};
+use http_body::Body as _;
+use hyper::body::Incoming;
+
+use super::access_log::Access;
+use super::connection::Connection;
+use super::stream::{self, Activity};
+use super::{Edge, HEALTH, policy};
+use crate::model::failure::Failure;
+use crate::observe::metrics::Class;
+use crate::proxy::ingress::error_response::{self, ErrorFormat, Refusal};
+use crate::proxy::router::Target;
+use crate::proxy::{Body, Payload, Scheme, headers};
+
+/// How often a request that is held looks at its source again.
+const HOLD_CHECK: Duration = Duration::from_millis(50);
+
+/// The longest response in bytes that the connection takes from the instance whether or not the client reads:
+/// over HTTP/1, and over HTTP/2, which takes one piece.
+const TAKEN_AT_ONCE: (u64, u64) = (64 << 10, 4 << 10);
+
+pub(super) async fn answer(connection: &Connection, request: Request<Incoming>) -> Response<Body> {
+    let (server, head) = (&*connection.server, connection.head.as_ref());
+    let format = ErrorFormat::of(request.headers());
+    let (parts, body) = request.into_parts();
+    let payload = Payload::incoming(body, &parts);
+    let mut request = Request::from_parts(parts, payload);
+    if let Some(activity) = head {
+        let length = request.body().size_hint().exact();
+        let length = length.filter(|_| !headers::expects_continue(request.headers()));
+        activity.uploads(request.body().progress(), length);
+    }
+    if let Err(refusal) = check(&request, head.map(|activity| &**activity)) {
+        return error_response::refused(refusal, &format, head.is_some());
+    }
+    if let Some(response) = own_answer(connection, &request) {
+        return response;
+    }
+    let Some(mut target) = server.routes.lookup(host(&request), request.uri().path()) else {
+        return server.failed(&Failure::NoRoute, &format);
+    };
+    // Boxed, so that it does not enlarge the future of every request.
+    let mut access = None;
+    let component = target.live.as_ref().map(|live| &*live.0);
+    if let Some(format) = component.and_then(|component| component.access_log) {
+        let (log, client) = ((&target.component, format), connection.client(&request));
+        let client = server.edge.as_ref().map(|_| client);
+        access = Access::begin(&server.options, log, client, &request, host(&request));
+    }
+    let is_grpc = format.is_grpc() && head.is_none();
+    let is_buffered = component.is_some_and(|component| component.buffer) && !is_grpc;
+    let edge = server
+        .edge
+        .as_ref()
+        .map(|edge| (edge, connection.client(&request)));
+    let mut admitted = Ok(());
+    if let Some((edge, client)) = edge {
+        let others = server
+            .routes
+            .guarded_alike(host(&request), request.uri().path());
+        let has_body = is_buffered && !request.body().is_end_stream();
+        if target.guards.is_some() || !others.is_empty() || has_body {
+            let guarded = (&mut target, others);
+            admitted = Box::pin(admit(
+                connection,
+                edge,
+                guarded,
+                client,
+                has_body,
+                &mut request,
+            ))
+            .await;
+        }
+    }
+    let mut response = match admitted {
+        Err(refusal) => refuse(refusal, &target, &format, head.is_some()),
+        Ok(()) => {
+            if let Some(activity) = head.filter(|_| request.version() == Version::HTTP_11) {
+                pass_hints(&mut request, Arc::clone(activity));
+            }
+            let forwarded = server
+                .forwarder
+                .forward(&target, request, &connection.origin)
+                .await;
+            forwarded.unwrap_or_else(|failure| server.failed(&failure, &format))
+        }
+    };
+    if let Some((edge, client)) =
+        edge.filter(|_| is_buffered && may_wait_for_client(&response, head))
+    {
+        edge.buffers
+            .watch_response(response.body_mut(), client.into());
+    }
+    let hsts = target.guards.as_ref().and_then(|guards| guards.hsts);
+    if let Some(age) = hsts.filter(|_| connection.ends.scheme == Scheme::Https)
+        && let Ok(value) = HeaderValue::try_from(format!("max-age={}", age.as_secs()))
+    {
+        (response
+            .headers_mut()
+            .entry(header::STRICT_TRANSPORT_SECURITY))
+        .or_insert(value);
+    }
+    if let Some(access) = access {
+        access.follow(&mut response);
+    }
+    response
+}
+
+impl Connection {
+    /// The address of the client, also behind trusted proxies.
+    fn client(&self, request: &Request<Payload>) -> IpAddr {
+        let (peer, trusted) = (self.ends.client.ip(), &self.server.options.trusted_proxies);
+        match self.is_trusted {
+            true => trusted.client_behind(peer, request.headers()),
+            false => peer,
+        }
+    }
+}
+
+/// What the node answers itself: the health check, the challenge of a certificate authority, a redirect to https.
+fn own_answer(connection: &Connection, request: &Request<Payload>) -> Option<Response<Body>> {
+    let (server, path) = (&connection.server, request.uri().path());
+    let is_read = matches!(*request.method(), Method::GET | Method::HEAD);
+    if path == HEALTH && is_read {
+        let is_draining = server.connections.closing().is_cancelled();
+        return Some(error_response::health(
+            is_draining || server.forwarder.admission().is_drained(),
+        ));
+    }
+    let tls = server.options.tls.as_ref()?;
+    if let Some(proof) = tls.challenge(host(request), path).filter(|_| is_read) {
+        return Some(error_response::text(proof));
+    }
+    if !connection.redirects {
+        return None;
+    }
+    if headers::has_token(request.headers(), &headers::FORWARDED_PROTO, "https") {
+        if connection.is_trusted {
+            return None;
+        }
+        let what = "says that its visitors use https, and is redirected there; if it is your proxy, name it in \
+                    --trusted-proxies";
+        server.limited(connection.ends.client.ip().into(), what);
+    }
+    let target = request.uri().path_and_query().map(|target| target.as_str());
+    let target = target.filter(|target| target.starts_with('/'))?;
+    error_response::redirect(&tls.secure_url(host(request), target)?)
+}
+
+/// All that comes before an instance is asked: the guards of the target and of others, the body, a hold.
+async fn admit(
+    connection: &Connection,
+    edge: &Edge,
+    (target, others): (&mut Arc<Target>, Vec<Arc<Target>>),
+    client: IpAddr,
+    has_body: bool,
+    request: &mut Request<Payload>,
+) -> Result<(), Refusal> {
+    let server = &connection.server;
+    for one in others.iter().chain([&*target]) {
+        policy::check(server, Some(&edge.rates), one, client, request.headers())?;
+    }
+    let Some((component, _)) = &target.live else {
+        return Ok(());
+    };
+    let (max_body, patience) = (
+        component.max_body.unwrap_or(u64::MAX),
+        component.request_timeout,
+    );
+    if has_body {
+        let taken = edge
+            .buffers
+            .take_request(request, client.into(), max_body)
+            .await;
+        if let Err(Refusal::BodyTooLarge(_)) = taken {
+            server.forwarder.admission().too_large(&component.name);
+        }
+        taken?;
+    }
+    let is_held = |target: &Target| target.guards.as_ref().is_some_and(|guards| guards.hold);
+    if is_held(target) {
+        let _place = edge.buffers.wait(client.into())?;
+        let (host, uri) = (host(request).to_owned(), request.uri().clone());
+        let released = async {
+            while is_held(target) {
+                tokio::time::sleep(HOLD_CHECK).await;
+                let current = server.routes.lookup(&host, uri.path());
+                *target = current?;
+            }
+            Some(())
+        };
+        let released = tokio::time::timeout(patience, released).await;
+        released.ok().flatten().ok_or(Refusal::Held)?;
+        // The change may have been one of the guards.
+        for one in server
+            .routes
+            .guarded_alike(&host, uri.path())
+            .iter()
+            .chain([&*target])
+        {
+            policy::check(server, None, one, client, request.headers())?;
+        }
+    }
+    Ok(())
+}
+
+#[cold]
+fn refuse(
+    refusal: Refusal,
+    target: &Target,
+    format: &ErrorFormat,
+    is_http1: bool,
+) -> Response<Body> {
+    if let Some((_, endpoints)) = &target.live {
+        let class = if refusal == Refusal::Held {
+            Class::Unanswered
+        } else {
+            Class::ClientError
+        };
+        endpoints.meter("").count(class, Duration::ZERO);
+    }
+    let is_unfinished = matches!(refusal, Refusal::BodyTimeout | Refusal::BrokenBody);
+    error_response::refused(refusal, format, is_http1 && is_unfinished)
+}
+
+/// Sends the client each `103 Early Hints` of the instance.
+fn pass_hints(request: &mut Request<Payload>, activity: Arc<Activity>) {
+    hyper::ext::on_informational(request, move |hints| {
+        if hints.status() == StatusCode::EARLY_HINTS {
+            let mut headers = hints.headers().clone();
+            headers::strip_response(&mut headers);
+            activity.hint(&headers);
+        }
+    });
+}
+
+/// Whether a slow client could keep the instance busy with this response. An event stream has no permit.
+fn may_wait_for_client(response: &Response<Body>, head: Option<&Arc<Activity>>) -> bool {
+    let most = match head {
+        Some(activity) if activity.is_slow.load(Ordering::Relaxed) => 0,
+        Some(_) => TAKEN_AT_ONCE.0,
+        None => TAKEN_AT_ONCE.1,
+    };
+    // Only the header has the length of a response from a peer.
+    let said = || {
+        response
+            .headers()
+            .get(header::CONTENT_LENGTH)?
+            .to_str()
+            .ok()?
+            .parse()
+            .ok()
+    };
+    let length = response.body().size_hint().exact().or_else(said);
+    length.is_none_or(|length| length > most) && !headers::is_event_stream(response.headers())
+}
+
+/// The host as the client wrote it. The authority in the request target takes precedence over the
+/// `Host` header.
+fn host(request: &Request<Payload>) -> &str {
+    let named = request
+        .headers()
+        .get(header::HOST)
+        .and_then(|value| value.to_str().ok());
+    request
+        .uri()
+        .authority()
+        .map_or_else(|| named.unwrap_or_default(), |authority| authority.as_str())
+}
+
+fn check(request: &Request<Payload>, head: Option<&Activity>) -> Result<(), Refusal> {
+    let headers = request.headers();
+    // hyper decodes `chunked` and removes the header. With any other coding, the instance would get
+    // a coded body without the header that says so.
+    let mut codings = headers.get_all(header::TRANSFER_ENCODING).iter();
+    let is_chunked = codings
+        .next()
+        .is_none_or(|value| value.as_bytes().eq_ignore_ascii_case(b"chunked"));
+    if !is_chunked || codings.next().is_some() {
+        return Err(Refusal::Coding);
+    }
+    if headers.get_all(header::CONTENT_LENGTH).iter().count() > 1 {
+        return Err(Refusal::TwoLengths);
+    }
+    if let Some(activity) = head {
+        let chunked = headers.contains_key(header::TRANSFER_ENCODING);
+        if activity.take_head(|head| chunked && stream::has_two_lengths(head)) {
+            return Err(Refusal::TwoLengths);
+        }
+    }
+    if *request.method() == Method::CONNECT {
+        return Err(Refusal::Connect);
+    }
+    if leaves_prefix(request.uri().path()) {
+        return Err(Refusal::Path);
+    }
+    if request
+        .uri()
+        .authority()
+        .is_some_and(|authority| !valid_host(authority.as_str().as_bytes()))
+    {
+        return Err(Refusal::Host);
+    }
+    let mut hosts = headers.get_all(header::HOST).iter();
+    match (hosts.next(), hosts.next()) {
+        (_, Some(_)) => Err(Refusal::Host),
+        (Some(host), None) if !valid_host(host.as_bytes()) => Err(Refusal::Host),
+        (None, None) if request.version() == Version::HTTP_11 => Err(Refusal::Host),
+        _ => Ok(()),
+    }
+}
+
+/// Whether a component that resolves the path would leave the prefix of its source. Servers differ
+/// in what they decode and treat as a separator, so every interpretation counts.
+fn leaves_prefix(path: &str) -> bool {
+    let may = path.contains("..") || path.contains("%2e") || path.contains("%2E");
+    let plain = || {
+        path.to_ascii_lowercase()
+            .replace("%2e", ".")
+            .replace("%2f", "/")
+            .replace("%5c", "/")
+            .replace('\\', "/")
+    };
+    may && plain()
+        .split('/')
+        .any(|segment| segment.split(';').next() == Some(".."))
+}
+
+/// A name or an address, and optionally a port. Anything else could be read differently by the next
+/// server.
+fn valid_host(host: &[u8]) -> bool {
+    let end = host
+        .iter()
+        .rposition(|&byte| byte == b']')
+        .map_or(0, |end| end + 1);
+    let colon = host[end..]
+        .iter()
+        .position(|&byte| byte == b':')
+        .map_or(host.len(), |colon| end + colon);
+    let (address, port) = host.split_at(colon);
+    let is_part = |byte: &u8| {
+        byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-' | b'_' | b':' | b'[' | b']')
+    };
+    address.iter().all(is_part) && port.iter().skip(1).all(u8::is_ascii_digit)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_path_that_some_server_resolves_to_outside_of_its_prefix_is_refused() {
+        for path in [
+            "/pub/../x",
+            "/pub/%2e%2E/x",
+            "/pub/.%2e%2fx",
+            "/pub/..%5Cx",
+            "/pub/..;a=1/x",
+            "/..",
+            "/pub\\..\\x",
+        ] {
+            assert!(leaves_prefix(path), "{path}");
+        }
+        for path in ["/", "/a..b/..c/d..", "/...", "/v1.2/%2e", "/a%2fb"] {
+            assert!(!leaves_prefix(path), "{path}");
+        }
+    }
+
+    #[test]
+    fn a_host_has_a_name_or_an_address_and_perhaps_a_port() {
+        for host in [
+            "a.example",
+            "a_b-c:80",
+            "[fd00::5]:8080",
+            "[::1]",
+            "10.0.0.1",
+            "",
+        ] {
+            assert!(valid_host(host.as_bytes()), "{host}");
+        }
+        for host in ["a:x@evil", "a:evil.com", "a@b", "a b", "[::1]:x", "a/b"] {
+            assert!(!valid_host(host.as_bytes()), "{host}");
+        }
+    }
+}

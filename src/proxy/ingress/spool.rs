@@ -1,0 +1,248 @@
+//! The bytes between a fast side and a slow one: some in memory, the others in a file without a name.
+//!
+//! If the disk takes nothing, or the client has had its share, the slower side sets the pace again. No byte is lost.
+
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt as _;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use http::HeaderMap;
+use http_body::{Body, Frame};
+use http_body_util::BodyExt as _;
+use tokio::sync::mpsc;
+
+use crate::base::connections::{Client, Share, Taken};
+use crate::base::disk::on_disk;
+use crate::proxy::body::Piece;
+use crate::proxy::ingress::log_sink::LogSink;
+
+/// The most bytes in one file: twice the default `max_body`.
+const FILE_MAX: u64 = 128 << 20;
+
+/// How many bytes are read from the file at once. After the first piece, a larger `memory_max` replaces this size.
+const PIECE: usize = 16 << 10;
+
+/// Where the files are, and how many bytes all of them may have.
+#[derive(Debug)]
+pub(super) struct Disk {
+    pub(super) folder: Arc<Path>,
+    pub(super) room: Arc<Share>,
+    pub(super) logs: Option<Arc<dyn LogSink>>,
+}
+
+/// A queue of bytes. Those in the file come before those in memory.
+#[derive(Debug)]
+pub(super) struct Spool {
+    disk: Arc<Disk>,
+    client: Client,
+    memory_max: usize,
+    memory: BytesMut,
+    /// In place of `memory`, if the bytes are more than `memory_max`. A large frame is not copied.
+    excess: Bytes,
+    stored: Option<Stored>,
+    trailers: Option<HeaderMap>,
+    /// A write has failed, so no other one is tried.
+    lacks_disk: bool,
+}
+
+#[derive(Debug)]
+struct Stored {
+    file: Arc<File>,
+    /// Positions in the file. `read` is below `written`.
+    read: u64,
+    written: u64,
+    room: Taken,
+}
+
+impl Spool {
+    pub(super) fn new(disk: &Arc<Disk>, client: Client, memory_max: usize) -> Self {
+        Self {
+            disk: Arc::clone(disk),
+            client,
+            memory_max,
+            memory: BytesMut::new(),
+            excess: Bytes::new(),
+            stored: None,
+            trailers: None,
+            lacks_disk: false,
+        }
+    }
+
+    /// Appends a frame. [`Self::make_room`] must have allowed that.
+    pub(super) fn push(&mut self, frame: Frame<Bytes>) {
+        match frame.into_data() {
+            Ok(data) if self.memory.is_empty() && data.len() > self.memory_max => {
+                self.excess = data
+            }
+            Ok(data) => self.memory.extend_from_slice(&data),
+            Err(frame) => self.trailers = frame.into_trailers().ok(),
+        }
+        if self.memory.len() > self.memory_max {
+            self.excess = std::mem::take(&mut self.memory).freeze();
+        }
+    }
+
+    fn take_memory(&mut self) -> Bytes {
+        match self.excess.is_empty() {
+            true => std::mem::take(&mut self.memory).freeze(),
+            false => std::mem::take(&mut self.excess),
+        }
+    }
+
+    /// All bytes, if they are in memory and no trailers follow.
+    pub(super) fn whole(&mut self) -> Option<Bytes> {
+        let is_whole = self.stored.is_none() && self.trailers.is_none();
+        is_whole.then(|| self.take_memory())
+    }
+
+    pub(super) fn has_trailers(&self) -> bool {
+        self.trailers.is_some()
+    }
+
+    /// Moves the bytes in memory to the file, if they are too many. Returns whether more may be pushed.
+    pub(super) async fn make_room(&mut self) -> bool {
+        if self.excess.is_empty() {
+            return true;
+        }
+        let (length, at) = (
+            self.excess.len() as u64,
+            self.stored.as_ref().map_or(0, |one| one.written),
+        );
+        if self.lacks_disk || at + length > FILE_MAX {
+            return false;
+        }
+        let mut first = self.disk.room.open(self.client);
+        let room = self.stored.as_mut().map_or(&mut first, |one| &mut one.room);
+        if !room.grow(length) {
+            if let Some(logs) = &self.disk.logs {
+                logs.limited(
+                    self.client,
+                    "has its share of the disk for slow bodies; the rest is not buffered",
+                );
+            }
+            return false;
+        }
+        let file = self.stored.as_ref().map(|one| Arc::clone(&one.file));
+        let (folder, data) = (Arc::clone(&self.disk.folder), self.excess.clone());
+        let write = move || {
+            let file = file.map_or_else(|| tempfile::tempfile_in(folder).map(Arc::new), Ok)?;
+            file.write_all_at(&data, at).map(|()| file)
+        };
+        let Some(Ok(file)) = on_disk(write).await else {
+            self.lacks_disk = true;
+            return false;
+        };
+        self.excess = Bytes::new();
+        let stored = self.stored.get_or_insert(Stored {
+            file,
+            read: 0,
+            written: 0,
+            room: first,
+        });
+        stored.written += length;
+        true
+    }
+
+    fn is_empty(&self) -> bool {
+        self.stored.is_none() && self.memory.is_empty() && self.excess.is_empty()
+    }
+
+    async fn pop(&mut self) -> io::Result<Bytes> {
+        let Some(stored) = &mut self.stored else {
+            return Ok(self.take_memory());
+        };
+        let (file, at) = (Arc::clone(&stored.file), stored.read);
+        // The first piece may wait long: it is read before the request has an instance.
+        let most = PIECE.max(if at == 0 { 0 } else { self.memory_max }) as u64;
+        let mut piece = vec![0; most.min(stored.written - at) as usize];
+        let read = on_disk(move || file.read_exact_at(&mut piece, at).map(|()| piece)).await;
+        let piece = read.ok_or(io::ErrorKind::Other)??;
+        stored.read += piece.len() as u64;
+        if stored.read == stored.written {
+            self.stored = None;
+        }
+        Ok(piece.into())
+    }
+
+    /// Sends `to` all bytes of the spool, and then the `rest`, which is read as fast as there is room. If the
+    /// rest breaks off, `to` gets what came before and no end. The same if `to` takes nothing for `patience`.
+    pub(super) async fn pump<B>(
+        mut self,
+        mut rest: Option<B>,
+        to: mpsc::Sender<Piece>,
+        patience: Duration,
+    ) where
+        B: Body<Data = Bytes> + Unpin,
+        B::Error: Send,
+    {
+        let (mut is_broken, mut has_sent) = (false, false);
+        while rest.is_some() || !self.is_empty() {
+            // What the reader takes at once need not be written first. At first the channel has room for any reader.
+            let is_taken_now =
+                has_sent && self.stored.is_none() && !self.is_empty() && to.capacity() > 0;
+            let has_room = !is_taken_now && self.make_room().await;
+            let next = async {
+                match rest.as_mut().filter(|_| has_room) {
+                    Some(rest) => rest.frame().await,
+                    None => std::future::pending().await,
+                }
+            };
+            tokio::select! {
+                biased;
+                () = to.closed() => return,
+                Ok(place) = to.reserve(), if !self.is_empty() => match self.pop().await {
+                    Ok(piece) => {
+                        has_sent = true;
+                        place.send(Piece::Frame(Frame::data(piece)));
+                    }
+                    Err(error) => return tracing::warn!(%error, "cannot read a buffered body"),
+                },
+                frame = next => match frame {
+                    Some(Ok(frame)) => self.push(frame),
+                    Some(Err(_)) => (rest, is_broken) = (None, true),
+                    None => rest = None,
+                },
+                () = tokio::time::sleep(patience), if !self.is_empty() => return,
+            }
+        }
+        if !is_broken {
+            let trailers = self
+                .trailers
+                .take()
+                .map(|all| Piece::Frame(Frame::trailers(all)));
+            for piece in trailers.into_iter().chain([Piece::End]) {
+                // The reader may have left.
+                let _ = to.send(piece).await;
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::{IpAddr, Ipv4Addr};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn only_the_first_piece_from_the_file_is_small() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let disk = Arc::new(Disk {
+            folder: folder.path().into(),
+            room: Share::new(FILE_MAX),
+            logs: None,
+        });
+        let (client, memory_max) = (IpAddr::from(Ipv4Addr::LOCALHOST).into(), 4 * PIECE);
+        let mut spool = Spool::new(&disk, client, memory_max);
+        spool.push(Frame::data(vec![0; 4 * memory_max].into()));
+        assert!(spool.make_room().await);
+
+        for length in [PIECE, memory_max, memory_max] {
+            assert_eq!(spool.pop().await.expect("a piece").len(), length);
+        }
+    }
+}

@@ -1,0 +1,447 @@
+//! A client's connection below HTTP: the PROXY protocol, detection of HTTP/2, of clients that are
+//! too slow, and the raw head of a request where the parser hides something that matters.
+//!
+//! Knows nothing of routes or responses.
+
+use std::io;
+use std::mem::MaybeUninit;
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use bytes::BufMut as _;
+use futures_util::task::AtomicWaker;
+use http::HeaderMap;
+use ppp::{HeaderResult, PartialResult as _, v1, v2};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
+use tokio::time::Sleep;
+
+use crate::base::connections::Usage;
+use crate::proxy::body::Progress;
+
+/// The bytes from and to a client, whatever carries them: TCP, TLS, a Unix socket.
+pub trait Stream: AsyncRead + AsyncWrite + Unpin + Send + 'static {}
+
+impl<S: AsyncRead + AsyncWrite + Unpin + Send + 'static> Stream for S {}
+
+/// The connection preface of HTTP/2.
+pub(super) const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+
+/// Reads until it is clear whether the client speaks HTTP/2 without TLS. `read` holds the bytes
+/// read so far, and grows.
+pub(super) async fn is_http2(stream: &mut impl Stream, read: &mut Vec<u8>) -> io::Result<bool> {
+    loop {
+        let length = read.len().min(PREFACE.len());
+        if read[..length] != PREFACE[..length] {
+            return Ok(false);
+        }
+        if length == PREFACE.len() {
+            return Ok(true);
+        }
+        if stream
+            .read_buf(&mut read.limit(PREFACE.len() - length))
+            .await?
+            == 0
+        {
+            return Ok(false);
+        }
+    }
+}
+
+/// The first bytes of the PROXY protocol, version 1 and 2.
+const PROXY: [&[u8]; 2] = [b"PROXY ", v2::PROTOCOL_PREFIX];
+
+/// The longest PROXY header that is accepted: the addresses take up to 232 bytes, and load
+/// balancers add some hundred.
+const PROXY_MAX: usize = 4096;
+
+/// The address of a client, and the address to which it connected.
+type Addresses = (SocketAddr, SocketAddr);
+
+/// Reads the PROXY protocol header, if there is one, and returns the two ends of the original
+/// connection. `None` if there is no header or the proxy speaks for itself. Afterwards `read` holds
+/// the bytes that followed the header.
+///
+/// # Errors
+/// The connection broke, or the header is invalid.
+pub(super) async fn proxied(
+    stream: &mut impl Stream,
+    read: &mut Vec<u8>,
+) -> io::Result<Option<Addresses>> {
+    loop {
+        let begins = |prefix: &[u8]| {
+            read.iter()
+                .zip(prefix)
+                .all(|(found, wanted)| found == wanted)
+        };
+        if !PROXY.into_iter().any(begins) {
+            return Ok(None);
+        }
+        let header = HeaderResult::parse(read);
+        if !header.is_incomplete() {
+            let (length, ends) = ends(&header)?;
+            read.drain(..length);
+            return Ok(ends);
+        }
+        let room = PROXY_MAX.saturating_sub(read.len());
+        if room == 0 || stream.read_buf(&mut read.limit(room)).await? == 0 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+    }
+}
+
+fn ends(header: &HeaderResult<'_>) -> io::Result<(usize, Option<Addresses>)> {
+    let v4 = |ip: &v2::IPv4| {
+        let client = (ip.source_address, ip.source_port).into();
+        Some((client, (ip.destination_address, ip.destination_port).into()))
+    };
+    let v6 = |ip: &v2::IPv6| {
+        let client = (ip.source_address, ip.source_port).into();
+        Some((client, (ip.destination_address, ip.destination_port).into()))
+    };
+    let invalid = |text| io::Error::new(io::ErrorKind::InvalidData, text);
+    match header {
+        HeaderResult::V1(Ok(header)) => {
+            let ends = match &header.addresses {
+                v1::Addresses::Tcp4(ip) => v4(ip),
+                v1::Addresses::Tcp6(ip) => v6(ip),
+                v1::Addresses::Unknown => None,
+            };
+            Ok((header.header.len(), ends))
+        }
+        HeaderResult::V2(Ok(header)) => {
+            let ends = match (&header.command, &header.addresses) {
+                (v2::Command::Proxy, v2::Addresses::IPv4(ip)) => v4(ip),
+                (v2::Command::Proxy, v2::Addresses::IPv6(ip)) => v6(ip),
+                // A health check of the proxy, or a Unix socket.
+                _ => None,
+            };
+            Ok((header.len(), ends))
+        }
+        HeaderResult::V1(Err(error)) => Err(invalid(error.to_string())),
+        HeaderResult::V2(Err(error)) => Err(invalid(error.to_string())),
+    }
+}
+
+/// How long a client may go on sending after it got its response. If the connection were closed at
+/// once, the system would reset it, and the client might never read the response. nginx allows 30
+/// s; here a shutdown waits for it.
+const LINGER: Duration = Duration::from_secs(10);
+
+/// The longest rest of a request body, in bytes, that is read only to keep the connection.
+const REST_MAX: u64 = 1024 * 1024;
+
+/// The state of a connection, shared between its stream, its requests and the check for slow
+/// clients.
+#[derive(Debug)]
+pub(super) struct Activity {
+    pub(super) usage: Arc<Usage>,
+    /// Whether the client has ever read more slowly than the node wrote.
+    pub(super) is_slow: AtomicBool,
+    /// Bytes read while no request is in progress: the head of the next one.
+    head: Mutex<Vec<u8>>,
+    /// The most bytes of a head that are kept.
+    head_max: usize,
+    hints: Hints,
+    /// How much was read of the last request body, if there was one.
+    upload: Mutex<Option<Arc<Progress>>>,
+    /// Whether that body is short enough to be read in any case.
+    is_short: AtomicBool,
+}
+
+/// Informational responses (103) to be sent before the final one. hyper's server cannot send them.
+#[derive(Debug, Default)]
+struct Hints {
+    is_there: AtomicBool,
+    bytes: Mutex<Vec<u8>>,
+    /// Wakes the connection's task.
+    waker: AtomicWaker,
+}
+
+impl Hints {
+    fn take(&self) -> Vec<u8> {
+        if !self.is_there.swap(false, Ordering::AcqRel) {
+            return Vec::new();
+        }
+        std::mem::take(&mut self.bytes.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+}
+
+impl Activity {
+    pub(super) fn new(usage: Arc<Usage>, head_max: usize) -> Arc<Self> {
+        Arc::new(Self {
+            usage,
+            is_slow: AtomicBool::new(false),
+            head: Mutex::default(),
+            head_max,
+            hints: Hints::default(),
+            upload: Mutex::default(),
+            is_short: AtomicBool::new(false),
+        })
+    }
+
+    /// Registers the body of a request, if it has one, with its length if that is known.
+    pub(super) fn uploads(&self, progress: Option<Arc<Progress>>, length: Option<u64>) {
+        let is_short = length.is_some_and(|length| length <= REST_MAX);
+        self.is_short.store(is_short, Ordering::Release);
+        *self.upload.lock().unwrap_or_else(PoisonError::into_inner) = progress;
+    }
+
+    /// Whether the connection should end after an answer that is given now: the client still sends a
+    /// long body, and need not go on.
+    pub(super) fn should_end(&self) -> bool {
+        !self.is_short.load(Ordering::Acquire) && self.has_unread()
+    }
+
+    /// Whether the client is still sending a body that nobody reads.
+    fn has_unread(&self) -> bool {
+        self.upload
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .as_ref()
+            .is_some_and(|progress| !progress.is_done())
+    }
+
+    /// The number of requests in progress, and a counter that differs if anything happened in
+    /// between.
+    pub(super) fn state(&self) -> (u64, u64) {
+        (
+            self.usage.active.load(Ordering::Acquire),
+            self.usage.changes.load(Ordering::Acquire),
+        )
+    }
+
+    /// Whether the head of the next request has begun to arrive.
+    pub(super) fn in_head(&self) -> bool {
+        !self.lock().is_empty()
+    }
+
+    /// Passes the raw head of the request that has just begun to `look`, and starts a new
+    /// recording. The head is only recorded if it arrived after the end of the previous request
+    /// (not pipelined).
+    pub(super) fn take_head<T>(&self, look: impl FnOnce(&[u8]) -> T) -> T {
+        let mut head = self.lock();
+        let seen = look(&head);
+        head.clear();
+        seen
+    }
+
+    /// Sends `103 Early Hints` to the client, unless the final response has begun.
+    pub(super) fn hint(&self, headers: &HeaderMap) {
+        let mut bytes = self
+            .hints
+            .bytes
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        if bytes.len() > self.head_max {
+            return;
+        }
+        bytes.extend_from_slice(b"HTTP/1.1 103 Early Hints\r\n");
+        for (name, value) in headers {
+            for part in [name.as_str().as_bytes(), b": ", value.as_bytes(), b"\r\n"] {
+                bytes.extend_from_slice(part);
+            }
+        }
+        bytes.extend_from_slice(b"\r\n");
+        drop(bytes);
+        self.hints.is_there.store(true, Ordering::Release);
+        self.hints.waker.wake();
+    }
+
+    fn record(&self, bytes: &[u8]) {
+        if self.usage.active.load(Ordering::Acquire) > 0 {
+            return;
+        }
+        let mut head = self.lock();
+        if head.is_empty() {
+            self.usage.changes.fetch_add(1, Ordering::AcqRel);
+        }
+        let room = self.head_max.saturating_sub(head.len());
+        head.extend_from_slice(&bytes[..bytes.len().min(room)]);
+    }
+
+    fn lock(&self) -> std::sync::MutexGuard<'_, Vec<u8>> {
+        self.head.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Whether a raw request head has both `Content-Length` and `Transfer-Encoding`. hyper uses the
+/// latter and silently drops the former. A proxy in front of us may do the opposite, and then the
+/// two disagree about where the request ends (request smuggling).
+pub(super) fn has_two_lengths(head: &[u8]) -> bool {
+    let (mut length, mut encoding) = (false, false);
+    for line in head.split(|&byte| byte == b'\n') {
+        if line.is_empty() || line == b"\r" {
+            break;
+        }
+        let name = line.split(|&byte| byte == b':').next().unwrap_or_default();
+        length |= name.eq_ignore_ascii_case(b"content-length");
+        encoding |= name.eq_ignore_ascii_case(b"transfer-encoding");
+    }
+    length && encoding
+}
+
+/// The stream of a client, preceded by the bytes that [`is_http2`] has already read.
+#[derive(Debug)]
+pub(super) struct ClientStream<S> {
+    stream: S,
+    first: Vec<u8>,
+    activity: Option<Arc<Activity>>,
+    /// The unsent rest of a hint.
+    hints: Vec<u8>,
+    /// Limits how long to read on after the last response, if the client is still sending.
+    linger: Option<Pin<Box<Sleep>>>,
+}
+
+impl<S: Stream> ClientStream<S> {
+    /// `activity` is only for HTTP/1, where heads are recorded.
+    pub(super) fn new(stream: S, first: Vec<u8>, activity: Option<Arc<Activity>>) -> Self {
+        Self {
+            stream,
+            first,
+            activity,
+            hints: Vec::new(),
+            linger: None,
+        }
+    }
+
+    fn linger(&mut self) -> Pin<&mut Sleep> {
+        self.linger
+            .get_or_insert_with(|| Box::pin(tokio::time::sleep(LINGER)))
+            .as_mut()
+    }
+
+    /// Sends pending hints. Without `may_begin` it only completes a hint that was partly sent.
+    fn poll_hints(&mut self, cx: &mut Context<'_>, may_begin: bool) -> Poll<io::Result<()>> {
+        let Some(activity) = &self.activity else {
+            return Poll::Ready(Ok(()));
+        };
+        if may_begin {
+            activity.hints.waker.register(cx.waker());
+        }
+        if self.hints.is_empty() {
+            let new = activity.hints.take();
+            // Once the final response has begun, hints are useless.
+            self.hints = if may_begin { new } else { Vec::new() };
+        }
+        while !self.hints.is_empty() {
+            let count = ready!(Pin::new(&mut self.stream).poll_write(cx, &self.hints))?;
+            self.hints.drain(..count);
+        }
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl<S: Stream> AsyncRead for ClientStream<S> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let before = buf.filled().len();
+        if self.first.is_empty() {
+            ready!(Pin::new(&mut self.stream).poll_read(cx, buf))?;
+        } else {
+            let count = self.first.len().min(buf.remaining());
+            buf.put_slice(&self.first[..count]);
+            self.first.drain(..count);
+        }
+        let new = &buf.filled()[before..];
+        if let (Some(activity), false) = (&self.activity, new.is_empty()) {
+            activity.record(new);
+        }
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl<S: Stream> AsyncWrite for ClientStream<S> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        ready!(self.poll_hints(cx, false))?;
+        Pin::new(&mut self.stream).poll_write(cx, buf)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bufs: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        ready!(self.poll_hints(cx, false))?;
+        let written = Pin::new(&mut self.stream).poll_write_vectored(cx, bufs);
+        if let (Poll::Pending, Some(activity)) = (&written, &self.activity) {
+            activity.is_slow.store(true, Ordering::Relaxed);
+        }
+        written
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        // Everything before is sent, so a hint may begin.
+        ready!(self.poll_hints(cx, true))?;
+        Pin::new(&mut self.stream).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        ready!(Pin::new(&mut self.stream).poll_shutdown(cx))?;
+        let has_unread = self
+            .activity
+            .as_ref()
+            .is_some_and(|activity| activity.has_unread());
+        let mut rest = [MaybeUninit::uninit(); 16 * 1024];
+        loop {
+            let mut rest = ReadBuf::uninit(&mut rest);
+            match Pin::new(&mut self.stream).poll_read(cx, &mut rest) {
+                Poll::Ready(Ok(())) if !rest.filled().is_empty() => {}
+                // The client closed the connection, or it broke: nothing to wait for.
+                Poll::Ready(_) => return Poll::Ready(Ok(())),
+                // Nothing unread has arrived, and nothing more is expected.
+                Poll::Pending if self.linger.is_none() && !has_unread => {
+                    return Poll::Ready(Ok(()));
+                }
+                Poll::Pending => return self.linger().poll(cx).map(Ok),
+            }
+            if self.linger().poll(cx).is_ready() {
+                return Poll::Ready(Ok(()));
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn two_lengths_are_seen_in_any_order_and_case_and_not_in_the_body() {
+        for (head, expected) in [
+            (
+                "POST / HTTP/1.1\r\nContent-Length: 1\r\nTRANSFER-ENCODING: chunked\r\n\r\n",
+                true,
+            ),
+            (
+                "POST / HTTP/1.1\r\ntransfer-encoding: chunked\r\ncontent-length: 1\r\n\r\n",
+                true,
+            ),
+            (
+                "POST / HTTP/1.1\r\ntransfer-encoding: chunked\r\n\r\ncontent-length: 1\r\n",
+                false,
+            ),
+            (
+                "POST / HTTP/1.1\r\nx: content-length\r\ntransfer-encoding: chunked\r\n\r\n",
+                false,
+            ),
+            ("", false),
+        ] {
+            assert_eq!(has_two_lengths(head.as_bytes()), expected, "{head}");
+        }
+    }
+}

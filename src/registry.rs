@@ -1,0 +1,15 @@
+//! The registry on this node: the thread that changes it, the changes that are possible, and its rows
+//! as typed definitions.
+
+pub(crate) mod audit;
+pub(crate) mod cascade;
+pub(crate) mod catalog;
+pub(crate) mod edit;
+pub(crate) mod image_digest;
+pub(crate) mod logins;
+pub(crate) mod rollout_view;
+pub(crate) mod rows;
+pub(crate) mod secrets;
+pub mod store;
+pub(crate) mod workers;
+pub(crate) mod writer;

@@ -1,0 +1,79 @@
+//! Audit entries, which describe a registry edit without the values of settings.
+
+use std::collections::BTreeSet;
+
+use serde_json::Value;
+
+use super::rows::Definitions;
+use crate::base::id::ComponentName;
+use crate::model::event_kind::EventKind;
+use crate::observe::events::Subject;
+
+/// What the event log says about a change.
+#[derive(Debug)]
+pub(crate) struct AuditEntry {
+    pub(crate) what: EventKind,
+    pub(crate) subject: Subject,
+    /// The component whose events show the entry.
+    pub(crate) component: Option<ComponentName>,
+    pub(crate) text: String,
+    /// The fingerprint of that component, if the change may begin a rollout.
+    pub(crate) before: Option<String>,
+}
+
+impl AuditEntry {
+    pub(crate) fn new(
+        what: EventKind,
+        subject: Subject,
+        component: Option<&ComponentName>,
+        text: impl Into<String>,
+    ) -> Self {
+        Self {
+            what,
+            subject,
+            component: component.cloned(),
+            text: text.into(),
+            before: None,
+        }
+    }
+
+    /// An entry about a component.
+    pub(crate) fn component(
+        what: EventKind,
+        name: &ComponentName,
+        text: impl Into<String>,
+    ) -> Self {
+        Self::new(what, Subject::Component(name.to_string()), Some(name), text)
+    }
+
+    /// An entry about a change of what a component is. If its instances are replaced because of the
+    /// change, a second entry says so.
+    pub(crate) fn put(before: &Definitions, name: &ComponentName, text: impl Into<String>) -> Self {
+        Self {
+            before: fingerprint(before, name),
+            ..Self::component(EventKind::Put, name, text)
+        }
+    }
+}
+
+/// The word for a put.
+pub(crate) fn verb(is_created: bool) -> &'static str {
+    if is_created { "created" } else { "changed" }
+}
+
+/// The names of the fields in which two documents differ: ` env, image`. Values may be secret.
+pub(crate) fn changed_fields(before: &Value, after: &Value) -> String {
+    let all = [before, after]
+        .into_iter()
+        .filter_map(Value::as_object)
+        .flatten();
+    let changed = all
+        .map(|(field, _)| field)
+        .filter(|field| before[field] != after[field]);
+    let names = BTreeSet::from_iter(changed.map(|field| format!(" {field}")));
+    Vec::from_iter(names).join(",")
+}
+
+pub(crate) fn fingerprint(definitions: &Definitions, name: &ComponentName) -> Option<String> {
+    Some(definitions.fingerprint(&definitions.component(name)?.value))
+}

@@ -1,0 +1,164 @@
+//! What was removed along with a component comes back if the component lives on.
+//!
+//! One side of a network partition may remove a component while the other side changes it. If the
+//! change is later, the component stays when the two meet again. The removal has deleted its event
+//! sources and settings too, without which it gets no events. So the nodes on the other side keep what
+//! such a removal deletes on them, and put it back as soon as the conflict shows.
+//!
+//! Writes nothing itself: the registry writer does.
+
+use std::collections::VecDeque;
+
+use super::edit::Edit;
+use super::rows::Definitions;
+use crate::base::id::ComponentName;
+use crate::crdt::{Dot, Key, Kind, Registry};
+
+/// How many deleted definitions are kept: more than the largest components have. They are needed
+/// until the other rows of the same removal have arrived, which takes seconds.
+const KEPT: usize = 1024;
+
+/// A definition of a component that a peer has removed.
+#[derive(Debug)]
+struct Removed {
+    /// All rows that one write deletes have the same dot.
+    by: Dot,
+    component: ComponentName,
+    restores: Edit,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct RemovedAlong(VecDeque<Removed>);
+
+impl RemovedAlong {
+    /// Notes which of these changed rows are deletes. `definitions` are those before the change.
+    pub(super) fn note(&mut self, registry: &Registry, definitions: &Definitions, keys: &[Key]) {
+        for key in keys {
+            let Some(register) = registry.register(key) else {
+                continue;
+            };
+            let latest = register.siblings().first();
+            let Some(deleted) = latest.filter(|latest| latest.row.is_none()) else {
+                continue;
+            };
+            let Some((component, restores)) = definitions.restore(key) else {
+                continue;
+            };
+            if self.0.len() == KEPT {
+                self.0.pop_front();
+            }
+            self.0.push_back(Removed {
+                by: deleted.dot,
+                component,
+                restores,
+            });
+        }
+    }
+
+    /// The components that live on, and the edits that bring back what belongs to them.
+    pub(super) fn restore(&mut self, registry: &Registry) -> Vec<(ComponentName, Edit)> {
+        let lives_on = |removed: &Removed| {
+            let key = Key::new(Kind::COMPONENT, removed.component.as_str()).ok();
+            let register = key.and_then(|key| registry.register(&key));
+            register.is_some_and(|register| {
+                let mut siblings = register.siblings().iter();
+                register.winner().is_some()
+                    && siblings.any(|other| other.row.is_none() && other.dot == removed.by)
+            })
+        };
+        let (back, kept): (Vec<_>, Vec<_>) =
+            std::mem::take(&mut self.0).into_iter().partition(lives_on);
+        self.0 = kept.into();
+        back.into_iter()
+            .map(|removed| (removed.component, removed.restores))
+            .collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::base::id::NodeId;
+    use crate::base::time::Wall;
+    use crate::crdt::{Expect, Hlc, Register};
+    use crate::model::{Component, Source};
+    use crate::registry::rows::{components, sources};
+
+    /// Makes the edits at these times, and returns the definitions afterwards.
+    fn edit(registry: &mut Registry, edits: Vec<(u64, Edit)>) -> Definitions {
+        for (at, edit) in edits {
+            let definitions = Definitions::of(registry);
+            let checked = edit.check(&definitions, Wall(at));
+            let writes = checked.expect("possible").writes;
+            registry.write(writes, Wall(at)).expect("written");
+        }
+        Definitions::of(registry)
+    }
+
+    fn component(command: &str) -> Edit {
+        let (name, doc) = ("shop".parse(), serde_json::json!({ "command": command }));
+        Edit::from(components::Put {
+            component: Component::parse(&name.expect("a name"), &doc).expect("valid"),
+            says_kind: false,
+            expect: Expect::Any,
+            ends: false,
+            home: None,
+            serves: false,
+        })
+    }
+
+    fn source(name: &str) -> Edit {
+        let doc = serde_json::json!({
+            "component": "shop",
+            "http": { "host": format!("{name}.test") },
+        });
+        let source = Source::parse(&name.parse().expect("a name"), &doc);
+        sources::put(source.expect("valid"), Expect::Any)
+    }
+
+    fn rows(registry: &Registry) -> Vec<(Key, Register)> {
+        let rows = registry.registers();
+        rows.map(|(key, register)| (key.clone(), register.clone()))
+            .collect()
+    }
+
+    #[test]
+    fn sources_return_only_if_they_were_removed_along_with_a_component_that_lives_on() {
+        for (changed_at, expected) in [(500, vec!["web"]), (300, vec![])] {
+            let mut one = Registry::restore(NodeId(1), Hlc::default(), []);
+            edit(
+                &mut one,
+                vec![
+                    (100, component("a")),
+                    (101, source("web")),
+                    (102, source("old")),
+                ],
+            );
+            let mut two = Registry::restore(NodeId(2), Hlc::default(), rows(&one));
+            let before = edit(&mut two, vec![(changed_at, component("b"))]);
+            let removals = vec![
+                (
+                    200,
+                    sources::remove("old".parse().expect("a name"), Expect::Any),
+                ),
+                (
+                    400,
+                    components::remove("shop".parse().expect("a name"), Expect::Any),
+                ),
+            ];
+            edit(&mut one, removals);
+            // The rows arrive one by one, the component before or after its sources.
+            let mut removed = RemovedAlong::default();
+            let mut back = Vec::new();
+            for (key, register) in rows(&one) {
+                two.merge(key.clone(), register);
+                removed.note(&two, &before, &[key]);
+                back.extend(removed.restore(&two));
+            }
+            let back = back.into_iter().map(|(_, edit)| (600, edit));
+            let after = edit(&mut two, back.collect());
+            let names = after.sources.keys().map(|name| name.as_str());
+            assert_eq!(names.collect::<Vec<_>>(), expected);
+        }
+    }
+}

@@ -1,0 +1,321 @@
+//! The views of the registry and the routing table that is built from them, shared by all readers, and
+//! the news of their changes. Only the registry writer changes them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
+
+use arc_swap::ArcSwap;
+use tokio::sync::{Notify, watch};
+
+use super::rows::nodes::NodeModes;
+use super::rows::settings::{Setting, SettingRows};
+use super::rows::{self, Definitions, Rows as _};
+use super::secrets::ClusterKey;
+use crate::activation::endpoints::{EndpointSet, EndpointSets};
+use crate::base::id::{ComponentName, NodeId, SourceName};
+use crate::crdt::Key;
+use crate::model::Component;
+use crate::model::blob::Artifact;
+use crate::model::cfg::{CfgKey, CfgName, SettingValue};
+use crate::node::ComponentDefinitions;
+use crate::proxy::components::Components;
+use crate::proxy::router::Table;
+
+/// The definitions and the routing table, shared by all readers.
+#[derive(Debug)]
+pub(crate) struct Catalog {
+    definitions: RwLock<Definitions>,
+    pub(crate) table: Arc<ArcSwap<Table>>,
+    pub(crate) endpoint_sets: Arc<EndpointSets>,
+    /// Encrypts secrets.
+    pub(crate) cluster_key: ClusterKey,
+    /// The nodes that were removed for good, as far as that is durable.
+    pub(crate) removed: watch::Sender<BTreeSet<NodeId>>,
+    pub(crate) modes: watch::Sender<NodeModes>,
+    changes: watch::Sender<u64>,
+    /// Components whose definition or settings changed, for the node task.
+    changed: Mutex<BTreeSet<ComponentName>>,
+    has_changed: Notify,
+    /// Notifies tasks that follow the runs of a schedule.
+    run_news: Mutex<BTreeMap<SourceName, watch::Sender<u64>>>,
+}
+
+impl Catalog {
+    pub(crate) fn new(definitions: Definitions, cluster_key: ClusterKey) -> Self {
+        cluster_key
+            .keyring
+            .send_replace(cluster_key.keyring_with(&definitions.keyring.0));
+        let catalog = Self {
+            removed: watch::Sender::new(definitions.nodes.removed()),
+            modes: watch::Sender::new(definitions.nodes.modes()),
+            definitions: RwLock::new(definitions),
+            table: Arc::new(ArcSwap::from_pointee(Table::default())),
+            endpoint_sets: Arc::default(),
+            cluster_key,
+            changes: watch::Sender::new(0),
+            changed: Mutex::default(),
+            has_changed: Notify::new(),
+            run_news: Mutex::default(),
+        };
+        catalog.route();
+        catalog
+    }
+
+    pub(crate) fn read(&self) -> RwLockReadGuard<'_, Definitions> {
+        self.definitions
+            .read()
+            .unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn change(&self, change: impl FnOnce(&mut Definitions)) {
+        self.note(change);
+        self.changes.send_modify(|count| *count += 1);
+    }
+
+    /// Like [`Self::change`] for rows that are not definitions, such as the runs of a schedule:
+    /// does not notify those who follow definitions.
+    pub(crate) fn note(&self, change: impl FnOnce(&mut Definitions)) {
+        change(
+            &mut self
+                .definitions
+                .write()
+                .unwrap_or_else(PoisonError::into_inner),
+        );
+    }
+
+    /// Changes when something new about the runs of this schedule is durable.
+    pub(crate) fn run_news(&self, name: &SourceName) -> watch::Receiver<u64> {
+        let mut news = self.run_news.lock().unwrap_or_else(PoisonError::into_inner);
+        news.entry(name.clone())
+            .or_insert_with(|| watch::Sender::new(0))
+            .subscribe()
+    }
+
+    /// Notifies those who follow the runs of a schedule.
+    pub(crate) fn tell_runs(&self, name: &SourceName) {
+        let mut news = self.run_news.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(sender) = news.get(name) {
+            if sender.receiver_count() == 0 {
+                news.remove(name);
+            } else {
+                sender.send_modify(|count| *count += 1);
+            }
+        }
+    }
+
+    /// Announces that changes of these rows are durable, or undone.
+    pub(crate) fn announce(&self, keys: &[Key]) {
+        let mut components = Vec::new();
+        for key in keys {
+            rows::announce(self, key, &mut components);
+        }
+        if !components.is_empty() {
+            self.changed().extend(components);
+            self.has_changed.notify_one();
+        }
+    }
+
+    fn changed(&self) -> MutexGuard<'_, BTreeSet<ComponentName>> {
+        self.changed.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The components that were announced since the last call.
+    pub(crate) fn take_changed(&self) -> BTreeSet<ComponentName> {
+        std::mem::take(&mut *self.changed())
+    }
+
+    /// Waits until components were announced.
+    pub(crate) async fn has_changed(&self) {
+        self.has_changed.notified().await;
+    }
+
+    /// Changes whenever a definition changes.
+    pub(crate) fn changes(&self) -> watch::Receiver<u64> {
+        self.changes.subscribe()
+    }
+
+    /// The settings of a component with decrypted values, for an instance that is being started.
+    ///
+    /// # Errors
+    /// A sentence for the user: which setting is missing or cannot be decrypted, and what to do.
+    pub(crate) fn decrypted_settings(
+        &self,
+        component: &Component,
+    ) -> Result<Vec<SettingValue>, String> {
+        let definitions = self.read();
+        let given = definitions
+            .settings
+            .resolve(component)
+            .into_iter()
+            .map(|one| {
+                let key = &one.key;
+                let row = one.setting.and_then(Setting::row).ok_or_else(|| {
+                format!(
+                    "{key}, which component {} uses, does not exist: create it with `maelctl cfg \
+                     put {}=VALUE`, or with --component {} only for this component",
+                    component.name, key.name, component.name
+                )
+            })?;
+                let place =
+                    SettingRows::key(&key.row_name()).map_err(|error| format!("{key}: {error}"))?;
+                let value = self
+                    .cluster_key
+                    .decrypt(&place, row)
+                    .map_err(|error| format!("{key} {error}"))?;
+                SettingValue::new(one.to.to, &value).map_err(|error| format!("{key} {error}"))
+            });
+        given.collect()
+    }
+
+    /// What definitions need from the blob store, with their revisions and the releases of projects. Blocks
+    /// for some milliseconds per hundred components.
+    pub(crate) fn artifacts(&self) -> BTreeSet<Artifact> {
+        let names = Vec::from_iter(self.read().names().cloned());
+        let mut all = self.read().project_artifacts();
+        for name in names {
+            // Locked for one component at a time, because changes wait for it.
+            let definitions = self.read();
+            let current = definitions.component(&name);
+            all.extend(current.into_iter().flat_map(|one| one.value.artifacts()));
+            for revision in definitions.revisions(&name).unwrap_or_default().iter() {
+                let docs = revision.doc.iter();
+                let earlier = docs.filter_map(|doc| Component::parse_stored(&name, doc, &[]).ok());
+                all.extend(earlier.flat_map(|one| one.artifacts()));
+            }
+        }
+        all
+    }
+
+    /// The source that gets the requests of this one, because both have the same host and path.
+    pub(crate) fn shadowed_by(&self, source: &SourceName) -> Option<SourceName> {
+        let table = self.table.load();
+        let mut pairs = table.shadowed().iter();
+        let pair = pairs.find(|pair| pair.loser == *source)?;
+        Some(pair.winner.clone())
+    }
+
+    /// Builds a new routing table and publishes it to the data plane.
+    pub(crate) fn route(&self) {
+        let definitions = self.read();
+        let table = Table::build(definitions.sources.values().map(|source| {
+            let component = definitions.component(&source.value.component);
+            let live = component.map(|entry| {
+                (
+                    Arc::clone(&entry.value),
+                    self.endpoint_sets.get(&entry.value.name),
+                )
+            });
+            (&*source.value, live)
+        }));
+        drop(definitions);
+        for shadowed in table.shadowed() {
+            tracing::warn!(
+                winner = %shadowed.winner, loser = %shadowed.loser,
+                "two event sources have the same host and path"
+            );
+        }
+        self.table.store(Arc::new(table));
+    }
+}
+
+impl ComponentDefinitions for Catalog {
+    fn component(&self, name: &ComponentName) -> Option<(Arc<Component>, String)> {
+        let definitions = self.read();
+        let component = &definitions.component(name)?.value;
+        Some((Arc::clone(component), definitions.fingerprint(component)))
+    }
+
+    fn has_minimum(&self, name: &ComponentName) -> bool {
+        self.read().components.has_minimum(name)
+    }
+}
+
+impl Components for Catalog {
+    fn live(&self, name: &ComponentName) -> Option<(Arc<Component>, Arc<EndpointSet>)> {
+        let component = Arc::clone(&self.read().component(name)?.value);
+        Some((component, self.endpoint_sets.get(name)))
+    }
+
+    fn host(&self, name: &ComponentName) -> Option<String> {
+        self.read().sources.host(name).map(str::to_owned)
+    }
+
+    fn setting(&self, component: &ComponentName, name: &CfgName) -> Option<Vec<u8>> {
+        let definitions = self.read();
+        let (key, setting) = [Some(component.clone()), None]
+            .into_iter()
+            .find_map(|component| {
+                let key = CfgKey {
+                    component,
+                    name: name.clone(),
+                };
+                definitions.settings.get(&key).map(|setting| (key, setting))
+            })?;
+        let place = SettingRows::key(&key.row_name()).ok()?;
+        self.cluster_key.decrypt(&place, setting.row()?).ok()
+    }
+}
+
+/// Up to this many items are processed on one thread: at two microseconds each they take a quarter
+/// of a millisecond, less than starting threads.
+pub(crate) const FEW: usize = 128;
+
+/// Applies `act` to each item and returns the results in order. Many items are divided among all
+/// processors.
+pub(crate) fn on_all_cores<I: Sync, O: Send>(items: &[I], act: impl Fn(&I) -> O + Sync) -> Vec<O> {
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    if items.len() <= FEW || cores == 1 {
+        return items.iter().map(act).collect();
+    }
+    let act = &act;
+    std::thread::scope(|scope| {
+        let parts = items.chunks(items.len().div_ceil(cores));
+        let started: Vec<_> = parts
+            .map(|part| scope.spawn(move || part.iter().map(act).collect::<Vec<O>>()))
+            .collect();
+        let mut all = Vec::with_capacity(items.len());
+        for part in started {
+            match part.join() {
+                Ok(part) => all.extend(part),
+                Err(panic) => std::panic::resume_unwind(panic),
+            }
+        }
+        all
+    })
+}
+
+/// Runs both closures and returns the result of the first. If `is_long`, the first runs on its own
+/// thread at the same time.
+pub(crate) fn run_both<O: Send>(
+    is_long: bool,
+    first: impl FnOnce() -> O + Send,
+    second: impl FnOnce(),
+) -> O {
+    if !is_long {
+        second();
+        return first();
+    }
+    std::thread::scope(|scope| {
+        let first = scope.spawn(first);
+        second();
+        first
+            .join()
+            .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_all_cores_do_comes_back_in_order_whatever_its_length() {
+        for count in [0, 1, FEW, FEW + 1, 1000] {
+            let items: Vec<usize> = (0..count).collect();
+            assert_eq!(
+                on_all_cores(&items, |item| item * 2),
+                items.iter().map(|item| item * 2).collect::<Vec<_>>()
+            );
+        }
+    }
+}

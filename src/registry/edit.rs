@@ -1,0 +1,164 @@
+//! A change that a user or the node itself makes to the registry, and its result. The files in `rows`
+//! make the edits; the registry writer runs them, one after the other.
+
+use std::fmt;
+
+use super::rows::Definitions;
+use crate::base::id::{ComponentName, SourceName};
+use crate::base::time::Wall;
+use crate::crdt::writer::WriteError;
+use crate::crdt::{PutError, Version, Write};
+use crate::model::cfg::{CfgKey, CfgName};
+use crate::model::{Invalid, suggest};
+use crate::registry::audit::AuditEntry;
+
+type Check = dyn FnOnce(&Definitions, Wall) -> Result<Edited, EditError> + Send + Sync;
+
+/// A change of the registry. It is checked against the definitions that are in force at its turn.
+pub(crate) struct Edit(Box<Check>);
+
+impl Edit {
+    /// `check` gets the definitions and the time. It returns the rows to write, or why the change is not
+    /// possible.
+    pub(crate) fn new(
+        check: impl FnOnce(&Definitions, Wall) -> Result<Edited, EditError> + Send + Sync + 'static,
+    ) -> Self {
+        Self(Box::new(check))
+    }
+
+    pub(crate) fn check(self, definitions: &Definitions, now: Wall) -> Result<Edited, EditError> {
+        self.0(definitions, now)
+    }
+}
+
+impl fmt::Debug for Edit {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Edit")
+    }
+}
+
+/// The result of a change.
+#[derive(Debug, Default)]
+pub(crate) struct Edited {
+    /// The rows to write, all or none of them. The registry writer takes them, and sets `version` (that
+    /// of the last row) and `changed`.
+    pub(crate) writes: Vec<Write>,
+    pub(crate) audit: Option<AuditEntry>,
+    pub(crate) version: Option<Version>,
+    pub(crate) created: bool,
+    pub(crate) changed: bool,
+    pub(crate) warnings: Vec<String>,
+    /// Sources that were removed with their component.
+    pub(crate) sources: Vec<SourceName>,
+    /// Settings of the component itself that were removed with it.
+    pub(crate) settings: Vec<CfgName>,
+}
+
+impl Edited {
+    pub(super) fn of(writes: impl IntoIterator<Item = Write>) -> Self {
+        Self {
+            writes: writes.into_iter().collect(),
+            ..Self::default()
+        }
+    }
+
+    /// Adds the entry for the event log. It is written if the edit changes anything.
+    pub(super) fn logged(self, entry: AuditEntry) -> Self {
+        let audit = Some(entry);
+        Self { audit, ..self }
+    }
+}
+
+/// Why a change was refused. Nothing was changed.
+#[derive(Debug, Clone, thiserror::Error)]
+pub(crate) enum EditError {
+    #[error("{0}")]
+    Invalid(Invalid),
+    #[error("{kind} {name} does not exist")]
+    NotFound {
+        kind: &'static str,
+        name: String,
+        suggestion: Option<String>,
+    },
+    #[error(
+        "event source {other} already has this host and path; change or disable one of the two"
+    )]
+    Taken { other: SourceName },
+    #[error("component {name} {problem}")]
+    NoRevision {
+        name: ComponentName,
+        problem: String,
+    },
+    #[error("{key} is used by {}, which cannot start without it", names(.users))]
+    InUse {
+        key: CfgKey,
+        users: Vec<ComponentName>,
+    },
+    #[error("this job runs before each change of {}", names(.users))]
+    RunsBefore { users: Vec<ComponentName> },
+    #[error("{0}")]
+    Stale(PutError),
+    #[error("somebody else has changed the project since the plan was made")]
+    Overtaken,
+    #[error("{0}")]
+    Refused(String),
+    #[error("the change was not made, because it cannot be written to disk: {0}")]
+    Disk(String),
+    #[error("too many changes wait for the disk; try again in a second")]
+    Busy,
+    #[error("this node is stopping; use another node, or try again later")]
+    Stopping,
+}
+
+impl From<PutError> for EditError {
+    fn from(error: PutError) -> Self {
+        match error {
+            PutError::Exists { .. } | PutError::Absent { .. } | PutError::Stale { .. } => {
+                Self::Stale(error)
+            }
+            PutError::Key(_)
+            | PutError::TooLong { .. }
+            | PutError::Repeated(_)
+            | PutError::Encode { .. }
+            | PutError::Clock => Self::Refused(error.to_string()),
+        }
+    }
+}
+
+impl From<WriteError> for EditError {
+    fn from(error: WriteError) -> Self {
+        match error {
+            WriteError::Blocked => Self::Disk(error.to_string()),
+            WriteError::Put(error) => error.into(),
+        }
+    }
+}
+
+/// The names of the first components of a list, and how many more there are.
+fn names(components: &[ComponentName]) -> String {
+    /// As many as fit into two lines of a terminal.
+    const SHOWN: usize = 8;
+    let mut shown: Vec<String> = components
+        .iter()
+        .take(SHOWN)
+        .map(|name| format!("component {name}"))
+        .collect();
+    if components.len() > SHOWN {
+        shown.push(format!("{} more", components.len() - SHOWN));
+    }
+    shown.join(", ")
+}
+
+/// The error for a name that is not among `names`. `kind` says what it is the name of.
+pub(super) fn not_found<'a>(
+    kind: &'static str,
+    name: &str,
+    names: impl Iterator<Item = &'a str>,
+) -> EditError {
+    let suggestion = suggest::nearest(name, names).map(str::to_owned);
+    EditError::NotFound {
+        kind,
+        name: name.to_owned(),
+        suggestion,
+    }
+}

@@ -1,0 +1,235 @@
+//! Resolves the tag of an image to its digest when a component is written, so that every node
+//! always runs the same image. If the digest cannot be found out, only the tag counts, and the
+//! answer says so.
+
+use std::sync::Arc;
+
+use serde_json::Value;
+
+use super::catalog::Catalog;
+use crate::base::id::ComponentName;
+use crate::model::Component;
+use crate::model::component::{Image, PullPolicy, Workload};
+use crate::runtime::Runtime;
+
+/// No registry has told the digest of an image.
+#[derive(Debug)]
+pub(crate) struct Unresolved {
+    /// For the user.
+    pub(crate) note: String,
+    /// Whether the digest of the definition in force stays.
+    pub(crate) is_kept: bool,
+}
+
+/// Adds the digest of the image to the document of a component. An invalid document is returned
+/// unchanged, because it is refused later.
+pub(crate) async fn pin(
+    runtime: &Arc<dyn Runtime>,
+    catalog: &Catalog,
+    name: &ComponentName,
+    mut doc: Value,
+) -> (Value, Option<Unresolved>) {
+    let Ok(Component {
+        workload: Workload::Image(mut image),
+        ..
+    }) = Component::parse(name, &doc)
+    else {
+        return (doc, None);
+    };
+    // An image that is never pulled is whatever each node has under this name.
+    if image.pinned.is_some() || image.reference.contains('@') || image.pull == PullPolicy::Never {
+        return (doc, None);
+    }
+    catalog.unseal_login(name, &mut image);
+    let mut is_kept = false;
+    let (digest, note) = match runtime.digest(&image).await {
+        Ok(found) => {
+            let note = found.is_local.then(|| {
+                format!(
+                    "image {} was built or loaded on this node; other nodes need it too",
+                    image.reference
+                )
+            });
+            (Some(found.digest), note)
+        }
+        Err(why) => match pinned_before(catalog, name, &image) {
+            Some(digest) => {
+                let note = format!("image {} stays pinned to {digest}: {why}", image.reference);
+                is_kept = true;
+                (Some(digest), Some(note))
+            }
+            None => (
+                None,
+                Some(format!(
+                    "image {} is not pinned to a digest: {why}",
+                    image.reference
+                )),
+            ),
+        },
+    };
+    if let (Some(digest), Some(fields)) = (digest, doc.as_object_mut()) {
+        fields.insert(
+            "pinned".to_owned(),
+            format!("{}@{digest}", image.reference).into(),
+        );
+    }
+    (doc, note.map(|note| Unresolved { note, is_kept }))
+}
+
+/// The digest to which the definition in force pins the same tag.
+fn pinned_before(catalog: &Catalog, name: &ComponentName, image: &Image) -> Option<String> {
+    match &catalog.read().component(name)?.value.workload {
+        // The digest of an image that was sent to the cluster means nothing to a registry.
+        Workload::Image(before) if before.pull == PullPolicy::Cluster => None,
+        Workload::Image(before) if before.reference == image.reference => before.pinned.clone(),
+        Workload::Image(_) | Workload::Command(_) => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::base::id::{InstanceId, NodeId};
+    use crate::base::time::Wall;
+    use crate::crdt::{Expect, Hlc, Kind, Registry};
+    use crate::registry::rows::{Definitions, json_row};
+    use crate::runtime::{
+        BoxFuture, Found, ImageDigest, InstanceSpec, OnProgress, RuntimeError, Started,
+    };
+
+    const ONE: &str = "sha256:1111111111111111111111111111111111111111111111111111111111111111";
+
+    /// Answers with this digest, or with the reason why there is none.
+    #[derive(Debug)]
+    struct Engine(Result<String, String>);
+
+    impl Runtime for Engine {
+        fn name(&self) -> &'static str {
+            "docker"
+        }
+        fn detach(&self) {}
+        fn digest<'a>(&'a self, _: &'a Image) -> BoxFuture<'a, Result<ImageDigest, String>> {
+            let of_registry = |digest| ImageDigest {
+                digest,
+                is_local: false,
+            };
+            Box::pin(async move { self.0.clone().map(of_registry) })
+        }
+        fn start<'a>(
+            &'a self,
+            _: &'a InstanceSpec,
+            _: OnProgress,
+        ) -> BoxFuture<'a, Result<Started, RuntimeError>> {
+            unreachable!("nothing is started here")
+        }
+        fn freeze<'a>(&'a self, _: &'a InstanceId) -> BoxFuture<'a, Result<(), RuntimeError>> {
+            unreachable!("nothing is frozen here")
+        }
+        fn thaw<'a>(&'a self, _: &'a InstanceId) -> BoxFuture<'a, Result<(), RuntimeError>> {
+            unreachable!("nothing is thawed here")
+        }
+        fn stop<'a>(
+            &'a self,
+            _: &'a InstanceId,
+            _: &'a str,
+            _: std::time::Duration,
+        ) -> BoxFuture<'a, Result<(), RuntimeError>> {
+            unreachable!("nothing is stopped here")
+        }
+        fn adopt(&self) -> BoxFuture<'_, Result<Vec<Found>, RuntimeError>> {
+            unreachable!("nothing is adopted here")
+        }
+    }
+
+    fn name() -> ComponentName {
+        "api".parse().expect("a name")
+    }
+
+    /// Returns the definition after a put, and the note.
+    async fn put(
+        engine: Result<&str, &str>,
+        catalog: &Catalog,
+        doc: Value,
+    ) -> (Component, Option<String>) {
+        let engine: Arc<dyn Runtime> =
+            Arc::new(Engine(engine.map(str::to_owned).map_err(str::to_owned)));
+        let (doc, note) = pin(&engine, catalog, &name(), doc).await;
+        let note = note.map(|unresolved| unresolved.note);
+        (Component::parse(&name(), &doc).expect("a component"), note)
+    }
+
+    fn catalog(before: Option<&Component>) -> Catalog {
+        let mut registry = Registry::restore(NodeId(1), Hlc(1), []);
+        if let Some(before) = before {
+            let row = json_row(&before.to_doc());
+            registry
+                .put(Kind::COMPONENT, "api", row, Expect::Any, Wall(1))
+                .expect("written");
+        }
+        let secret = crate::transport::token::Secret::from_bytes([1; 32]);
+        let seal =
+            crate::registry::secrets::ClusterKey::new(crate::base::id::ClusterId(1), &secret);
+        Catalog::new(Definitions::of(&registry), seal)
+    }
+
+    fn runs(component: &Component) -> String {
+        match &component.workload {
+            Workload::Image(image) => image.resolved_reference(),
+            Workload::Command(_) => panic!("an image was put"),
+        }
+    }
+
+    #[tokio::test]
+    async fn a_tag_is_kept_as_it_was_written_and_its_digest_is_what_runs() {
+        let (component, note) = put(Ok(ONE), &catalog(None), json!({"image": "team/app:1"})).await;
+        assert_eq!((runs(&component), note), (format!("team/app@{ONE}"), None));
+        assert_eq!(component.to_doc()["image"], "team/app:1");
+        assert_eq!(component.to_doc()["pinned"], format!("team/app:1@{ONE}"));
+    }
+
+    #[tokio::test]
+    async fn a_registry_that_is_away_makes_a_note_and_what_was_pinned_stays_so() {
+        let away = Err("registry docker.io cannot be reached");
+        let (component, note) = put(away, &catalog(None), json!({"image": "team/app:1"})).await;
+        assert_eq!(runs(&component), "team/app:1");
+        assert!(
+            note.is_some_and(
+                |note| note.contains("not pinned") && note.contains("cannot be reached")
+            )
+        );
+        let (before, _) = put(Ok(ONE), &catalog(None), json!({"image": "team/app:1"})).await;
+        let (again, note) = put(
+            away,
+            &catalog(Some(&before)),
+            json!({"image": "team/app:1"}),
+        )
+        .await;
+        assert_eq!(
+            again, before,
+            "nothing is replaced because a registry is away"
+        );
+        assert!(note.is_some_and(|note| note.contains("stays pinned")));
+        let (other, _) = put(
+            away,
+            &catalog(Some(&before)),
+            json!({"image": "team/app:2"}),
+        )
+        .await;
+        assert_eq!(runs(&other), "team/app:2");
+    }
+
+    #[tokio::test]
+    async fn what_names_its_digest_or_is_never_fetched_is_left_alone() {
+        let exact = format!("team/app@{ONE}");
+        for doc in [
+            json!({"image": exact}),
+            json!({"image": "app:1", "pull": "never"}),
+            json!({"command": "app"}),
+        ] {
+            let (component, note) = put(Err("nobody asks"), &catalog(None), doc).await;
+            assert_eq!((component.to_doc().get("pinned"), note), (None, None));
+        }
+    }
+}

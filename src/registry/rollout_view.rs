@@ -1,0 +1,193 @@
+//! The rollout of a component as the admin API shows it, from the catalog and the status of all
+//! nodes.
+//!
+//! Decides nothing: `rollout` does.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use super::catalog::Catalog;
+use super::rows::{Definitions, revisions};
+use crate::admin::api::{RevisionView, RolloutNode, RolloutView, TrialView, rfc3339};
+use crate::base::clock::Clock;
+use crate::base::id::{ComponentName, NodeId};
+use crate::deploy::{ChangeReason, Evidence, NodeProgress, Outcome, Revision, State, progress};
+use crate::model::Component;
+use crate::node::ClusterView;
+use crate::node::status::Counters;
+
+/// The state of the rollout of a component. `None` if there is no such component.
+pub(crate) fn status(
+    catalog: &Catalog,
+    cluster: &ClusterView,
+    name: &ComponentName,
+    counters: &BTreeMap<NodeId, Counters>,
+) -> Option<RolloutView> {
+    let definitions = catalog.read();
+    let revision = revisions::in_force(&definitions, name)?;
+    let component = Arc::clone(&definitions.component(name)?.value);
+    let min = component.min_instances;
+    let age = Clock::wall().since(revision.at());
+    let is_on_trial = definitions
+        .revisions(name)?
+        .is_on_trial(revision.number, age);
+    drop(definitions);
+    let view = cluster.status();
+    let trials = counters.values().filter_map(|one| one.trial.as_ref());
+    let evidence = Evidence::of(trials.filter(|trial| trial.version == revision.fingerprint));
+    // A node that does not answer must not make a failed revision look recovered.
+    let is_partial = counters.iter().any(|(node, one)| {
+        one.trial.is_none() && view.load(name, *node).is_some_and(|load| load.has_trial)
+    });
+    let (mut state, nodes) = progress(
+        &revision,
+        (!component.orders.is_stopped).then_some(min),
+        view.instance_reports(name),
+        view.start_failures(name),
+    );
+    let mut shown: Vec<RolloutNode> = nodes
+        .into_iter()
+        .map(
+            |(
+                node,
+                NodeProgress {
+                    ready,
+                    starting: coming,
+                    old,
+                    problem,
+                },
+            )| RolloutNode {
+                node: view.node_name(node),
+                ready,
+                coming,
+                old,
+                problem,
+            },
+        )
+        .collect();
+    drop(view);
+    shown.sort_by(|a, b| a.node.cmp(&b.node));
+    let sum = |count: fn(&RolloutNode) -> u32| shown.iter().map(count).sum();
+    let (ready, coming, old) = (
+        sum(|node| node.ready),
+        sum(|node| node.coming),
+        sum(|node| node.old),
+    );
+    let problem = problem(&revision, &shown);
+    if revision.has_errors() && (evidence.is_bad() || is_partial) && state != State::Stopped {
+        state = State::Failed;
+    }
+    Some(RolloutView {
+        trial: (is_on_trial && !component.rollout.trial.is_zero()).then(|| TrialView {
+            answers: evidence.all.answers(),
+            failed: evidence.all.failed,
+            in_doubt: evidence.is_in_doubt(),
+        }),
+        name: name.to_string(),
+        state: state.to_string(),
+        message: message(state, &revision, (ready, coming, old), problem.as_deref()),
+        revision: revision.number,
+        reason: revision.why.to_string(),
+        version: revision.fingerprint.clone(),
+        ready,
+        coming,
+        old,
+        healthy: revision.is_healthy(),
+        min,
+        nodes: shown,
+        problem,
+        updated_at: rfc3339(revision.at()),
+    })
+}
+
+fn problem(revision: &Revision, nodes: &[RolloutNode]) -> Option<String> {
+    let now = nodes.iter().find_map(|node| node.problem.clone());
+    let before = match &revision.why {
+        ChangeReason::Rollback { problem, .. } => Some(problem),
+        ChangeReason::Put | ChangeReason::Undo { .. } => None,
+    };
+    let failed = revision.outcome.as_ref().and_then(Outcome::problem);
+    failed.or(before).cloned().or(now)
+}
+
+fn message(
+    state: State,
+    revision: &Revision,
+    counts: (u32, u32, u32),
+    problem: Option<&str>,
+) -> String {
+    let number = revision.number;
+    let problem = problem.unwrap_or("the reason is unknown");
+    let (ready, coming, old) = counts;
+    match (state, &revision.why) {
+        (State::Done, _) if ready + coming == 0 => {
+            format!("revision {number} is current; no instance runs, the next event starts one")
+        }
+        (State::Done, _) => {
+            format!("revision {number} is current: {ready} ready")
+        }
+        (State::Stopped, _) => {
+            format!("revision {number} is current; the component is stopped until `maelctl start`")
+        }
+        (State::Rolling, _) => {
+            format!("revision {number}: new: {ready} ready, {coming} starting; old: {old} running")
+        }
+        (State::Failing, _) => {
+            format!(
+                "revision {number} does not start and is retried; old: {old} running; {problem}"
+            )
+        }
+        (State::RolledBack, ChangeReason::Rollback { of, to, .. }) => {
+            format!(
+                "revision {of} failed and was rolled back to revision {to} (now revision \
+                 {number}): {problem}"
+            )
+        }
+        (State::Failed | State::RolledBack, _) => {
+            format!("revision {number} failed; old: {old} running; {problem}")
+        }
+    }
+}
+
+/// All revisions of a component, the newest first. `None` if there is no such component.
+pub(crate) fn history(
+    definitions: &Definitions,
+    name: &ComponentName,
+) -> Option<Vec<RevisionView>> {
+    let entry = definitions.component(name)?;
+    let now = revisions::in_force(definitions, name)?.number;
+    let shown = |doc: &serde_json::Value| {
+        Component::parse_stored(name, doc, definitions.image_volumes.of(name))
+            .ok()
+            .map(|component| component.redacted())
+    };
+    let revisions = definitions.revisions(name)?;
+    let views = revisions.iter().rev().map(|revision| {
+        let problem = revision
+            .outcome
+            .as_ref()
+            .and_then(Outcome::problem)
+            .cloned();
+        let word = if problem.is_some() {
+            "failed"
+        } else {
+            "healthy"
+        };
+        let outcome = revision.outcome.as_ref().map(|_| word.to_owned());
+        let definition = revision
+            .doc
+            .as_ref()
+            .map_or_else(|| Some(entry.value.redacted()), shown);
+        RevisionView {
+            revision: revision.number,
+            in_force: revision.number == now,
+            reason: revision.why.to_string(),
+            outcome,
+            problem,
+            version: revision.fingerprint.clone(),
+            at: rfc3339(revision.at()),
+            definition: definition.unwrap_or_default(),
+        }
+    });
+    Some(views.collect())
+}

@@ -1,0 +1,47 @@
+//! What the receiver of each alert was told, as rows of the registry.
+
+use std::collections::BTreeMap;
+
+use super::{Definitions, Rows, json_row, values};
+use crate::base::id::AlertName;
+use crate::crdt::{Kind, Register};
+use crate::observe::alerts::{Ledger, Save};
+use crate::registry::edit::{Edit, EditError, Edited};
+
+#[derive(Debug, Default)]
+pub(crate) struct AlertLedgerRows(BTreeMap<AlertName, Ledger>);
+
+impl Rows for AlertLedgerRows {
+    const KIND: Kind = Kind::ALERT_LEDGER;
+    type Name = AlertName;
+    type Value = Ledger;
+
+    fn read(_: &AlertName, register: &Register) -> Option<Ledger> {
+        let copies = values(register).filter_map(|bytes| serde_json::from_slice(bytes).ok());
+        copies.reduce(Ledger::merge)
+    }
+
+    fn set(definitions: &mut Definitions, name: AlertName, ledger: Option<Ledger>) {
+        super::set(&mut definitions.alert_ledgers.0, name, ledger);
+    }
+}
+
+impl AlertLedgerRows {
+    pub(crate) fn of(&self, name: &AlertName) -> Ledger {
+        self.0.get(name).cloned().unwrap_or_default()
+    }
+}
+
+/// Writes a ledger, unless its alert is gone or another node has written meanwhile.
+pub(crate) fn save(name: AlertName, save: Save) -> Edit {
+    Edit::new(move |definitions, _| {
+        definitions.alerts.require(&name)?;
+        if definitions.alert_ledgers.of(&name) != save.before {
+            return Err(EditError::Overtaken);
+        }
+        Ok(Edited::of([AlertLedgerRows::write(
+            &name,
+            Some(json_row(&save.after)),
+        )?]))
+    })
+}

@@ -1,0 +1,79 @@
+//! The definitions of alerts, as rows of the registry. They stay encrypted here, because each has a secret URL.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use super::alert_ledgers::AlertLedgerRows;
+use super::{Definitions, Entry, Rows};
+use crate::base::id::AlertName;
+use crate::crdt::{Expect, Kind, Register, Row};
+use crate::model::event_kind::EventKind;
+use crate::observe::events::Subject;
+use crate::registry::audit::{AuditEntry, verb};
+use crate::registry::edit::{Edit, EditError, Edited, not_found};
+
+/// Each alert has a task on every node. Who needs more receivers has an Alertmanager.
+const ALERTS_MAX: usize = 32;
+
+#[derive(Debug, Default)]
+pub(crate) struct AlertRows(pub(crate) BTreeMap<AlertName, Entry<Row>>);
+
+impl Rows for AlertRows {
+    const KIND: Kind = Kind::ALERT;
+    type Name = AlertName;
+    type Value = Entry<Row>;
+
+    fn read(_: &AlertName, register: &Register) -> Option<Entry<Row>> {
+        Some(Entry {
+            value: Arc::new(register.winner()?.clone()),
+            version: register.version(),
+            updated: register.latest().wall(),
+            others: Vec::new(),
+        })
+    }
+
+    fn set(definitions: &mut Definitions, name: AlertName, entry: Option<Entry<Row>>) {
+        super::set(&mut definitions.alerts.0, name, entry);
+    }
+}
+
+impl AlertRows {
+    pub(crate) fn require(&self, name: &AlertName) -> Result<&Entry<Row>, EditError> {
+        let known = self.0.keys().map(AlertName::as_str);
+        self.0
+            .get(name)
+            .ok_or_else(|| not_found("alert", name.as_str(), known))
+    }
+}
+
+/// Creates or replaces an alert. Its ledger stays, so a corrected URL gets what could not be delivered.
+pub(crate) fn put(name: AlertName, row: Row, expect: Expect) -> Edit {
+    Edit::new(move |definitions, _| {
+        let created = !definitions.alerts.0.contains_key(&name);
+        if created && definitions.alerts.0.len() >= ALERTS_MAX {
+            return Err(EditError::Refused(format!(
+                "a cluster has at most {ALERTS_MAX} alerts; remove one with `maelctl alert rm`"
+            )));
+        }
+        let write = AlertRows::write_if(&name, Some(row), expect)?;
+        Ok(Edited {
+            created,
+            ..Edited::of([write]).logged(audit(EventKind::Put, &name, verb(created)))
+        })
+    })
+}
+
+pub(crate) fn remove(name: AlertName) -> Edit {
+    Edit::new(move |definitions, _| {
+        definitions.alerts.require(&name)?;
+        let writes = [
+            AlertLedgerRows::write(&name, None)?,
+            AlertRows::write(&name, None)?,
+        ];
+        Ok(Edited::of(writes).logged(audit(EventKind::Removed, &name, "removed")))
+    })
+}
+
+fn audit(what: EventKind, name: &AlertName, text: &str) -> AuditEntry {
+    AuditEntry::new(what, Subject::Alert(name.to_string()), None, text)
+}

@@ -1,0 +1,119 @@
+//! The certificate of each name and its order, as rows of the registry. Private keys and orders are encrypted;
+//! the rest is not, because two copies are merged by their times.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{Definitions, Rows, json_row, values};
+use crate::crdt::{Kind, Register};
+use crate::model::event_kind::EventKind;
+use crate::observe::events::Subject;
+use crate::pki::certificates::{self, Certificate, Record};
+use crate::registry::audit::{AuditEntry, verb};
+use crate::registry::edit::{Edit, EditError, Edited, not_found};
+use crate::registry::secrets::{ClusterKey, row_of};
+
+#[derive(Debug, Default)]
+pub(crate) struct CertificateRows(pub(crate) BTreeMap<String, Record>);
+
+impl Rows for CertificateRows {
+    const KIND: Kind = Kind::CERTIFICATE;
+    /// A host, or `*.` and a domain.
+    type Name = String;
+    type Value = Record;
+
+    fn read(_: &String, register: &Register) -> Option<Record> {
+        let copies = values(register).filter_map(|bytes| serde_json::from_slice(bytes).ok());
+        copies.reduce(Record::merge)
+    }
+
+    fn set(definitions: &mut Definitions, name: String, record: Option<Record>) {
+        super::set(&mut definitions.certificates.0, name, record);
+    }
+}
+
+impl Definitions {
+    /// The hosts whose certificates the cluster orders.
+    pub(crate) fn wanted_certificates(&self) -> BTreeSet<String> {
+        certificates::wanted(self.sources.enabled_hosts(), &self.certificates.0)
+    }
+}
+
+/// Encrypts a key or an order for the record of a name.
+pub(crate) fn seal(key: &ClusterKey, name: &str, secret: &[u8]) -> Result<String, String> {
+    let place = CertificateRows::key(&name.to_owned()).map_err(|error| error.to_string())?;
+    key.seal(&place, secret)
+        .map_err(|error| format!("its key {error}"))
+}
+
+/// The reverse of [`seal`].
+pub(crate) fn unseal(key: &ClusterKey, name: &str, sealed: &str) -> Result<Vec<u8>, String> {
+    let place = CertificateRows::key(&name.to_owned()).map_err(|error| error.to_string())?;
+    key.decrypt(&place, &row_of(sealed))
+        .map_err(|error| format!("its key {error}"))
+}
+
+/// Whether whoever had an earlier secret of the cluster may have the key of the certificate.
+pub(crate) fn is_exposed(key: &ClusterKey, name: &String, record: &Record) -> bool {
+    let both = CertificateRows::key(name)
+        .ok()
+        .zip(record.certificate.as_ref());
+    both.is_some_and(|(place, certificate)| key.is_exposed(&place, &row_of(&certificate.key)))
+}
+
+/// Stores the certificate of a user.
+pub(crate) fn put(name: String, certificate: Certificate) -> Edit {
+    Edit::new(move |definitions, _| {
+        let created = !definitions.certificates.0.contains_key(&name);
+        let text = format!("{}, valid until {}", verb(created), certificate.not_after);
+        let write = CertificateRows::write(&name, Some(json_row(&Record::from(certificate))))?;
+        Ok(Edited {
+            created,
+            ..Edited::of([write]).logged(audit(EventKind::Put, &name, &text))
+        })
+    })
+}
+
+pub(crate) fn remove(name: String) -> Edit {
+    Edit::new(move |definitions, _| {
+        let all = &definitions.certificates.0;
+        if !all.contains_key(&name) {
+            return Err(not_found(
+                "certificate",
+                &name,
+                all.keys().map(String::as_str),
+            ));
+        }
+        let write = CertificateRows::write(&name, None)?;
+        Ok(Edited::of([write]).logged(audit(EventKind::Removed, &name, "removed")))
+    })
+}
+
+/// Writes the result of a step of the orderer, unless somebody else has written since the step began. The event
+/// log gets a new certificate, and a failure whose reason is new.
+pub(crate) fn save(name: String, before: Option<Record>, after: Option<Record>) -> Edit {
+    Edit::new(move |definitions, _| {
+        if definitions.certificates.0.get(&name) != before.as_ref() {
+            return Err(EditError::Overtaken);
+        }
+        let edited = Edited::of([CertificateRows::write(&name, after.as_ref().map(json_row))?]);
+        let (before, after) = (before.unwrap_or_default(), after.unwrap_or_default());
+        let [old, new] = [before.failures, after.failures].map(|all| all.map(|all| all.reason));
+        let issued = after
+            .certificate
+            .filter(|one| Some(one) != before.certificate.as_ref());
+        Ok(match (issued, new) {
+            (Some(one), _) => {
+                let text = format!("issued by {}, valid until {}", one.issuer, one.not_after);
+                edited.logged(audit(EventKind::Ready, &name, &text))
+            }
+            (None, Some(new)) if Some(&new) != old.as_ref() => {
+                edited.logged(audit(EventKind::Failed, &name, &new))
+            }
+            (None, _) => edited,
+        })
+    })
+}
+
+fn audit(what: EventKind, name: &str, text: &str) -> AuditEntry {
+    AuditEntry::new(what, Subject::Certificate(name.to_owned()), None, text)
+}

@@ -1,0 +1,227 @@
+//! The definitions of components, as rows of the registry.
+//!
+//! A node stores every component of the cluster but serves few of them. So only a summary of a new
+//! row is parsed, and the whole definition when it is first needed.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, OnceLock};
+
+use serde::Deserialize;
+
+use super::{Definitions, Entry, Rows, entry};
+use crate::base::id::{ComponentName, NodeId};
+use crate::crdt::{Kind, Register, Version};
+use crate::model::cfg::CfgName;
+use crate::model::constraint::Constraint;
+use crate::model::{Component, Invalid};
+use crate::registry::catalog::Catalog;
+use crate::registry::edit::{EditError, not_found};
+
+mod edits;
+
+pub(crate) use edits::{Put, judge, remove, take_for_worker, undo};
+
+#[derive(Debug, Default)]
+pub(crate) struct ComponentRows(BTreeMap<ComponentName, LazyComponent>);
+
+impl Rows for ComponentRows {
+    const KIND: Kind = Kind::COMPONENT;
+    type Name = ComponentName;
+    type Value = LazyComponent;
+
+    fn read(name: &ComponentName, register: &Register) -> Option<LazyComponent> {
+        LazyComponent::new(register, name)
+    }
+
+    fn set(definitions: &mut Definitions, name: ComponentName, lazy: Option<LazyComponent>) {
+        let after = lazy.as_ref().map(|lazy| (&*lazy.uses, &*lazy.mounts));
+        let before = definitions.components.0.get(&name);
+        let before = before.map(|lazy| (&*lazy.uses, &*lazy.mounts));
+        let (before, after) = (before.unwrap_or_default(), after.unwrap_or_default());
+        definitions.settings.set_uses(&name, before.0, after.0);
+        definitions.homes.set_mounts(&name, before.1, after.1);
+        super::set(&mut definitions.components.0, name, lazy);
+    }
+
+    fn announce(_: &Catalog, name: ComponentName, changed: &mut Vec<ComponentName>) {
+        tracing::debug!(
+            component = name.as_str(),
+            "a changed component is in effect here"
+        );
+        changed.push(name);
+    }
+}
+
+impl ComponentRows {
+    /// Forgets the parsed definition of a component, because another row that is part of it has changed.
+    /// It is parsed again when it is next needed.
+    pub(super) fn parse_again(&mut self, name: &ComponentName) {
+        if let Some(lazy) = self.0.get_mut(name) {
+            lazy.entry = OnceLock::new();
+        }
+    }
+
+    /// Whether a minimum number of instances runs without any events.
+    pub(crate) fn has_minimum(&self, name: &ComponentName) -> bool {
+        self.0.get(name).is_some_and(|lazy| lazy.has_minimum)
+    }
+}
+
+/// A component whose definition is parsed when it is first needed.
+#[derive(Debug)]
+pub(crate) struct LazyComponent {
+    register: Register,
+    /// Whether a minimum number of instances runs without any events.
+    has_minimum: bool,
+    is_global_job: bool,
+    /// The settings that the definition names.
+    uses: Vec<CfgName>,
+    /// The named volumes that the definition mounts.
+    mounts: Vec<String>,
+    /// The node that a constraint names.
+    named_node: Option<String>,
+    entry: OnceLock<Option<Arc<Entry<Component>>>>,
+}
+
+/// The part of the canonical document that the node needs before the first event. The rest of the
+/// row is only checked to be JSON. What is missing has its default.
+#[derive(Deserialize, Default)]
+#[serde(default)]
+struct ComponentSummary {
+    kind: String,
+    instances: Instances,
+    cfg: Vec<Named>,
+    constraints: Vec<String>,
+    volumes: Vec<serde_json::Value>,
+}
+
+#[derive(Deserialize, Default)]
+#[serde(default)]
+struct Instances {
+    min: Option<u32>,
+    global: bool,
+}
+
+#[derive(Deserialize)]
+struct Named {
+    name: String,
+}
+
+impl LazyComponent {
+    /// `None` if the row is deleted or cannot be read.
+    fn new(register: &Register, name: &ComponentName) -> Option<Self> {
+        let row = register.winner()?;
+        let summary = serde_json::from_slice::<ComponentSummary>(&row.bytes);
+        let summary = summary
+            .map_err(
+                |error| tracing::warn!(%name, %error, "ignoring a component that cannot be read"),
+            )
+            .ok()?;
+        let is_global_job = summary.instances.global && summary.kind == "job";
+        let is_kept = summary.kind == "worker" || (summary.instances.global && !is_global_job);
+        let uses = summary.cfg.iter();
+        let constraints = summary.constraints.iter();
+        let mut constraints = constraints.filter_map(|text| text.parse::<Constraint>().ok());
+        let volumes = summary.volumes.iter();
+        let named = volumes.filter(|volume| volume["type"] == "volume");
+        let mounts = named.filter_map(|volume| volume["source"].as_str());
+        Some(Self {
+            register: register.clone(),
+            has_minimum: summary.instances.min.map_or(is_kept, |min| min > 0),
+            is_global_job,
+            uses: uses.filter_map(|named| named.name.parse().ok()).collect(),
+            mounts: mounts.map(str::to_owned).collect(),
+            named_node: constraints
+                .find(Constraint::names_node)
+                .map(|one| one.value),
+            entry: OnceLock::new(),
+        })
+    }
+
+    /// The definition. `None`, with one warning, if this version cannot read it.
+    fn entry(&self, name: &ComponentName, all: &Definitions) -> Option<&Arc<Entry<Component>>> {
+        let parse = |doc: &serde_json::Value| {
+            let mut component = Component::parse_stored(name, doc, all.image_volumes.of(name))?;
+            component.orders = all.orders.of(name);
+            component.home = all.homes.of(&component);
+            component.moves = all.volume_moves.of(&component);
+            Ok::<_, Invalid>(component)
+        };
+        self.entry
+            .get_or_init(|| entry(&self.register, parse, name.as_str()).map(Arc::new))
+            .as_ref()
+    }
+}
+
+impl Definitions {
+    /// `None` if there is no definition that this version can read.
+    pub(crate) fn component(&self, name: &ComponentName) -> Option<&Arc<Entry<Component>>> {
+        self.components.0.get(name)?.entry(name, self)
+    }
+
+    /// The same for an edit, which is refused if there is none.
+    pub(super) fn require_component(&self, name: &ComponentName) -> Result<&Component, EditError> {
+        let found = self.component(name).map(|entry| &*entry.value);
+        let names = self.names().map(ComponentName::as_str);
+        found.ok_or_else(|| not_found("component", name.as_str(), names))
+    }
+
+    /// The versions of a component's definition and of its revisions. `None` if there is no such
+    /// component.
+    pub(crate) fn versions(&self, name: &ComponentName) -> Option<(Version, Option<Version>)> {
+        let component = self.components.0.get(name)?.register.version();
+        Some((component, self.revisions.version(name)))
+    }
+
+    /// The definitions of all components, ordered by name. This parses all of them.
+    pub(crate) fn components(&self) -> impl Iterator<Item = &Arc<Entry<Component>>> {
+        let all = self.components.0.iter();
+        all.filter_map(|(name, lazy)| lazy.entry(name, self))
+    }
+
+    /// The components that need a home because their definition names a node: they have none for that name,
+    /// or their node is lost.
+    pub(crate) fn without_home(
+        &self,
+        is_lost: impl Fn(NodeId) -> bool,
+    ) -> impl Iterator<Item = &ComponentName> {
+        let all = self.components.0.iter();
+        let named = all.filter_map(|(name, lazy)| Some((name, lazy.named_node.as_deref()?)));
+        let without = named.filter(move |(name, node)| {
+            let home = self.homes.own(name);
+            let home = home.filter(|home| home.named.as_deref() == Some(*node));
+            home.is_none_or(|home| is_lost(home.node))
+        });
+        without.map(|(name, _)| name)
+    }
+
+    /// The jobs that run once on each node.
+    pub(crate) fn global_jobs(&self) -> impl Iterator<Item = &Arc<Entry<Component>>> {
+        let jobs = self
+            .components
+            .0
+            .iter()
+            .filter(|(_, lazy)| lazy.is_global_job);
+        jobs.filter_map(|(name, lazy)| lazy.entry(name, self))
+    }
+
+    /// The names of all components, in order.
+    pub(crate) fn names(&self) -> impl ExactSizeIterator<Item = &ComponentName> {
+        self.components.0.keys()
+    }
+
+    /// The components of which a minimum number of instances runs without any events.
+    pub(crate) fn kept(&self) -> impl Iterator<Item = &ComponentName> {
+        self.components
+            .0
+            .iter()
+            .filter(|(_, lazy)| lazy.has_minimum)
+            .map(|(name, _)| name)
+    }
+
+    /// A hash of what a running instance depends on: the definition of its component and the
+    /// settings.
+    pub(crate) fn fingerprint(&self, component: &Component) -> String {
+        component.fingerprint(self.settings.mark(component).as_deref())
+    }
+}

@@ -1,0 +1,287 @@
+//! The edits that put, undo, judge and remove the definition of a component.
+
+use super::ComponentRows;
+use crate::base::id::ComponentName;
+use crate::base::time::Wall;
+use crate::crdt::{Expect, Write};
+use crate::deploy::{ChangeReason, Outcome};
+use crate::model::Component;
+use crate::model::cfg::CfgKey;
+use crate::model::component::Home;
+use crate::model::event_kind::EventKind;
+use crate::registry::audit::{AuditEntry, changed_fields, verb};
+use crate::registry::edit::{Edit, EditError, Edited};
+use crate::registry::rows::{
+    Definitions, OrderRows, RevisionRows, Rows as _, SettingRows, homes, json_row, orders,
+    revisions, sources, volume_claims, volume_moves,
+};
+use crate::registry::workers;
+
+/// A new definition of a component.
+#[derive(Debug)]
+pub(crate) struct Put {
+    pub(crate) component: Component,
+    /// Whether its author has set `kind`.
+    pub(crate) says_kind: bool,
+    pub(crate) expect: Expect,
+    /// Whether the instances end that run now.
+    pub(crate) ends: bool,
+    /// A new home, if the definition leads to one.
+    pub(crate) home: Option<Home>,
+    /// Whether instances of the definition in force serve.
+    pub(crate) serves: bool,
+}
+
+impl From<Put> for Edit {
+    fn from(new: Put) -> Self {
+        Self::new(move |definitions, now| {
+            let component = workers::checked(definitions, new.component, new.says_kind)?;
+            let name = &component.name;
+            let why = ChangeReason::Put;
+            let mut writes = put(definitions, &component, new.expect, why, new.serves, now)?;
+            if let Some(home) = &new.home {
+                writes.splice(..0, definitions.homes.replaced(name, home)?);
+                writes.splice(
+                    ..0,
+                    volume_claims::follow(definitions, &component, home.node)?,
+                );
+                writes.splice(..0, volume_moves::revived(definitions, &component, home)?);
+            }
+            let orders = orders::write(name, definitions.orders.of(name).end(now))?;
+            if new.ends && writes.iter().all(|write| write.key != orders.key) {
+                writes.insert(0, orders);
+            }
+            let before = definitions.component(name).map(|entry| &*entry.value);
+            let warnings = before.and_then(|before| component.left_data(before));
+            let created = before.is_none();
+            let fields = before.map(|before| changed_fields(&before.to_doc(), &component.to_doc()));
+            let text = format!("{}{}", verb(created), fields.unwrap_or_default());
+            let entry = AuditEntry::put(definitions, name, text);
+            Ok(Edited {
+                created,
+                warnings: warnings.into_iter().collect(),
+                ..Edited::of(writes).logged(entry)
+            })
+        })
+    }
+}
+
+/// Restores an earlier definition: that of a revision, or the last one that did not fail.
+pub(crate) fn undo(name: ComponentName, to: Option<u32>) -> Edit {
+    Edit::new(move |definitions, now| {
+        definitions.require_component(&name)?;
+        let text = match to {
+            Some(to) => format!("undone to revision {to}"),
+            None => "undone to the previous revision".to_owned(),
+        };
+        let writes = go_back(definitions, &name, to, |to| ChangeReason::Undo { to }, now)?;
+        Ok(Edited::of(writes).logged(AuditEntry::put(definitions, &name, text)))
+    })
+}
+
+/// Records the outcome of a revision, and goes back to an earlier one if it failed.
+pub(crate) fn judge(
+    name: ComponentName,
+    number: u32,
+    outcome: Outcome,
+    back_to: Option<u32>,
+) -> Edit {
+    Edit::new(move |definitions, now| {
+        if revisions::in_force(definitions, &name).is_none_or(|one| one.number != number) {
+            // Another node was faster.
+            return Ok(Edited::default());
+        }
+        let event = judged(number, &outcome, back_to);
+        let edited = match outcome {
+            Outcome::Failed { problem } | Outcome::Errors { problem } if back_to.is_some() => {
+                let of = number;
+                let why = |to| ChangeReason::Rollback { of, to, problem };
+                Edited::of(go_back(definitions, &name, back_to, why, now)?)
+            }
+            Outcome::Failed { .. }
+            | Outcome::Errors { .. }
+            | Outcome::Healthy
+            | Outcome::Proven => {
+                Edited::of(revisions::marked(definitions, &name, number, outcome)?)
+            }
+        };
+        Ok(match event {
+            Some((what, text)) => edited.logged(AuditEntry::component(what, &name, text)),
+            None => edited,
+        })
+    })
+}
+
+/// What the event log says of an outcome. That a healthy revision stays is no news.
+fn judged(number: u32, outcome: &Outcome, back_to: Option<u32>) -> Option<(EventKind, String)> {
+    Some(match (outcome.problem(), back_to) {
+        (None, _) if *outcome == Outcome::Proven => return None,
+        (None, _) => (
+            EventKind::RolledOut,
+            format!("revision {number} is healthy"),
+        ),
+        (Some(problem), Some(to)) => (
+            EventKind::RolledBack,
+            format!("revision {number} failed and revision {to} is in force again: {problem}"),
+        ),
+        (Some(problem), None) => (
+            EventKind::RolloutFailed,
+            format!("revision {number} failed: {problem}"),
+        ),
+    })
+}
+
+/// Makes a service that never listened on a port a worker, unless something shows that it is a server.
+pub(crate) fn take_for_worker(name: ComponentName) -> Edit {
+    Edit::new(move |definitions, _| {
+        let Some(worker) = workers::taken(definitions, definitions.require_component(&name)?)
+        else {
+            return Ok(Edited::default());
+        };
+        let write = ComponentRows::write(&name, Some(json_row(&worker.to_doc())))?;
+        let text = "it runs and listens on no port, so it is a worker now";
+        Ok(Edited::of([write]).logged(AuditEntry::put(definitions, &name, text)))
+    })
+}
+
+/// Removes a component with its sources, revisions and own settings.
+pub(crate) fn remove(name: ComponentName, expect: Expect) -> Edit {
+    Edit::new(move |definitions, _| {
+        definitions.require_component(&name)?;
+        let users = definitions.components().map(|entry| &entry.value);
+        let users = users.filter(|one| one.before.as_ref() == Some(&name));
+        let users: Vec<ComponentName> = users.map(|one| one.name.clone()).collect();
+        if !users.is_empty() {
+            return Err(EditError::RunsBefore { users });
+        }
+        let mut edited = Edited::default();
+        let (writes, mut along) = (&mut edited.writes, Vec::new());
+        for source in definitions.sources.of(&name) {
+            writes.extend(sources::removed(definitions, source, Expect::Any)?);
+            edited.sources.push(source.clone());
+            along.push(format!("source {source}"));
+        }
+        writes.push(RevisionRows::write(&name, None)?);
+        writes.push(OrderRows::write(&name, None)?);
+        // Volumes outlive their component, and another one may use them.
+        if (definitions.homes.own(&name)).is_some_and(|home| home.volumes.is_empty()) {
+            writes.push(homes::write(&name, None)?);
+        }
+        writes.extend(volume_claims::orphan(definitions, &name)?);
+        for setting in definitions.settings.own(&name) {
+            let key = CfgKey {
+                component: Some(name.clone()),
+                name: setting.clone(),
+            };
+            writes.push(SettingRows::write(&key.row_name(), None)?);
+            edited.settings.push(setting.clone());
+            along.push(format!("setting {setting}"));
+        }
+        writes.push(ComponentRows::write_if(&name, None, expect)?);
+        let text = match along.is_empty() {
+            true => "removed".to_owned(),
+            false => format!("removed, with {}", along.join(", ")),
+        };
+        Ok(edited.logged(AuditEntry::component(EventKind::Removed, &name, text)))
+    })
+}
+
+/// The writes that bring back an earlier revision. `why` gets its number.
+fn go_back(
+    definitions: &Definitions,
+    name: &ComponentName,
+    to: Option<u32>,
+    why: impl FnOnce(u32) -> ChangeReason,
+    now: Wall,
+) -> Result<Vec<Write>, EditError> {
+    let (to, doc) = revisions::earlier(definitions, name, to)?;
+    let declared = definitions.image_volumes.of(name);
+    let component = Component::parse_stored(name, &doc, declared).map_err(EditError::Invalid)?;
+    put(definitions, &component, Expect::Any, why(to), false, now)
+}
+
+/// The writes for a new definition, with the revision that it replaces.
+fn put(
+    definitions: &Definitions,
+    component: &Component,
+    expect: Expect,
+    why: ChangeReason,
+    serves: bool,
+    now: Wall,
+) -> Result<Vec<Write>, EditError> {
+    let before = definitions.component(&component.name);
+    let before = before.map(|entry| &*entry.value);
+    let mut component = before.map_or_else(|| component.clone(), |one| component.bound_like(one));
+    if let Some(before) = before.filter(|_| why != ChangeReason::Put) {
+        component.take_login(before);
+    }
+    let replaced = revisions::replaced(definitions, &component, why, serves, now)?;
+    let row = Some(json_row(&component.to_doc()));
+    let put = ComponentRows::write_if(&component.name, row, expect)?;
+    // Instances with volumes of their own would go on, and their data would end with them.
+    let keeps_volumes = |one: &Component| one.kept_image_volumes().next().is_some();
+    let had_own = before.is_some_and(|one| one.max_instances.get() > 1);
+    let name = &component.name;
+    let ends = (had_own && keeps_volumes(&component))
+        .then(|| orders::write(name, definitions.orders.of(name).end(now)));
+    Ok(ends
+        .transpose()?
+        .into_iter()
+        .chain(replaced)
+        .chain([put])
+        .collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::base::id::NodeId;
+    use crate::crdt::{Hlc, Registry};
+    use crate::registry::rows::image_volumes;
+
+    fn make(registry: &mut Registry, edit: Edit) -> Vec<String> {
+        let edited = edit
+            .check(&Definitions::of(registry), Wall(5))
+            .expect("possible");
+        registry.write(edited.writes, Wall(5)).expect("written");
+        edited.warnings
+    }
+
+    #[test]
+    fn a_higher_max_warns_of_the_volume_of_an_image_and_max_1_brings_the_instances_back_to_it() {
+        let name: ComponentName = "db".parse().expect("a name");
+        let mut registry = Registry::restore(NodeId(1), Hlc::default(), []);
+        let put = |registry: &mut Registry, max: u32| {
+            let (before, doc) = (
+                Definitions::of(registry),
+                json!({"image": "db", "max": max}),
+            );
+            let component = Component::parse_with(&name, &doc, before.image_volumes.of(&name));
+            let put = Put {
+                component: component.expect("valid"),
+                says_kind: false,
+                expect: Expect::Any,
+                ends: false,
+                home: None,
+                serves: false,
+            };
+            let warnings = make(registry, put.into()).concat();
+            let orders = Definitions::of(registry).orders.of(&name);
+            (warnings, orders != before.orders.of(&name))
+        };
+        put(&mut registry, 1);
+        let declared = [("/data".to_owned(), "db-data".to_owned())];
+        make(
+            &mut registry,
+            image_volumes::declare(name.clone(), declared.into()),
+        );
+        let (warning, ends) = put(&mut registry, 3);
+        assert!(
+            warning.contains("without the data in volume db-data") && !ends,
+            "{warning}"
+        );
+        assert_eq!(put(&mut registry, 1), (String::new(), true));
+    }
+}

@@ -1,0 +1,113 @@
+//! Finds the components that belong together because they share volumes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use crate::base::id::{ComponentName, NodeId};
+use crate::model::Component;
+use crate::model::component::Home;
+use crate::node::home::Sharers;
+use crate::registry::rows::Definitions;
+
+/// Volumes and components that can only move together.
+#[derive(Debug, Default)]
+pub(crate) struct Group {
+    pub(crate) volumes: BTreeSet<String>,
+    pub(crate) components: BTreeMap<ComponentName, Arc<Component>>,
+    /// Their homes by row, also those of removed components.
+    pub(crate) homes: BTreeMap<ComponentName, Arc<Home>>,
+}
+
+impl Group {
+    /// The nodes of its homes: one, unless the volumes of several nodes have the same name.
+    pub(crate) fn nodes(&self) -> BTreeSet<NodeId> {
+        self.homes.values().map(|home| home.node).collect()
+    }
+}
+
+impl Definitions {
+    /// These volumes, the components that mount them, the other volumes of those components, and so on.
+    pub(crate) fn group(&self, volumes: impl IntoIterator<Item = String>) -> Group {
+        let (mut group, mut open) = (Group::default(), Vec::from_iter(volumes));
+        while let Some(volume) = open.pop() {
+            if !group.volumes.insert(volume.clone()) {
+                continue;
+            }
+            let mut homes: Vec<_> = self.homes.having(&volume).collect();
+            for component in self.mounting(&volume) {
+                let name = &component.name;
+                open.extend(component.named_volumes().map(|one| one.source.clone()));
+                // Without volumes in it, if a constraint is the only reason for it.
+                let own = self.homes.all.get(name);
+                let own = own.filter(|own| Some(*own) == component.home.as_ref());
+                homes.extend(own.map(|own| (name.clone(), Arc::clone(own))));
+                group.components.insert(name.clone(), component);
+            }
+            open.extend(homes.iter().flat_map(|(_, home)| home.volumes.clone()));
+            group.homes.extend(homes);
+        }
+        group
+    }
+
+    /// The components with which this one shares a volume that its home does not have yet.
+    pub(crate) fn sharers(&self, component: &Component) -> Sharers {
+        let mut sharers = Sharers::default();
+        let home = component.home.as_ref();
+        for volume in component.named_volumes().map(|volume| &volume.source) {
+            if home.is_some_and(|home| home.volumes.contains(volume)) {
+                continue;
+            }
+            let others = self.homes.mounting.get(volume).into_iter().flatten();
+            let others = others.filter(|name| **name != component.name);
+            for other in others.filter_map(|name| self.component(name)) {
+                sharers.volumes.insert(volume.clone());
+                sharers.components.push(Arc::clone(&other.value));
+            }
+        }
+        sharers
+    }
+
+    /// The same if these other components are about to be put. All that are joined by volumes count, also
+    /// by way of others, so that those which are put first choose one node for all.
+    pub(crate) fn future_sharers(&self, component: &Component, coming: &[Component]) -> Sharers {
+        let volumes = |one: &Component| {
+            BTreeSet::from_iter(one.named_volumes().map(|one| one.source.clone()))
+        };
+        let (mut sharers, own) = (self.sharers(component), volumes(component));
+        let (mut joined, mut others) = (own.clone(), Vec::from_iter(coming));
+        while let Some(at) = others
+            .iter()
+            .position(|one| !volumes(one).is_disjoint(&joined))
+        {
+            let mut other = others.swap_remove(at).clone();
+            other.home = self.homes.of(&other);
+            let is_new = |name: &&String| {
+                !component
+                    .home
+                    .iter()
+                    .any(|home| home.volumes.contains(*name))
+            };
+            sharers
+                .volumes
+                .extend(volumes(&other).intersection(&own).filter(is_new).cloned());
+            joined.extend(volumes(&other));
+            sharers.components.push(Arc::new(other));
+        }
+        sharers
+    }
+
+    /// The components that may mount a volume: their definition names it, or their image declares it.
+    pub(crate) fn users(&self, volume: &str) -> BTreeSet<ComponentName> {
+        let declared = self.image_volumes.iter();
+        let declared = declared.filter_map(|(name, one)| (one.source == volume).then_some(name));
+        let named = self.homes.mounting.get(volume).into_iter().flatten();
+        named.chain(declared).cloned().collect()
+    }
+
+    fn mounting(&self, volume: &str) -> Vec<Arc<Component>> {
+        let users = self.users(volume).into_iter();
+        let users = users.filter_map(|name| Some(Arc::clone(&self.component(&name)?.value)));
+        let mounts = |one: &Arc<Component>| one.named_volumes().any(|one| one.source == volume);
+        users.filter(mounts).collect()
+    }
+}

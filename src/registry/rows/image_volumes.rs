@@ -1,0 +1,110 @@
+//! The volumes that the images of components declare, as rows of the registry. They are rows of their own,
+//! because they are known only once a node has the image, and outlive their component, as the data do.
+//!
+//! Knows nothing of where a volume is: `homes` does.
+
+use std::collections::BTreeMap;
+
+use super::{Definitions, Rows, json_row};
+use crate::base::id::{ComponentName, NodeId};
+use crate::crdt::{Kind, Register, Write};
+use crate::model::component::{Volume, VolumeKind};
+use crate::registry::audit::AuditEntry;
+use crate::registry::catalog::Catalog;
+use crate::registry::edit::{Edit, EditError, Edited};
+
+/// The declared volumes by component. A row has the name of the volume for each path in the container.
+#[derive(Debug, Default)]
+pub(crate) struct ImageVolumeRows(BTreeMap<ComponentName, Vec<Volume>>);
+
+impl Rows for ImageVolumeRows {
+    const KIND: Kind = Kind::VOLUMES;
+    type Name = ComponentName;
+    type Value = Vec<Volume>;
+
+    fn read(_: &ComponentName, register: &Register) -> Option<Vec<Volume>> {
+        let names: BTreeMap<_, _> = serde_json::from_slice(&register.winner()?.bytes).ok()?;
+        Some(names.into_iter().map(volume).collect())
+    }
+
+    fn set(definitions: &mut Definitions, name: ComponentName, volumes: Option<Vec<Volume>>) {
+        definitions.components.parse_again(&name);
+        super::set(&mut definitions.image_volumes.0, name, volumes);
+    }
+
+    fn announce(_: &Catalog, name: ComponentName, changed: &mut Vec<ComponentName>) {
+        changed.push(name);
+    }
+}
+
+impl ImageVolumeRows {
+    pub(crate) fn of(&self, name: &ComponentName) -> &[Volume] {
+        self.0.get(name).map_or(&[], Vec::as_slice)
+    }
+
+    /// All of them, with their components.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&ComponentName, &Volume)> {
+        let all = self.0.iter();
+        all.flat_map(|(name, volumes)| volumes.iter().map(move |volume| (name, volume)))
+    }
+}
+
+/// Notes the volumes that the image of a component declares: for each path in the container, the name
+/// of the volume. The data stay where a path has a volume already.
+pub(crate) fn declare(name: ComponentName, volumes: BTreeMap<String, String>) -> Edit {
+    Edit::new(move |definitions, _| {
+        definitions.require_component(&name)?;
+        let paths: Vec<&str> = volumes.keys().map(String::as_str).collect();
+        let text = format!(
+            "its image keeps data at {}: the volume belongs to the component, and one instance runs \
+             unless max says more",
+            paths.join(", ")
+        );
+        let known = definitions.image_volumes.of(&name);
+        let is_new = |target: &String| known.iter().all(|volume| volume.target != *target);
+        let new = volumes.into_iter().filter(|(target, _)| is_new(target));
+        let new: Vec<Volume> = new.map(volume).collect();
+        if new.is_empty() {
+            return Ok(Edited::default());
+        }
+        let write = write(&name, known.iter().chain(&new))?;
+        Ok(Edited::of([write]).logged(AuditEntry::put(definitions, &name, text)))
+    })
+}
+
+/// Forgets a volume that was removed from this node, the last one known to have it: as one that an image
+/// declares, and as a reason for a home on this node.
+pub(crate) fn forget(volume: String, node: NodeId) -> Edit {
+    Edit::new(move |definitions, _| {
+        let mut writes = definitions.homes.without(&volume, node)?;
+        writes.extend(definitions.volume_moves.without(&volume)?);
+        let all = &definitions.image_volumes;
+        for (name, _) in all.iter().filter(|(_, one)| one.source == volume) {
+            let others = all.of(name).iter().filter(|one| one.source != volume);
+            writes.push(write(name, others)?);
+        }
+        Ok(Edited::of(writes))
+    })
+}
+
+/// The volume with this name on this path.
+fn volume((target, source): (String, String)) -> Volume {
+    Volume {
+        kind: VolumeKind::Volume,
+        source,
+        target,
+        read_only: false,
+        options: String::new(),
+    }
+}
+
+/// Deletes the row if no volume is left.
+fn write<'a>(
+    name: &ComponentName,
+    volumes: impl Iterator<Item = &'a Volume>,
+) -> Result<Write, EditError> {
+    let names: BTreeMap<&str, &str> = volumes
+        .map(|volume| (&*volume.target, &*volume.source))
+        .collect();
+    ImageVolumeRows::write(name, (!names.is_empty()).then(|| json_row(&names)))
+}

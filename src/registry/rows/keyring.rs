@@ -1,0 +1,89 @@
+//! The secrets of the cluster, as one row of the registry. It exists from the first rotation on, and is not encrypted:
+//! each file that has it has the secret of its node too.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::{Definitions, Rows, json_row};
+use crate::base::id::ComponentName;
+use crate::crdt::{Kind, Register};
+use crate::model::event_kind::EventKind;
+use crate::observe::events::Subject;
+use crate::pki::keyring::{Generation, Keyring, ROW};
+use crate::registry::audit::AuditEntry;
+use crate::registry::catalog::Catalog;
+use crate::registry::edit::{Edit, EditError, Edited};
+use crate::transport::token::Secret;
+
+/// The generations of all copies of the row.
+#[derive(Debug, Default)]
+pub(crate) struct KeyringRows(pub(crate) Vec<Generation>);
+
+impl Rows for KeyringRows {
+    const KIND: Kind = Kind::KEYRING;
+    type Name = String;
+    type Value = Vec<Generation>;
+
+    fn read(_: &String, register: &Register) -> Option<Vec<Generation>> {
+        Some(generations(register))
+    }
+
+    fn set(definitions: &mut Definitions, _: String, all: Option<Vec<Generation>>) {
+        definitions.keyring.0 = all.unwrap_or_default();
+    }
+
+    fn announce(catalog: &Catalog, _: String, _: &mut Vec<ComponentName>) {
+        let keyring = catalog.cluster_key.keyring_with(&catalog.read().keyring.0);
+        catalog.cluster_key.keyring.send_replace(keyring);
+    }
+}
+
+/// Begins a rotation. The earlier secrets end after `grace` at the latest.
+pub(crate) fn rotate(catalog: Arc<Catalog>, secret: Secret, grace: Duration) -> Edit {
+    Edit::new(move |definitions, now| {
+        let keyring = catalog.cluster_key.keyring_with(&definitions.keyring.0);
+        let keyring = keyring.rotated(*secret.as_bytes(), now, grace);
+        let text = format!(
+            "created; earlier ones end when all nodes have it, or at {}",
+            now.after(grace)
+        );
+        save(&keyring, EventKind::Put, keyring.newest(), &text)
+    })
+}
+
+/// Ends earlier secrets if [`Keyring::completed`] says so.
+pub(crate) fn complete(catalog: Arc<Catalog>, holders: Vec<Option<String>>) -> Edit {
+    Edit::new(move |definitions, now| {
+        let keyring = catalog.cluster_key.keyring_with(&definitions.keyring.0);
+        match keyring.completed(&holders, now) {
+            Some(keyring) => save(
+                &keyring,
+                EventKind::RolledOut,
+                &keyring.live()[0],
+                "all earlier ones have ended",
+            ),
+            None => Ok(Edited::default()),
+        }
+    })
+}
+
+fn save(
+    keyring: &Keyring,
+    what: EventKind,
+    about: &Generation,
+    text: &str,
+) -> Result<Edited, EditError> {
+    let write = KeyringRows::write(&ROW.to_owned(), Some(json_row(keyring)))?;
+    let subject = Subject::Secret(about.number.to_string());
+    Ok(Edited::of([write]).logged(AuditEntry::new(what, subject, None, text)))
+}
+
+/// The generations in all copies of the row of the keyring.
+pub(crate) fn generations(register: &Register) -> Vec<Generation> {
+    let rows = register
+        .siblings()
+        .iter()
+        .filter_map(|one| one.row.as_ref());
+    let copies = rows.filter_map(|row| serde_json::from_slice::<Vec<Generation>>(&row.bytes).ok());
+    copies.flatten().collect()
+}

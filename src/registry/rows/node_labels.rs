@@ -1,0 +1,68 @@
+//! The names and labels that operators have given nodes by command: one row of the registry per node. They take
+//! precedence over the settings of the node.
+
+use std::collections::BTreeMap;
+
+use super::{Definitions, Rows, json_row};
+use crate::admin::api::NodeChange;
+use crate::base::id::NodeId;
+use crate::crdt::{Kind, Register, Registry};
+use crate::model::event_kind::EventKind;
+use crate::observe::events::Subject;
+use crate::registry::audit::AuditEntry;
+use crate::registry::edit::{Edit, Edited};
+
+/// For each node, all its changes as one.
+#[derive(Debug, Default)]
+pub(crate) struct NodeLabelRows(pub(crate) BTreeMap<NodeId, NodeChange>);
+
+impl Rows for NodeLabelRows {
+    const KIND: Kind = Kind(25);
+    type Name = NodeId;
+    type Value = NodeChange;
+
+    fn read(_: &NodeId, register: &Register) -> Option<NodeChange> {
+        serde_json::from_slice(&register.winner()?.bytes).ok()
+    }
+
+    fn set(definitions: &mut Definitions, node: NodeId, change: Option<NodeChange>) {
+        super::set(&mut definitions.node_labels.0, node, change);
+    }
+}
+
+/// The name and labels stored for `node`. For startup, when there is no catalog yet.
+pub(crate) fn stored(registry: &Registry, node: NodeId) -> Option<NodeChange> {
+    NodeLabelRows::read(&node, registry.get(NodeLabelRows::KIND, &node.to_string())?)
+}
+
+/// Adds a change to the earlier ones. `name` is that of before, for the event log.
+pub(crate) fn change(node: NodeId, name: String, change: NodeChange) -> Edit {
+    Edit::new(move |definitions, _| {
+        let labels = change.labels.iter().map(|(key, value)| match value {
+            Some(value) => format!("label {key}={value}"),
+            None => format!("without label {key}"),
+        });
+        let parts = Vec::from_iter(
+            change
+                .name
+                .iter()
+                .map(|name| format!("name {name}"))
+                .chain(labels),
+        );
+        let mut all = definitions
+            .node_labels
+            .0
+            .get(&node)
+            .cloned()
+            .unwrap_or_default();
+        all.name = change.name.or(all.name);
+        all.labels.extend(change.labels);
+        let entry = AuditEntry::new(
+            EventKind::Put,
+            Subject::Node(name),
+            None,
+            format!("changed: {}", parts.join(", ")),
+        );
+        Ok(Edited::of([NodeLabelRows::write(&node, Some(json_row(&all)))?]).logged(entry))
+    })
+}

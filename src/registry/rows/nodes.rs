@@ -1,0 +1,238 @@
+//! The modes of nodes, and which nodes were removed: stored as one row of the registry per node.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+use super::{Definitions, Rows, json_row};
+use crate::base::id::{ComponentName, NodeId};
+use crate::base::time::Wall;
+use crate::crdt::{Kind, Register, Row};
+use crate::model::event_kind::EventKind;
+use crate::model::node_mode::NodeMode;
+use crate::observe::events::Subject;
+use crate::registry::audit::AuditEntry;
+use crate::registry::catalog::Catalog;
+use crate::registry::edit::{Edit, EditError, Edited};
+
+/// What operators have set for the nodes that are not active.
+pub(crate) type NodeModes = BTreeMap<NodeId, NodeRow>;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub(crate) struct NodeRow {
+    /// The node was removed for good.
+    #[serde(default)]
+    removed: bool,
+    /// When that was. Join tokens of before have ended.
+    #[serde(default)]
+    removed_at: Wall,
+    #[serde(default)]
+    pub(crate) mode: NodeMode,
+    /// While the node is drained, it keeps what no other node can run.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) keeps_bound: bool,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct NodeRows(BTreeMap<NodeId, NodeRow>);
+
+impl Rows for NodeRows {
+    const KIND: Kind = Kind::NODE;
+    type Name = NodeId;
+    type Value = NodeRow;
+
+    /// Of concurrent writes the latest one counts, but a node that was removed stays removed.
+    fn read(_: &NodeId, register: &Register) -> Option<NodeRow> {
+        // A row that cannot be read is of a later release. It counts as the default.
+        let parse = |row: &Row| serde_json::from_slice::<NodeRow>(&row.bytes).unwrap_or_default();
+        let rows = register
+            .siblings()
+            .iter()
+            .filter_map(|one| one.row.as_ref());
+        Some(NodeRow {
+            removed: rows.clone().any(|row| parse(row).removed),
+            removed_at: rows
+                .map(|row| parse(row).removed_at)
+                .max()
+                .unwrap_or_default(),
+            ..register.winner().map(parse).unwrap_or_default()
+        })
+    }
+
+    fn set(definitions: &mut Definitions, node: NodeId, row: Option<NodeRow>) {
+        super::set(&mut definitions.nodes.0, node, row);
+    }
+
+    fn announce(catalog: &Catalog, _: NodeId, _: &mut Vec<ComponentName>) {
+        let (removed, modes) = {
+            let nodes = &catalog.read().nodes;
+            (nodes.removed(), nodes.modes())
+        };
+        catalog.removed.send_replace(removed);
+        catalog.modes.send_replace(modes);
+    }
+}
+
+impl NodeRows {
+    /// The nodes that were removed for good.
+    pub(crate) fn removed(&self) -> BTreeSet<NodeId> {
+        let removed = self.0.iter().filter(|(_, row)| row.removed);
+        removed.map(|(node, _)| *node).collect()
+    }
+
+    /// When a node was last removed.
+    pub(crate) fn last_removal(&self) -> Wall {
+        self.0
+            .values()
+            .map(|row| row.removed_at)
+            .max()
+            .unwrap_or_default()
+    }
+
+    /// The modes of all nodes that are not active.
+    pub(crate) fn modes(&self) -> NodeModes {
+        let all = self.0.iter().map(|(node, row)| (*node, *row));
+        all.filter(|(_, row)| row.mode != NodeMode::Active)
+            .collect()
+    }
+}
+
+/// Removes a node for good, as `maelctl node rm` does. `name` is for the event log.
+pub(crate) fn remove(node: NodeId, name: String) -> Edit {
+    Edit::new(move |_, now| {
+        let text = "it cannot join again with its ID, and all earlier join tokens have ended";
+        let entry = AuditEntry::new(EventKind::Removed, Subject::Node(name), None, text);
+        Ok(Edited::of([NodeRows::write(&node, Some(removed_row(now)))?]).logged(entry))
+    })
+}
+
+/// Sets the mode of a node. `keeps_bound`: while the node is drained, it keeps what no other node can run.
+pub(crate) fn set_mode(node: NodeId, name: String, mode: NodeMode, keeps_bound: bool) -> Edit {
+    Edit::new(move |definitions, _| {
+        if definitions
+            .nodes
+            .0
+            .get(&node)
+            .is_some_and(|row| row.removed)
+        {
+            let problem = format!("node {node} was removed from the cluster");
+            return Err(EditError::Refused(problem));
+        }
+        let (what, text) = match mode {
+            NodeMode::Draining if keeps_bound => (
+                EventKind::Drain,
+                "its instances move to other nodes; what no other node can run stays",
+            ),
+            NodeMode::Draining => (EventKind::Drain, "all its instances move or stop"),
+            NodeMode::Cordoned => (EventKind::Cordon, "it gets no new instances"),
+            NodeMode::Active => (EventKind::Uncordon, "it can get new instances again"),
+        };
+        let entry = AuditEntry::new(what, Subject::Node(name), None, text);
+        Ok(Edited::of([NodeRows::write(&node, mode_row(mode, keeps_bound))?]).logged(entry))
+    })
+}
+
+fn removed_row(now: Wall) -> Row {
+    json_row(&NodeRow {
+        removed: true,
+        removed_at: now,
+        ..NodeRow::default()
+    })
+}
+
+/// `None` for the default, which is not stored.
+fn mode_row(mode: NodeMode, keeps_bound: bool) -> Option<Row> {
+    (mode != NodeMode::Active).then(|| {
+        json_row(&NodeRow {
+            removed: false,
+            removed_at: Wall(0),
+            mode,
+            keeps_bound: keeps_bound && mode == NodeMode::Draining,
+        })
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::base::time::Wall;
+    use crate::crdt::row::Dot;
+    use crate::crdt::{Expect, Hlc, Key, Merged, Registry};
+    use crate::registry::rows::ROW_FORMAT;
+
+    fn removed_nodes(registry: &Registry) -> BTreeSet<NodeId> {
+        Definitions::of(registry).nodes.removed()
+    }
+
+    fn node_modes(registry: &Registry) -> NodeModes {
+        Definitions::of(registry).nodes.modes()
+    }
+
+    fn registry() -> Registry {
+        Registry::restore(NodeId(1), Hlc(1), [])
+    }
+
+    #[test]
+    fn a_row_of_the_release_before_still_says_that_its_node_was_removed_and_nothing_else() {
+        let mut registry = registry();
+        let old = Row {
+            format: ROW_FORMAT,
+            bytes: b"{\"removed\":true}".as_slice().into(),
+        };
+        registry
+            .put(
+                Kind::NODE,
+                &NodeId(7).to_string(),
+                old,
+                Expect::Any,
+                Wall(1),
+            )
+            .expect("written");
+        assert_eq!(
+            (removed_nodes(&registry), node_modes(&registry)),
+            ([NodeId(7)].into(), NodeModes::new())
+        );
+    }
+
+    #[test]
+    fn a_node_that_drains_is_not_removed_and_is_active_again_when_its_row_is_gone() {
+        let mut registry = registry();
+        let name = NodeId(7).to_string();
+        let row = mode_row(NodeMode::Draining, true).expect("a row");
+        registry
+            .put(Kind::NODE, &name, row, Expect::Any, Wall(1))
+            .expect("written");
+        let modes = node_modes(&registry);
+        assert_eq!(modes[&NodeId(7)].mode, NodeMode::Draining);
+        assert!(modes[&NodeId(7)].keeps_bound);
+        assert!(removed_nodes(&registry).is_empty());
+        assert_eq!(mode_row(NodeMode::Active, true), None);
+        registry
+            .delete(Kind::NODE, &name, Expect::Any, Wall(2))
+            .expect("written");
+        assert!(node_modes(&registry).is_empty());
+    }
+
+    #[test]
+    fn a_node_that_was_removed_on_one_side_and_drained_later_on_the_other_stays_removed() {
+        let mut registry = registry();
+        let name = NodeId(7).to_string();
+        registry
+            .put(
+                Kind::NODE,
+                &name,
+                removed_row(Wall(1)),
+                Expect::Any,
+                Wall(1),
+            )
+            .expect("written");
+        let later = Dot {
+            at: Hlc(u64::from(u32::MAX)),
+            by: NodeId(2),
+        };
+        let other = Register::write(None, later, mode_row(NodeMode::Draining, true));
+        let merged = registry.merge(Key::new(Kind::NODE, &name).expect("a key"), other);
+        assert!(matches!(merged, Merged::Changed(_)), "{merged:?}");
+        assert_eq!(removed_nodes(&registry), [NodeId(7)].into());
+    }
+}

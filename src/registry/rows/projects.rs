@@ -1,0 +1,246 @@
+//! Projects, as rows of the registry, and the edits with which a release moves on. `rollout::release` says
+//! how copies of a row are merged.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Deref;
+use std::sync::Arc;
+
+use super::releases::{Content, Side, Wanted};
+use super::{Definitions, ReleaseRows, Rows, SettingRows, json_row, values};
+use crate::base::id::{ComponentName, ProjectName};
+use crate::crdt::row::ROW_MAX;
+use crate::crdt::{Kind, Register, Write};
+use crate::deploy::release::{Members, Problem, Project, Release, Stage};
+use crate::model::blob::{Artifact, Digest};
+use crate::model::cfg::CfgKey;
+use crate::model::event_kind::EventKind;
+use crate::observe::events::Subject;
+use crate::registry::audit::AuditEntry;
+use crate::registry::edit::{Edit, EditError, Edited, not_found};
+
+/// It is read like the map of all projects.
+#[derive(Debug, Default)]
+pub(crate) struct ProjectRows(BTreeMap<ProjectName, Arc<Project>>);
+
+impl Deref for ProjectRows {
+    type Target = BTreeMap<ProjectName, Arc<Project>>;
+
+    fn deref(&self) -> &Self::Target {
+        &self.0
+    }
+}
+
+impl Rows for ProjectRows {
+    const KIND: Kind = Kind(16);
+    type Name = ProjectName;
+    type Value = Arc<Project>;
+
+    fn read(_: &ProjectName, register: &Register) -> Option<Arc<Project>> {
+        let copies = values(register).filter_map(|bytes| serde_json::from_slice(bytes).ok());
+        Project::merge(copies).map(Arc::new)
+    }
+
+    fn set(definitions: &mut Definitions, name: ProjectName, project: Option<Arc<Project>>) {
+        super::set(&mut definitions.projects.0, name, project);
+    }
+}
+
+impl Definitions {
+    /// The project for an edit or a question, which is refused if there is none.
+    pub(crate) fn require_project(&self, name: &ProjectName) -> Result<&Arc<Project>, EditError> {
+        let names = self.projects.keys().map(ProjectName::as_str);
+        (self.projects.get(name)).ok_or_else(|| not_found("project", name.as_str(), names))
+    }
+
+    /// What the last release of a project that succeeded has put.
+    pub(crate) fn current_content(&self, name: &ProjectName) -> Option<&Arc<Content>> {
+        let id = self.projects.get(name)?.current()?;
+        self.releases.get(name, id, Side::Target)
+    }
+
+    /// The targets of the releases that are under way.
+    fn rolling(&self) -> impl Iterator<Item = &Arc<Content>> {
+        let all = self.projects.iter();
+        let all = all.filter(|(_, project)| project.release.stage == Stage::Rolling);
+        all.filter_map(|(name, one)| self.releases.get(name, one.release.id, Side::Target))
+    }
+
+    /// The archive with which a release that is under way fills a volume, if that is new.
+    pub(crate) fn seed(&self, volume: &str) -> Option<Digest> {
+        (self.rolling()).find_map(|content| content.seeds.get(volume).copied())
+    }
+
+    /// What releases, and their undo, need from the blob store.
+    pub(crate) fn project_artifacts(&self) -> BTreeSet<Artifact> {
+        let seeds = self.rolling().flat_map(|content| content.seeds.values());
+        let all = self.releases.all().flat_map(|content| content.artifacts());
+        all.chain(seeds.copied().map(Artifact::Archive)).collect()
+    }
+}
+
+/// A release that is about to begin.
+#[derive(Debug)]
+pub(crate) struct Begin {
+    pub(crate) name: ProjectName,
+    pub(crate) release: Release,
+    pub(crate) target: Content,
+    /// The project and its state on which the plan is based.
+    pub(crate) base: (Option<Arc<Project>>, Content),
+}
+
+impl From<Begin> for Edit {
+    fn from(begin: Begin) -> Self {
+        let Begin {
+            name,
+            release,
+            target,
+            base: (project, before),
+        } = begin;
+        Self::new(move |definitions, _| {
+            let mut members = project
+                .as_ref()
+                .map_or_else(Members::default, |one| one.members.clone());
+            members.extend(target.members());
+            if definitions.projects.get(&name) != project.as_ref()
+                || definitions.snapshot(&members, &[&before]) != before
+            {
+                return Err(EditError::Overtaken);
+            }
+            let earlier = project.and_then(|project| project.current());
+            let kept =
+                earlier.map(|id| [Side::Target, Side::Before].map(|one| one.row_name(&name, id)));
+            let old = definitions.releases.of(&name);
+            let old = old.filter(|row| !kept.iter().flatten().any(|kept| kept == *row));
+            let mut writes = old
+                .map(|row| ReleaseRows::write(row, None))
+                .collect::<Result<Vec<_>, _>>()?;
+            for (side, content) in [(Side::Target, &target), (Side::Before, &before)] {
+                let row = json_row(content);
+                if row.bytes.len() > ROW_MAX {
+                    return Err(EditError::Refused(format!(
+                        "the definitions and secrets of project {name} have {} bytes together, and \
+                         {ROW_MAX} are allowed; divide it into two projects",
+                        row.bytes.len()
+                    )));
+                }
+                writes.push(ReleaseRows::write(
+                    &side.row_name(&name, release.id),
+                    Some(row),
+                )?);
+            }
+            let what = if release.is_undo { ", an undo," } else { "" };
+            let text = format!("release {}{what} has begun", release.number);
+            let project = Project {
+                release,
+                earlier,
+                members,
+            };
+            writes.push(ProjectRows::write(&name, Some(json_row(&project)))?);
+            Ok(Edited::of(writes).logged(audit(EventKind::Rollout, &name, text)))
+        })
+    }
+}
+
+/// A release in the stage in which a node has seen it. Its edits are refused if it has moved on.
+#[derive(Debug, Clone)]
+pub(crate) struct Seen {
+    pub(crate) name: ProjectName,
+    pub(crate) project: Arc<Project>,
+}
+
+impl Seen {
+    /// Makes an edit together with a change of the project.
+    pub(crate) fn with(
+        &self,
+        edit: Option<Edit>,
+        change: impl FnOnce(&Definitions, &mut Project) + Send + Sync + 'static,
+    ) -> Edit {
+        let Self { name, project } = self.clone();
+        Edit::new(move |definitions, now| {
+            let is_same = |found: &&Arc<Project>| {
+                (found.release.id, &found.release.stage)
+                    == (project.release.id, &project.release.stage)
+            };
+            let found = definitions.projects.get(&name).filter(is_same);
+            let mut project = Project::clone(found.ok_or(EditError::Overtaken)?);
+            let edited = edit.map(|edit| edit.check(definitions, now));
+            let mut edited = edited.transpose()?.unwrap_or_default();
+            change(definitions, &mut project);
+            (edited.writes).push(ProjectRows::write(&name, Some(json_row(&project)))?);
+            Ok(edited)
+        })
+    }
+
+    /// Writes a component and the project's settings for it in one step. `put` writes the definition.
+    pub(crate) fn put(&self, component: ComponentName, wanted: Wanted, put: Edit) -> Edit {
+        let (name, members) = (component.clone(), self.project.members.clone());
+        let both = Edit::new(move |definitions, now| {
+            let mut edited = put.check(definitions, now)?;
+            let present = definitions.member_settings(&name, &members);
+            let names = BTreeSet::from_iter(present.keys().chain(wanted.settings.keys()));
+            for setting in names {
+                let row = wanted.settings.get(setting).map(|row| row.row());
+                (edited.writes).push(SettingRows::write(&format!("{name}/{setting}"), row)?);
+            }
+            Ok(edited)
+        });
+        self.with(Some(both), |_, project| {
+            project.release.put.insert(component);
+        })
+    }
+
+    /// Enters a stage. With its end, the members that are gone are forgotten.
+    pub(crate) fn enter(&self, stage: Stage) -> Edit {
+        let number = self.project.release.number;
+        let (what, text) = match &stage {
+            Stage::Rolling => (EventKind::Rollout, format!("release {number} goes on")),
+            Stage::Done => (EventKind::RolledOut, format!("release {number} is done")),
+            Stage::GoingBack(Problem { component, text }) => {
+                let whose = component.iter().map(|name| format!("{name}: "));
+                let text = format!(
+                    "release {number} is given up: {}{text}",
+                    String::from_iter(whose)
+                );
+                (EventKind::RolloutFailed, text)
+            }
+            Stage::Failed(_) => (
+                EventKind::RolledBack,
+                format!("release {number} was taken back"),
+            ),
+        };
+        let entry = audit(what, &self.name, text);
+        let note = Edit::new(|_, _| Ok(Edited::default().logged(entry)));
+        self.with(Some(note), |definitions, project| {
+            project.release.stage = stage;
+            if !project.release.is_open() {
+                let members = &mut project.members;
+                members
+                    .components
+                    .retain(|name| definitions.component(name).is_some());
+                members
+                    .sources
+                    .retain(|name| definitions.sources.contains_key(name));
+                members.settings.retain(|name| {
+                    CfgKey::from_row_name(name)
+                        .is_some_and(|key| definitions.settings.get(&key).is_some())
+                });
+            }
+        })
+    }
+}
+
+/// Removes the rows of a project, and none of its members.
+pub(crate) fn remove(name: ProjectName) -> Edit {
+    Edit::new(move |definitions, _| {
+        definitions.require_project(&name)?;
+        let releases = definitions.releases.of(&name);
+        let releases = releases.map(|row| ReleaseRows::write(row, None));
+        let writes: Result<Vec<Write>, _> =
+            releases.chain([ProjectRows::write(&name, None)]).collect();
+        Ok(Edited::of(writes?).logged(audit(EventKind::Removed, &name, "removed".to_owned())))
+    })
+}
+
+fn audit(what: EventKind, name: &ProjectName, text: String) -> AuditEntry {
+    AuditEntry::new(what, Subject::Project(name.to_string()), None, text)
+}

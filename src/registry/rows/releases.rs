@@ -1,0 +1,210 @@
+//! The definitions of a release, as rows of the registry: one with what the project is to be, and one with
+//! what it was. Neither ever changes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use super::{Definitions, Rows};
+use crate::base::id::{ComponentName, ProjectName, SourceName};
+use crate::crdt::{Kind, Register, Row};
+use crate::deploy::release::Members;
+use crate::model::blob::{Artifact, Digest};
+use crate::model::cfg::CfgKey;
+use crate::model::{Component, Invalid};
+
+/// Each under the result of [`Side::row_name`].
+#[derive(Debug, Default)]
+pub(crate) struct ReleaseRows(BTreeMap<String, Arc<Content>>);
+
+/// Which of the two rows of a release.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Side {
+    Target,
+    Before,
+}
+
+impl Side {
+    pub(super) fn row_name(self, project: &ProjectName, release: u64) -> String {
+        let side = match self {
+            Self::Target => "target",
+            Self::Before => "before",
+        };
+        format!("{project}/{release:016x}/{side}")
+    }
+}
+
+/// A state of a project.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Content {
+    pub(crate) components: BTreeMap<ComponentName, Wanted>,
+    pub(crate) sources: BTreeMap<SourceName, Value>,
+    /// The jobs that run on the way to this state.
+    pub(crate) jobs: BTreeSet<ComponentName>,
+    /// The archives that fill new volumes, by volume.
+    pub(crate) seeds: BTreeMap<String, Digest>,
+    /// Whether the components of the project that are not named here are removed.
+    pub(crate) prune: bool,
+    pub(crate) host: Option<String>,
+}
+
+/// A state of one component.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Wanted {
+    pub(crate) service: String,
+    /// The canonical document, with `kind` if its author has set that.
+    pub(crate) doc: Value,
+    pub(crate) after: BTreeSet<ComponentName>,
+    pub(crate) runs: bool,
+    /// The rows of its own settings, by their names.
+    pub(crate) settings: BTreeMap<String, SettingRow>,
+}
+
+/// The row of a setting, still encrypted: its format, and its bytes in base64.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SettingRow(u16, String);
+
+impl From<&Row> for SettingRow {
+    fn from(row: &Row) -> Self {
+        Self(row.format, BASE64_STANDARD.encode(&row.bytes))
+    }
+}
+
+impl SettingRow {
+    pub(super) fn row(&self) -> Row {
+        // Without bytes the setting counts as damaged.
+        let bytes = BASE64_STANDARD.decode(&self.1).unwrap_or_default().into();
+        let format = self.0;
+        Row { format, bytes }
+    }
+}
+
+impl Content {
+    pub(crate) fn members(&self) -> Members {
+        let settings = self.components.iter().flat_map(|(component, wanted)| {
+            let names = wanted.settings.keys();
+            names.map(move |name| format!("{component}/{name}"))
+        });
+        Members {
+            components: self.components.keys().cloned().collect(),
+            sources: self.sources.keys().cloned().collect(),
+            settings: settings.collect(),
+        }
+    }
+
+    /// What its components need from the blob store, without the seeds.
+    pub(crate) fn artifacts(&self) -> impl Iterator<Item = Artifact> {
+        let all = self.components.iter();
+        let all = all.filter_map(|(name, one)| Component::parse_stored(name, &one.doc, &[]).ok());
+        all.flat_map(|component| component.artifacts())
+    }
+}
+
+impl Rows for ReleaseRows {
+    const KIND: Kind = Kind(17);
+    type Name = String;
+    type Value = Arc<Content>;
+
+    fn read(_: &String, register: &Register) -> Option<Arc<Content>> {
+        serde_json::from_slice(&register.winner()?.bytes).ok()
+    }
+
+    fn set(definitions: &mut Definitions, name: String, content: Option<Arc<Content>>) {
+        super::set(&mut definitions.releases.0, name, content);
+    }
+}
+
+impl ReleaseRows {
+    pub(crate) fn get(&self, project: &ProjectName, id: u64, side: Side) -> Option<&Arc<Content>> {
+        self.0.get(&side.row_name(project, id))
+    }
+
+    /// The names of the rows of a project.
+    pub(super) fn of(&self, project: &ProjectName) -> impl Iterator<Item = &String> {
+        let start = format!("{project}/");
+        self.0.keys().filter(move |name| name.starts_with(&start))
+    }
+
+    pub(crate) fn all(&self) -> impl Iterator<Item = &Arc<Content>> {
+        self.0.values()
+    }
+}
+
+impl Definitions {
+    /// The component that a put of this state would store.
+    pub(crate) fn wanted(
+        &self,
+        name: &ComponentName,
+        wanted: &Wanted,
+    ) -> Result<Component, Invalid> {
+        let new = Component::parse_stored(name, &wanted.doc, self.image_volumes.of(name))?;
+        let Some(old) = self.component(name).map(|entry| &entry.value) else {
+            return Ok(new);
+        };
+        let was_worker = old.kind == crate::model::component::Kind::Worker;
+        let stays_worker = was_worker && wanted.doc.get("kind").is_none();
+        let worker = new.as_worker().filter(|_| stays_worker);
+        Ok(worker.unwrap_or(new).bound_like(old))
+    }
+
+    /// The project's settings of a component as they are now, by their names.
+    pub(crate) fn member_settings(
+        &self,
+        component: &ComponentName,
+        members: &Members,
+    ) -> BTreeMap<String, SettingRow> {
+        let row = |name: &crate::model::cfg::CfgName| {
+            let key = CfgKey {
+                component: Some(component.clone()),
+                name: name.clone(),
+            };
+            let row = self.settings.get(&key)?.row()?;
+            (members.settings.contains(&key.row_name())).then(|| (name.to_string(), row.into()))
+        };
+        self.settings.own(component).filter_map(row).collect()
+    }
+
+    /// Whether a component has another definition or other settings than this state.
+    pub(crate) fn differs(&self, name: &ComponentName, wanted: &Wanted, members: &Members) -> bool {
+        let doc = self.wanted(name, wanted).map(|new| new.to_doc());
+        self.component(name).map(|entry| entry.value.to_doc()) != doc.ok()
+            || self.member_settings(name, members) != wanted.settings
+    }
+
+    /// The state of these members as it is now. `known` says what definitions do not, such as their order.
+    pub(crate) fn snapshot(&self, members: &Members, known: &[&Content]) -> Content {
+        let component = |name: &ComponentName| {
+            let mut known = known
+                .iter()
+                .filter_map(|content| content.components.get(name));
+            let known = known.next().cloned().unwrap_or_default();
+            let component = &self.component(name)?.value;
+            let mut doc = component.to_doc();
+            // With its kind, because a put of this state must lead back to it.
+            doc["kind"] = serde_json::json!(component.kind);
+            let settings = self.member_settings(name, members);
+            Some((
+                name.clone(),
+                Wanted {
+                    doc,
+                    settings,
+                    ..known
+                },
+            ))
+        };
+        let source =
+            |name: &SourceName| Some((name.clone(), self.sources.get(name)?.value.to_doc()));
+        Content {
+            components: members.components.iter().filter_map(component).collect(),
+            sources: members.sources.iter().filter_map(source).collect(),
+            host: known.first().and_then(|content| content.host.clone()),
+            prune: true,
+            ..Content::default()
+        }
+    }
+}

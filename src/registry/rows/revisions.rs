@@ -1,0 +1,175 @@
+//! Stores the revisions of components as rows of the registry. A revision is written together with
+//! the definition that replaces it. `rollout::revisions` says what is kept.
+
+use std::collections::BTreeMap;
+
+use serde_json::Value;
+
+use super::{Definitions, Rows, row, values};
+use crate::base::id::ComponentName;
+use crate::base::time::Wall;
+use crate::crdt::row::ROW_MAX;
+use crate::crdt::{Kind, Register, Version, Write};
+use crate::deploy::{ChangeReason, Outcome, Revision, Revisions};
+use crate::model::Component;
+use crate::registry::edit::EditError;
+
+/// Only for components that changed since they were created. A row is parsed when it is needed.
+#[derive(Debug, Default)]
+pub(crate) struct RevisionRows(BTreeMap<ComponentName, Register>);
+
+impl Rows for RevisionRows {
+    const KIND: Kind = Kind::REVISIONS;
+    type Name = ComponentName;
+    type Value = Register;
+
+    fn read(_: &ComponentName, register: &Register) -> Option<Register> {
+        (!register.is_tombstone()).then(|| register.clone())
+    }
+
+    fn set(definitions: &mut Definitions, name: ComponentName, register: Option<Register>) {
+        super::set(&mut definitions.revisions.0, name, register);
+    }
+}
+
+impl RevisionRows {
+    pub(super) fn version(&self, name: &ComponentName) -> Option<Version> {
+        self.0.get(name).map(Register::version)
+    }
+}
+
+impl Definitions {
+    /// All revisions of a component with the one in force. `None` if there is no definition that
+    /// this version can read.
+    pub(crate) fn revisions(&self, name: &ComponentName) -> Option<Revisions> {
+        let entry = self.component(name)?;
+        let copies = self.revisions.0.get(name).into_iter().flat_map(values);
+        let kept = Revisions::merge(copies.filter_map(Revisions::parse));
+        Some(kept.with(self.fingerprint(&entry.value), entry.updated))
+    }
+}
+
+fn write(name: &ComponentName, revisions: &Revisions) -> Result<Write, EditError> {
+    RevisionRows::write(name, Some(row(revisions.encode(ROW_MAX))))
+}
+
+/// The additional write for a definition that replaces the one in force. `None` if no instance has
+/// to be replaced, or if there is no definition yet: the first one is only stored in its own row. A
+/// rollback also records the failure. `serves`: whether instances of the definition in force serve. Then it
+/// is good enough to go back to, even if it is replaced before its rollout was judged.
+pub(crate) fn replaced(
+    definitions: &Definitions,
+    new: &Component,
+    why: ChangeReason,
+    serves: bool,
+    now: Wall,
+) -> Result<Option<Write>, EditError> {
+    let Some(current) = definitions.component(&new.name) else {
+        return Ok(None);
+    };
+    let (before, after) = (
+        definitions.fingerprint(&current.value),
+        definitions.fingerprint(new),
+    );
+    if before == after {
+        return Ok(None);
+    }
+    let Some(mut revisions) = definitions.revisions(&new.name) else {
+        return Ok(None);
+    };
+    revisions.conclude(&before, &why, serves);
+    revisions.push(
+        (&before, &current.value.to_doc()),
+        after,
+        now,
+        why,
+        new.to_doc(),
+    );
+    write(&new.name, &revisions).map(Some)
+}
+
+/// The write that records the outcome of a revision. `None` if it is recorded already.
+pub(crate) fn marked(
+    definitions: &Definitions,
+    name: &ComponentName,
+    number: u32,
+    outcome: Outcome,
+) -> Result<Option<Write>, EditError> {
+    let revisions = definitions.revisions(name);
+    let marked =
+        revisions.and_then(|mut revisions| revisions.mark(number, outcome).then_some(revisions));
+    marked.map(|revisions| write(name, &revisions)).transpose()
+}
+
+/// The revision in force.
+pub(crate) fn in_force(definitions: &Definitions, name: &ComponentName) -> Option<Revision> {
+    let fingerprint = definitions.fingerprint(&definitions.component(name)?.value);
+    definitions
+        .revisions(name)?
+        .newest_of(&fingerprint)
+        .cloned()
+}
+
+/// Whether a revision differs from the definition in force in more than its settings. `now` is the
+/// fingerprint of that definition.
+pub(crate) fn is_other(
+    definitions: &Definitions,
+    name: &ComponentName,
+    revision: &Revision,
+    now: &str,
+) -> bool {
+    let doc = revision.doc.as_ref();
+    let old = doc.and_then(|doc| Component::parse_stored(name, doc, &[]).ok());
+    old.is_none_or(|old| definitions.fingerprint(&old) != now)
+}
+
+/// The revision to go back to, and its document: revision `to`, or else the newest earlier one that
+/// did not fail.
+pub(crate) fn earlier(
+    definitions: &Definitions,
+    name: &ComponentName,
+    to: Option<u32>,
+) -> Result<(u32, Value), EditError> {
+    let nothing = |problem: String| EditError::NoRevision {
+        name: name.clone(),
+        problem,
+    };
+    let (revisions, now) = match (definitions.revisions(name), in_force(definitions, name)) {
+        (Some(revisions), Some(now)) => (revisions, now),
+        _ => {
+            return Err(nothing(
+                "has no revision that this node can read".to_owned(),
+            ));
+        }
+    };
+    if let (None, ChangeReason::Rollback { of, to, .. }) = (to, &now.why) {
+        return Err(nothing(format!(
+            "has gone back to revision {to} already, because revision {of} failed; choose an earlier \
+             one with --to N"
+        )));
+    }
+    let is_other = |revision: &Revision| is_other(definitions, name, revision, &now.fingerprint);
+    let found = match to {
+        None => revisions.before(now.number, is_other),
+        Some(number) => revisions.get(number),
+    };
+    let Some(found) = found else {
+        let kept: Vec<String> = revisions
+            .iter()
+            .map(|revision| revision.number.to_string())
+            .collect();
+        return Err(nothing(match to {
+            None => format!(
+                "has no other definition before revision {} that did not fail; choose one with --to N",
+                now.number
+            ),
+            Some(number) => format!("has no revision {number}; available: {}", kept.join(", ")),
+        }));
+    };
+    let doc = found
+        .doc
+        .clone()
+        .or_else(|| Some(definitions.component(name)?.value.to_doc()));
+    doc.map(|doc| (found.number, doc))
+        .ok_or_else(|| nothing(format!("no longer has revision {}", found.number)))
+}

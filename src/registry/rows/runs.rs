@@ -1,0 +1,282 @@
+//! Stores the runs of schedules as rows of the registry, and the grants that this node gave for
+//! runs that must not start twice as notes in its store. `schedule` says what they mean.
+
+use std::collections::BTreeMap;
+
+use super::{Definitions, Rows, row, values};
+use crate::base::id::{ComponentName, SourceName};
+use crate::base::time::Wall;
+use crate::crdt::{Kind, Register, Version, Write};
+use crate::model::Source;
+use crate::model::source::{Cron, Delivery, Trigger};
+use crate::registry::catalog::Catalog;
+use crate::registry::edit::{Edit, EditError, Edited};
+use crate::registry::store::{Store, StoreError};
+use crate::source::cron::history::{Outcome, Status};
+use crate::source::cron::{Ledger, claim};
+
+/// A claim to a planned time that must not be run twice.
+#[derive(Debug, Clone, serde::Serialize, serde::Deserialize)]
+pub(crate) struct RunClaim {
+    pub(crate) source: SourceName,
+    pub(crate) is_manual: bool,
+    pub(crate) planned: Wall,
+}
+
+/// A row is parsed when it is needed, which on most nodes is never.
+#[derive(Debug, Default)]
+pub(crate) struct RunRows(BTreeMap<SourceName, Register>);
+
+impl Rows for RunRows {
+    const KIND: Kind = Kind::RUNS;
+    type Name = SourceName;
+    type Value = Register;
+
+    fn read(_: &SourceName, register: &Register) -> Option<Register> {
+        (!register.is_tombstone()).then(|| register.clone())
+    }
+
+    fn set(definitions: &mut Definitions, name: SourceName, register: Option<Register>) {
+        super::set(&mut definitions.runs.0, name, register);
+    }
+
+    fn announce(catalog: &Catalog, name: SourceName, _: &mut Vec<ComponentName>) {
+        catalog.tell_runs(&name);
+    }
+}
+
+impl RunRows {
+    pub(crate) fn version(&self, name: &SourceName) -> Option<Version> {
+        self.0.get(name).map(Register::version)
+    }
+}
+
+impl Definitions {
+    /// The recorded runs of a schedule, if there are any.
+    pub(crate) fn ledger(&self, name: &SourceName) -> Option<Ledger> {
+        let copies = values(self.runs.0.get(name)?);
+        Some(Ledger::merge(copies.filter_map(Ledger::parse)))
+    }
+}
+
+fn write(name: &SourceName, ledger: Option<&Ledger>) -> Result<Write, EditError> {
+    RunRows::write(name, ledger.map(|ledger| row(ledger.encode())))
+}
+
+/// The additional write for a schedule that is new, enabled again or planned for other times: runs
+/// from before this change are not made up for.
+pub(crate) fn begun(
+    definitions: &Definitions,
+    new: &Source,
+    now: Wall,
+) -> Result<Option<Write>, EditError> {
+    let Trigger::Cron(cron) = &new.trigger else {
+        return removed(definitions, &new.name);
+    };
+    let times = |cron: &Cron| {
+        (
+            cron.expression.clone(),
+            cron.timezone.clone(),
+            cron.gap,
+            cron.repeat,
+            cron.jitter,
+        )
+    };
+    let is_as_before = definitions.sources.get(&new.name).is_some_and(|old| {
+        let Trigger::Cron(old_cron) = &old.value.trigger else {
+            return false;
+        };
+        (old.value.enabled || !new.enabled) && times(old_cron) == times(cron)
+    });
+    if is_as_before {
+        return Ok(None);
+    }
+    // A removed schedule of the same name can leave its runs behind, if one began during the
+    // removal. They do not belong to this schedule.
+    let is_known = definitions.sources.contains_key(&new.name);
+    let mut ledger = definitions
+        .ledger(&new.name)
+        .filter(|_| is_known)
+        .unwrap_or_default();
+    ledger.since = ledger.since.max(now);
+    write(&new.name, Some(&ledger)).map(Some)
+}
+
+/// Changes the recorded runs of a schedule. They are a history of their own, so the event log gets no
+/// entry.
+pub(crate) fn change(
+    name: SourceName,
+    change: impl FnOnce(&mut Ledger) + Send + Sync + 'static,
+) -> Edit {
+    Edit::new(move |definitions, now| {
+        definitions.sources.require(&name)?;
+        let before = definitions.ledger(&name);
+        // A release that did not record runs may have written the schedule.
+        let mut ledger = before.clone().unwrap_or_else(|| Ledger::starting_at(now));
+        change(&mut ledger);
+        if before.as_ref() == Some(&ledger) {
+            return Ok(Edited::default());
+        }
+        Ok(Edited::of([write(&name, Some(&ledger))?]))
+    })
+}
+
+/// The additional write for the removal of a schedule.
+pub(crate) fn removed(
+    definitions: &Definitions,
+    name: &SourceName,
+) -> Result<Option<Write>, EditError> {
+    definitions
+        .ledger(name)
+        .is_some()
+        .then(|| write(name, None))
+        .transpose()
+}
+
+/// The writes that continue schedules from a backup. Nobody knows which runs were fired after it, so
+/// those that must not run twice only run at times after `now`. A run that was under way is not
+/// repeated: it may be the one that made the backup.
+pub(crate) fn restored(definitions: &Definitions, now: Wall) -> Result<Vec<Write>, EditError> {
+    let mut writes = Vec::new();
+    for (name, source) in definitions.sources.iter() {
+        let Trigger::Cron(cron) = &source.value.trigger else {
+            continue;
+        };
+        let mut ledger = definitions.ledger(name).unwrap_or_default();
+        let before = ledger.clone();
+        if cron.delivery == Delivery::AtMostOnce {
+            ledger.since = ledger.since.max(now);
+        }
+        for run in before.open().iter().filter(|run| run.held.is_some()) {
+            let problem = "it was under way when the backup was made";
+            ledger.end(run, now, Outcome::with_problem(Status::Lost, problem));
+        }
+        if ledger != before {
+            writes.push(write(name, Some(&ledger))?);
+        }
+    }
+    Ok(writes)
+}
+
+/// The name of the note with the latest planned time that was granted.
+fn note_name(source: &SourceName, is_manual: bool) -> String {
+    format!(
+        "{}/{source}",
+        if is_manual {
+            "granted-by-hand"
+        } else {
+            "granted"
+        }
+    )
+}
+
+/// Grants a planned time, unless it or a later one was granted before. The grant is durable when
+/// this returns.
+pub(crate) fn grant(
+    store: &mut Store,
+    ledger: &Ledger,
+    claim: &RunClaim,
+    now: Wall,
+) -> Result<bool, StoreError> {
+    let name = note_name(&claim.source, claim.is_manual);
+    let granted = store.note(&name)?.map(|bytes| {
+        // If another release wrote the note, everything up to now counts as granted.
+        bytes
+            .try_into()
+            .map_or(now, |bytes| Wall(u64::from_be_bytes(bytes)))
+    });
+    let is_granted = claim::may_grant(ledger, granted, claim.planned, now);
+    if is_granted {
+        store.set_note(&name, Some(&claim.planned.0.to_be_bytes()))?;
+    }
+    Ok(is_granted)
+}
+
+/// Deletes the grants of a removed schedule. They are not needed for a new one of the same name,
+/// because it only runs later times.
+pub(crate) fn forget(store: &mut Store, source: &SourceName) -> Result<(), StoreError> {
+    for name in [false, true].map(|is_manual| note_name(source, is_manual)) {
+        if store.note(&name)?.is_some() {
+            store.set_note(&name, None)?;
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::base::id::NodeId;
+    use crate::crdt::{Expect, Hlc, Registry};
+    use crate::registry::rows::json_row;
+    use crate::source::cron::history::{Cause, Holder, Run, RunId};
+
+    #[test]
+    fn a_planned_time_is_granted_once_also_after_a_restart() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let claim = |planned: u64, is_manual: bool| RunClaim {
+            source: "s".parse().expect("a name"),
+            is_manual,
+            planned: Wall(planned),
+        };
+        let grant = |store: &mut Store, claim: &RunClaim| {
+            grant(store, &Ledger::default(), claim, Wall(9)).expect("durable")
+        };
+        let (mut store, _) = Store::open(dir.path(), 1, Wall(0)).expect("a store");
+        assert!(grant(&mut store, &claim(5, false)));
+        assert!(
+            grant(&mut store, &claim(5, true)),
+            "a run by hand is another one"
+        );
+        drop(store);
+        let (mut store, _) = Store::open(dir.path(), 2, Wall(0)).expect("a store");
+        for (planned, granted) in [(5, false), (4, false), (6, true), (6, false), (5, false)] {
+            assert_eq!(
+                grant(&mut store, &claim(planned, false)),
+                granted,
+                "{planned}"
+            );
+        }
+        forget(&mut store, &claim(0, false).source).expect("durable");
+        assert!(grant(&mut store, &claim(1, false)));
+    }
+
+    #[test]
+    fn a_run_that_was_under_way_at_a_backup_is_not_repeated_after_the_restore() {
+        let name: SourceName = "nightly".parse().expect("a name");
+        let mut registry = Registry::restore(NodeId(1), Hlc::default(), []);
+        let doc = serde_json::json!({"component": "backup", "cron": {"schedule": "@daily"}});
+        let source = registry.put(
+            Kind::SOURCE,
+            "nightly",
+            json_row(&doc),
+            Expect::Any,
+            Wall(1),
+        );
+        source.expect("written");
+        let (planned, mut ledger) = (Wall(86_400_000), Ledger::starting_at(Wall(1)));
+        let id = RunId {
+            planned,
+            is_manual: false,
+        };
+        let mut run = Run::new(id, Cause::Schedule, planned);
+        run.held = Some((
+            Holder {
+                node: NodeId(2),
+                incarnation: 1,
+            },
+            planned,
+        ));
+        ledger.set(run);
+        let begun = vec![write(&name, Some(&ledger)).expect("a write")];
+        registry.write(begun, planned).expect("written");
+        let now = Wall(planned.0 + 1000);
+        let writes = restored(&Definitions::of(&registry), now).expect("possible");
+        registry.write(writes, now).expect("written");
+        let ledger = Definitions::of(&registry).ledger(&name).expect("a ledger");
+        assert!(
+            ledger.open().is_empty() && ledger.ended().len() == 1,
+            "{ledger:?}"
+        );
+    }
+}

@@ -1,0 +1,433 @@
+//! All settings in the registry, still encrypted, and the rule which of them a component gets.
+//!
+//! A component gets each setting that its definition names; its own value takes precedence over the
+//! global one. It also gets each of its own settings that the definition does not name, as a
+//! variable of that name. Decrypts nothing.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{Definitions, Rows};
+use crate::base::id::ComponentName;
+use crate::base::time::Wall;
+use crate::crdt::{Dot, Expect, Kind, Register, Row, Sibling, Version};
+use crate::model::Component;
+use crate::model::cfg::{CfgKey, CfgName, CfgUse};
+use crate::model::event_kind::EventKind;
+use crate::observe::events::Subject;
+use crate::registry::audit::{AuditEntry, verb};
+use crate::registry::catalog::Catalog;
+use crate::registry::edit::{Edit, EditError, Edited, not_found};
+use crate::registry::secrets;
+
+/// One setting. It always has a value: deleted ones are not kept.
+#[derive(Debug, Clone)]
+pub(crate) struct Setting(Register);
+
+impl Setting {
+    pub(crate) fn row(&self) -> Option<&Row> {
+        self.0.winner()
+    }
+
+    pub(crate) fn is_secret(&self) -> bool {
+        self.row().is_some_and(|row| secrets::shown(row).is_none())
+    }
+
+    pub(crate) fn version(&self) -> Version {
+        self.0.version()
+    }
+
+    pub(crate) fn updated(&self) -> Wall {
+        self.0.latest().wall()
+    }
+
+    /// The write that is in effect. It distinguishes values without revealing anything about them.
+    fn dot(&self) -> Option<Dot> {
+        self.0.siblings().first().map(|winner| winner.dot)
+    }
+
+    /// Concurrent writes with another value, which no user has resolved yet.
+    pub(crate) fn others(&self) -> impl Iterator<Item = &Sibling> {
+        let is_conflict = self.0.is_conflict();
+        self.0
+            .siblings()
+            .iter()
+            .skip(1)
+            .filter(move |other| is_conflict && other.row.as_ref() != self.row())
+    }
+}
+
+/// All settings, and which components name them.
+#[derive(Debug, Default)]
+pub(crate) struct SettingRows {
+    global: BTreeMap<CfgName, Setting>,
+    own: BTreeMap<ComponentName, BTreeMap<CfgName, Setting>>,
+    users: BTreeMap<CfgName, BTreeSet<ComponentName>>,
+}
+
+/// One setting as a component gets it.
+#[derive(Debug)]
+pub(crate) struct Resolved<'a> {
+    pub(crate) to: CfgUse,
+    /// Where it was found, or where it is missing.
+    pub(crate) key: CfgKey,
+    pub(crate) setting: Option<&'a Setting>,
+}
+
+impl Rows for SettingRows {
+    const KIND: Kind = Kind::CONFIG;
+    /// [`CfgKey::row_name`].
+    type Name = String;
+    type Value = Setting;
+
+    fn read(_: &String, register: &Register) -> Option<Setting> {
+        register.winner().map(|_| Setting(register.clone()))
+    }
+
+    fn set(definitions: &mut Definitions, name: String, setting: Option<Setting>) {
+        if let Some(key) = CfgKey::from_row_name(&name) {
+            definitions.settings.insert(key, setting);
+        }
+    }
+
+    fn announce(catalog: &Catalog, name: String, changed: &mut Vec<ComponentName>) {
+        if let Some(key) = CfgKey::from_row_name(&name) {
+            changed.extend(catalog.read().settings.users(&key).cloned());
+        }
+    }
+
+    fn restore(definitions: &Definitions, name: String) -> Option<(ComponentName, Edit)> {
+        let key = CfgKey::from_row_name(&name)?;
+        let row = definitions.settings.get(&key)?.row()?.clone();
+        Some((key.component.clone()?, put(key, row, Expect::Absent)))
+    }
+}
+
+/// Creates or replaces a setting. The row holds the value, encrypted if it is a secret.
+pub(crate) fn put(key: CfgKey, row: Row, expect: Expect) -> Edit {
+    Edit::new(move |definitions, _| {
+        let created = definitions.settings.get(&key).is_none();
+        let users = definitions.settings.users(&key).map(ComponentName::as_str);
+        let users = Some(users.collect::<Vec<_>>().join(", ")).filter(|users| !users.is_empty());
+        let component = key.component.as_ref();
+        let text = format!(
+            "{}, for {}: {}",
+            verb(created),
+            component.map_or("all", ComponentName::as_str),
+            users.as_deref().unwrap_or("not used")
+        );
+        let absent = component.filter(|name| definitions.component(name).is_none());
+        let warning = absent.map(|name| format!("component {name} does not exist yet"));
+        let write = SettingRows::write_if(&key.row_name(), Some(row), expect)?;
+        Ok(Edited {
+            created,
+            warnings: warning.into_iter().collect(),
+            ..Edited::of([write]).logged(audit(EventKind::Put, &key, text))
+        })
+    })
+}
+
+/// Removes a setting. `force`: even if components could not start without it.
+pub(crate) fn remove(key: CfgKey, force: bool, expect: Expect) -> Edit {
+    Edit::new(move |definitions, _| {
+        let settings = &definitions.settings;
+        if settings.get(&key).is_none() {
+            let known: Vec<CfgKey> = settings.iter().map(|(known, _)| known).collect();
+            let alike = known.iter().filter(|one| one.component == key.component);
+            let alike = alike.map(|one| one.name.as_str());
+            return Err(not_found("setting", key.name.as_str(), alike));
+        }
+        let users = settings.needed_by(&key);
+        if !force && !users.is_empty() {
+            return Err(EditError::InUse { key, users });
+        }
+        let write = SettingRows::write_if(&key.row_name(), None, expect)?;
+        Ok(Edited::of([write]).logged(audit(EventKind::Removed, &key, "removed".to_owned())))
+    })
+}
+
+fn audit(what: EventKind, key: &CfgKey, text: String) -> AuditEntry {
+    let subject = Subject::Setting(key.name.to_string());
+    AuditEntry::new(what, subject, key.component.as_ref(), text)
+}
+
+impl SettingRows {
+    fn insert(&mut self, key: CfgKey, setting: Option<Setting>) {
+        match (key.component, setting) {
+            (None, Some(setting)) => drop(self.global.insert(key.name, setting)),
+            (None, None) => drop(self.global.remove(&key.name)),
+            (Some(component), Some(setting)) => {
+                self.own
+                    .entry(component)
+                    .or_default()
+                    .insert(key.name, setting);
+            }
+            (Some(component), None) => {
+                if let Some(own) = self.own.get_mut(&component) {
+                    own.remove(&key.name);
+                    if own.is_empty() {
+                        self.own.remove(&component);
+                    }
+                }
+            }
+        }
+    }
+
+    pub(crate) fn get(&self, key: &CfgKey) -> Option<&Setting> {
+        match &key.component {
+            None => self.global.get(&key.name),
+            Some(component) => self.own.get(component)?.get(&key.name),
+        }
+    }
+
+    /// The global settings, then those of each component, ordered by name.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (CfgKey, &Setting)> {
+        let key = |component: Option<&ComponentName>, name: &CfgName| CfgKey {
+            component: component.cloned(),
+            name: name.clone(),
+        };
+        let global = self
+            .global
+            .iter()
+            .map(move |(name, setting)| (key(None, name), setting));
+        let own = self.own.iter().flat_map(move |(component, own)| {
+            own.iter()
+                .map(move |(name, setting)| (key(Some(component), name), setting))
+        });
+        global.chain(own)
+    }
+
+    /// The names of the settings that belong to this component alone.
+    pub(crate) fn own(&self, component: &ComponentName) -> impl Iterator<Item = &CfgName> {
+        self.own.get(component).into_iter().flat_map(BTreeMap::keys)
+    }
+
+    /// Replaces the names of the settings that a component's definition uses.
+    pub(crate) fn set_uses(
+        &mut self,
+        component: &ComponentName,
+        before: &[CfgName],
+        after: &[CfgName],
+    ) {
+        for name in before {
+            if let Some(users) = self.users.get_mut(name) {
+                users.remove(component);
+                if users.is_empty() {
+                    self.users.remove(name);
+                }
+            }
+        }
+        for name in after {
+            self.users
+                .entry(name.clone())
+                .or_default()
+                .insert(component.clone());
+        }
+    }
+
+    /// The components whose definitions name a setting, whether or not they have their own value
+    /// for it.
+    pub(crate) fn named_by(&self, name: &CfgName) -> impl Iterator<Item = &ComponentName> {
+        self.users.get(name).into_iter().flatten()
+    }
+
+    /// The components that get this setting, or would get it if it existed.
+    pub(crate) fn users<'a>(&'a self, key: &'a CfgKey) -> impl Iterator<Item = &'a ComponentName> {
+        let is_overridden =
+            |component: &&ComponentName| self.own(component).any(|name| *name == key.name);
+        let named = self
+            .named_by(&key.name)
+            .filter(move |component| key.component.is_none() && !is_overridden(component));
+        named.chain(&key.component)
+    }
+
+    /// The components that could not start without this setting: they name it, and there is no
+    /// other of that name that they would get.
+    pub(crate) fn needed_by(&self, key: &CfgKey) -> Vec<ComponentName> {
+        match &key.component {
+            None => self.users(key).cloned().collect(),
+            Some(_) if self.global.contains_key(&key.name) => Vec::new(),
+            Some(own) => self
+                .named_by(&key.name)
+                .filter(|component| *component == own)
+                .cloned()
+                .collect(),
+        }
+    }
+
+    /// All settings that a component gets.
+    pub(crate) fn resolve(&self, component: &Component) -> Vec<Resolved<'_>> {
+        let own = |name: &CfgName| CfgKey {
+            component: Some(component.name.clone()),
+            name: name.clone(),
+        };
+        let mut all: Vec<Resolved<'_>> = component
+            .cfg
+            .iter()
+            .map(|to| self.look_up(to, own(&to.name)))
+            .collect();
+        for name in self.own(&component.name) {
+            if !component.cfg.iter().any(|named| named.name == *name) {
+                all.push(self.look_up(&CfgUse::plain(name.clone()), own(name)));
+            }
+        }
+        all
+    }
+
+    fn look_up(&self, to: &CfgUse, own: CfgKey) -> Resolved<'_> {
+        let to = to.clone();
+        match self.get(&own) {
+            Some(setting) => Resolved {
+                to,
+                key: own,
+                setting: Some(setting),
+            },
+            None => {
+                let key = CfgKey {
+                    component: None,
+                    name: own.name,
+                };
+                let setting = self.get(&key);
+                Resolved { to, key, setting }
+            }
+        }
+    }
+
+    /// Identifies the settings that a component gets. It changes whenever one of them is written,
+    /// also with the same value, and reveals nothing about the values. `None` if the component gets
+    /// none.
+    pub(crate) fn mark(&self, component: &Component) -> Option<String> {
+        let resolved = self.resolve(component);
+        let marks = resolved.iter().map(|one| {
+            let dot = one.setting.and_then(Setting::dot);
+            let dot = dot.map_or_else(
+                || "missing".to_owned(),
+                |dot| format!("{:x}@{}", dot.at.0, dot.by),
+            );
+            format!("{:?}={dot}", one.to)
+        });
+        (!resolved.is_empty()).then(|| marks.collect::<Vec<_>>().join("\n"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::base::id::NodeId;
+    use crate::crdt::Hlc;
+
+    fn key(text: &str) -> CfgKey {
+        CfgKey::from_row_name(text).expect("a key")
+    }
+
+    fn setting(at: u64) -> Option<Setting> {
+        let dot = Dot {
+            at: Hlc(at),
+            by: NodeId(1),
+        };
+        SettingRows::read(
+            &String::new(),
+            &Register::write(None, dot, Some(secrets::plain(b"same"))),
+        )
+    }
+
+    fn component(name: &str, cfg: serde_json::Value) -> Component {
+        let doc = json!({"image": "x", "cfg": cfg});
+        Component::parse(&name.parse().expect("a name"), &doc).expect("a component")
+    }
+
+    fn settings(rows: &[&str]) -> SettingRows {
+        let mut settings = SettingRows::default();
+        rows.iter()
+            .for_each(|row| settings.insert(key(row), setting(1)));
+        settings
+    }
+
+    fn found(settings: &SettingRows, component: &Component) -> Vec<String> {
+        let resolved = settings.resolve(component);
+        resolved
+            .iter()
+            .map(|one| format!("{}{}", one.key.row_name(), one.setting.map_or("?", |_| "")))
+            .collect()
+    }
+
+    fn names(component: &Component) -> Vec<CfgName> {
+        component.cfg.iter().map(|one| one.name.clone()).collect()
+    }
+
+    #[test]
+    fn a_component_gets_what_it_names_and_its_own_and_its_own_hides_that_for_all() {
+        let settings = settings(&["A", "B", "C", "api/B", "api/D", "web/E"]);
+        assert_eq!(
+            found(&settings, &component("api", json!(["A", "B", "X"]))),
+            ["A", "api/B", "X?", "api/D"]
+        );
+        assert_eq!(found(&settings, &component("web", json!([]))), ["web/E"]);
+        assert_eq!(
+            found(&settings, &component("other", json!([]))),
+            Vec::<String>::new()
+        );
+    }
+
+    #[test]
+    fn the_mark_changes_with_each_put_of_what_is_used_and_with_nothing_else() {
+        let mut settings = settings(&["A", "B"]);
+        let api = component("api", json!(["A"]));
+        let before = settings.mark(&api);
+        settings.insert(key("B"), setting(2));
+        settings.insert(key("web/A"), setting(2));
+        assert_eq!(settings.mark(&api), before);
+        for (change, at) in [
+            ("A", Some(2)),
+            ("api/A", Some(3)),
+            ("api/Z", Some(3)),
+            ("api/A", None),
+            ("A", None),
+        ] {
+            let before = settings.mark(&api);
+            settings.insert(key(change), at.and_then(setting));
+            assert_ne!(settings.mark(&api), before, "{change} {at:?}");
+        }
+        assert!(!settings.mark(&api).expect("a mark").contains("same"));
+        assert_eq!(settings.mark(&component("other", json!([]))), None);
+        let renamed = component("api", json!(["A=B"]));
+        assert_ne!(settings.mark(&renamed), settings.mark(&api));
+    }
+
+    #[test]
+    fn users_follow_the_definitions_and_those_with_a_setting_of_their_own_do_not_count() {
+        let mut settings = settings(&["A", "api/A"]);
+        let (api, web) = (
+            component("api", json!(["A"])),
+            component("web", json!(["A", "B"])),
+        );
+        for one in [&api, &web] {
+            settings.set_uses(&one.name, &[], &names(one));
+        }
+        let users = |settings: &SettingRows, row: &str| {
+            settings
+                .users(&key(row))
+                .map(ToString::to_string)
+                .collect::<Vec<_>>()
+                .join(" ")
+        };
+        assert_eq!(
+            (
+                users(&settings, "A"),
+                users(&settings, "api/A"),
+                users(&settings, "B")
+            ),
+            ("web".into(), "api".into(), "web".into())
+        );
+        let needed = |settings: &SettingRows, row: &str| settings.needed_by(&key(row)).len();
+        assert_eq!((needed(&settings, "A"), needed(&settings, "api/A")), (1, 0));
+        settings.insert(key("A"), None);
+        assert_eq!(needed(&settings, "api/A"), 1);
+        settings.set_uses(&web.name, &names(&web), &[]);
+        assert_eq!(
+            (users(&settings, "B"), needed(&settings, "A")),
+            (String::new(), 0)
+        );
+    }
+}

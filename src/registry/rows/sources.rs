@@ -1,0 +1,282 @@
+//! Event sources, as rows of the registry.
+
+use std::collections::BTreeMap;
+use std::ops::Deref;
+use std::sync::Arc;
+
+use super::{Definitions, Entry, Rows, entry, json_row, runs};
+use crate::base::id::{ComponentName, SourceName};
+use crate::base::time::Wall;
+use crate::crdt::{Expect, Kind, Register, Write};
+use crate::model::Source;
+use crate::model::cfg::CfgKey;
+use crate::model::component::Kind as ComponentKind;
+use crate::model::event_kind::EventKind;
+use crate::model::source::{Http, Tcp, Trigger};
+use crate::observe::events::Subject;
+use crate::proxy::router::table::conflict;
+use crate::registry::audit::{AuditEntry, changed_fields, verb};
+use crate::registry::edit::{Edit, EditError, Edited, not_found};
+use crate::registry::workers;
+
+/// The most event sources `tcp`: all sockets of a daemon fit into one message.
+const TCP_SOURCES_MAX: usize = 200;
+
+/// It is read like the map of all sources.
+#[derive(Debug, Default)]
+pub(crate) struct SourceRows {
+    all: BTreeMap<SourceName, Entry<Source>>,
+    /// The hosts in the routes of each component.
+    hosts: BTreeMap<ComponentName, BTreeMap<SourceName, String>>,
+    /// The sources that open a port.
+    tcp: BTreeMap<SourceName, Arc<Source>>,
+}
+
+impl Deref for SourceRows {
+    type Target = BTreeMap<SourceName, Entry<Source>>;
+
+    fn deref(&self) -> &Self::Target {
+        &self.all
+    }
+}
+
+impl Rows for SourceRows {
+    const KIND: Kind = Kind::SOURCE;
+    type Name = SourceName;
+    type Value = Entry<Source>;
+
+    fn read(name: &SourceName, register: &Register) -> Option<Entry<Source>> {
+        entry(register, |doc| Source::parse(name, doc), name.as_str())
+    }
+
+    fn set(definitions: &mut Definitions, name: SourceName, entry: Option<Entry<Source>>) {
+        let Self { all, hosts, tcp } = &mut definitions.sources;
+        tcp.remove(&name);
+        if let Some(before) = all.remove(&name)
+            && let Some(own) = hosts.get_mut(&before.value.component)
+        {
+            own.remove(&name);
+            if own.is_empty() {
+                hosts.remove(&before.value.component);
+            }
+        }
+        let Some(entry) = entry else { return };
+        if let Trigger::Http(http) = &entry.value.trigger
+            && let Some(host) = &http.host
+        {
+            let host = host.strip_prefix("*.").unwrap_or(host).to_owned();
+            let own = hosts.entry(entry.value.component.clone());
+            own.or_default().insert(name.clone(), host);
+        }
+        if entry.value.tcp_port().is_some() {
+            tcp.insert(name.clone(), Arc::clone(&entry.value));
+        }
+        all.insert(name, entry);
+    }
+
+    fn restore(definitions: &Definitions, name: SourceName) -> Option<(ComponentName, Edit)> {
+        let source = Source::clone(&definitions.sources.get(&name)?.value);
+        Some((source.component.clone(), put(source, Expect::Absent)))
+    }
+}
+
+impl SourceRows {
+    /// The sources of a component, ordered by name.
+    pub(crate) fn of(&self, component: &ComponentName) -> impl Iterator<Item = &SourceName> {
+        let all = self.all.iter();
+        all.filter_map(move |(name, one)| (one.value.component == *component).then_some(name))
+    }
+
+    /// A host name under which clients reach a component. `None` if it has no route, or only routes
+    /// for any host. For `*.example.com` it is `example.com`, which frameworks that allow all
+    /// subdomains accept too.
+    pub(crate) fn host(&self, name: &ComponentName) -> Option<&str> {
+        let hosts = self.hosts.get(name)?;
+        hosts.values().next().map(String::as_str)
+    }
+
+    /// The hosts of all enabled HTTP sources.
+    pub(crate) fn enabled_hosts(&self) -> impl Iterator<Item = &str> {
+        self.all
+            .values()
+            .filter_map(|entry| match &entry.value.trigger {
+                Trigger::Http(http) if entry.value.enabled => http.host.as_deref(),
+                Trigger::Http(_)
+                | Trigger::Tcp(_)
+                | Trigger::Cron(_)
+                | Trigger::Sqs(_)
+                | Trigger::Once(_) => None,
+            })
+    }
+
+    /// The sources `tcp` by their port. If two were put for one port at the same time, the one whose name
+    /// sorts first has it.
+    pub(crate) fn tcp(&self) -> BTreeMap<u16, Arc<Source>> {
+        let sources = self.tcp.values().rev();
+        let by_port = sources.filter_map(|source| Some((source.tcp_port()?, Arc::clone(source))));
+        by_port.collect()
+    }
+
+    /// The source for an edit, which is refused if there is none.
+    pub(super) fn require(&self, name: &SourceName) -> Result<&Source, EditError> {
+        let found = self.all.get(name).map(|entry| &*entry.value);
+        let names = self.all.keys().map(SourceName::as_str);
+        found.ok_or_else(|| not_found("source", name.as_str(), names))
+    }
+}
+
+/// Creates or replaces an event source.
+pub(crate) fn put(source: Source, expect: Expect) -> Edit {
+    Edit::new(move |definitions, now| {
+        let before = definitions.sources.get(&source.name);
+        let created = before.is_none();
+        let fields = before.map(|before| changed_fields(&flat(&before.value), &flat(&source)));
+        let text = format!("{}{}", verb(created), fields.unwrap_or_default());
+        let edited = replaced(definitions, &source, expect, now)?;
+        Ok(Edited {
+            created,
+            ..edited.logged(audit(EventKind::Put, &source, &text))
+        })
+    })
+}
+
+/// The document of a source, with fields such as `http.host` in place of its section.
+fn flat(source: &Source) -> serde_json::Value {
+    let (mut doc, kind) = (source.to_doc(), source.trigger.name());
+    let section = doc[kind].take();
+    for (field, value) in section.as_object().into_iter().flatten() {
+        doc[format!("{kind}.{field}")] = value.clone();
+    }
+    doc
+}
+
+/// Switches an event source on or off.
+pub(crate) fn enable(name: SourceName, enabled: bool) -> Edit {
+    Edit::new(move |definitions, now| {
+        let mut source = definitions.sources.require(&name)?.clone();
+        source.enabled = enabled;
+        let (what, text) = match enabled {
+            true => (EventKind::Enabled, "switched on"),
+            false => (EventKind::Disabled, "switched off"),
+        };
+        Ok(replaced(definitions, &source, Expect::Any, now)?.logged(audit(what, &source, text)))
+    })
+}
+
+/// Removes an event source with its recorded runs.
+pub(crate) fn remove(name: SourceName, expect: Expect) -> Edit {
+    Edit::new(move |definitions, _| {
+        let entry = audit(
+            EventKind::Removed,
+            definitions.sources.require(&name)?,
+            "removed",
+        );
+        Ok(Edited::of(removed(definitions, &name, expect)?).logged(entry))
+    })
+}
+
+/// The writes of [`remove`].
+pub(super) fn removed(
+    definitions: &Definitions,
+    name: &SourceName,
+    expect: Expect,
+) -> Result<Vec<Write>, EditError> {
+    let source = SourceRows::write_if(name, None, expect)?;
+    let runs = runs::removed(definitions, name)?;
+    Ok(runs.into_iter().chain([source]).collect())
+}
+
+fn replaced(
+    definitions: &Definitions,
+    source: &Source,
+    expect: Expect,
+    now: Wall,
+) -> Result<Edited, EditError> {
+    workers::refuse_source(definitions.require_component(&source.component)?)?;
+    let all = definitions.sources.values().map(|entry| &*entry.value);
+    if let Some(other) = conflict(source, all).cloned() {
+        return Err(EditError::Taken { other });
+    }
+    check_port(definitions, source)?;
+    check_tcp(definitions, source)?;
+    check_logins(definitions, source)?;
+    let begun = runs::begun(definitions, source, now)?;
+    let put = SourceRows::write_if(&source.name, Some(json_row(&source.to_doc())), expect)?;
+    Ok(Edited::of(begun.into_iter().chain([put])))
+}
+
+/// In the network of a node, a port that the component has not declared may belong to any program.
+fn check_port(definitions: &Definitions, source: &Source) -> Result<(), EditError> {
+    let (Trigger::Http(Http {
+        port: Some(port), ..
+    })
+    | Trigger::Tcp(Tcp {
+        port: Some(port), ..
+    })) = &source.trigger
+    else {
+        return Ok(());
+    };
+    let component = definitions.require_component(&source.component)?;
+    let is_declared = component.declared_ports().any(|one| one == port.get());
+    if is_declared || !component.uses_host_network() || !source.enabled {
+        return Ok(());
+    }
+    let name = &component.name;
+    Err(EditError::Refused(format!(
+        "port {port} of the node may belong to another program than {name}; if it is its own: \
+         `maelctl comp set {name} --expose {port}`"
+    )))
+}
+
+/// Without its setting, a login would let nobody in.
+fn check_logins(definitions: &Definitions, source: &Source) -> Result<(), EditError> {
+    let Trigger::Http(Http { guards, .. }) = &source.trigger else {
+        return Ok(());
+    };
+    for (name, form) in [
+        (&guards.basic_auth, "USER:PASSWORD"),
+        (&guards.bearer_auth, "TOKEN"),
+    ] {
+        let Some(name) = name else { continue };
+        let keys = [Some(source.component.clone()), None];
+        let keys = keys.map(|component| CfgKey {
+            component,
+            name: name.clone(),
+        });
+        if source.enabled
+            && keys
+                .iter()
+                .all(|key| definitions.settings.get(key).is_none())
+        {
+            return Err(EditError::Refused(format!(
+                "setting {name} does not exist; `maelctl cfg put {name}={form} --secret` creates it"
+            )));
+        }
+    }
+    Ok(())
+}
+
+fn check_tcp(definitions: &Definitions, source: &Source) -> Result<(), EditError> {
+    let Some(port) = source.tcp_port() else {
+        return Ok(());
+    };
+    let mut others = definitions.sources.tcp();
+    others.retain(|_, other| other.name != source.name);
+    let component = definitions.require_component(&source.component)?;
+    Err(EditError::Refused(if let Some(other) = others.get(&port) {
+        let other = &other.name;
+        format!("event source {other} already has port {port}; change or disable one of the two")
+    } else if others.len() >= TCP_SOURCES_MAX {
+        format!("the cluster has {TCP_SOURCES_MAX} event sources tcp, which is the limit")
+    } else if component.kind != ComponentKind::Service {
+        let name = &component.name;
+        format!("only a service accepts connections, and component {name} is none")
+    } else {
+        return Ok(());
+    }))
+}
+
+fn audit(what: EventKind, source: &Source, text: &str) -> AuditEntry {
+    let subject = Subject::Source(source.name.to_string());
+    AuditEntry::new(what, subject, Some(&source.component), text)
+}

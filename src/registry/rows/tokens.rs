@@ -1,0 +1,132 @@
+//! The tokens of the admin API, as rows of the registry. A row has the hash of a token, and never the token.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use super::{Definitions, Rows, json_row};
+use crate::admin::api::Role;
+use crate::base::time::Wall;
+use crate::crdt::{Kind, Register};
+use crate::model::event_kind::EventKind;
+use crate::observe::events::Subject;
+use crate::registry::audit::AuditEntry;
+use crate::registry::edit::{Edit, EditError, Edited, not_found};
+
+/// Each request looks at all of them.
+const TOKENS_MAX: usize = 1000;
+
+/// What a token allows.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Grant {
+    /// SHA-256 of the secret part of the token.
+    pub(crate) hash: Vec<u8>,
+    pub(crate) role: Role,
+    /// Names, or beginnings of names with a `*` after them. Empty: all names.
+    pub(crate) only: Vec<String>,
+    pub(crate) created: Wall,
+    pub(crate) expires: Wall,
+    /// Who has created it.
+    pub(crate) by: String,
+    /// The name of the token with which it was created.
+    pub(crate) parent: Option<String>,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct TokenRows(pub(crate) BTreeMap<String, Arc<Grant>>);
+
+impl Rows for TokenRows {
+    const KIND: Kind = Kind(23);
+    type Name = String;
+    type Value = Arc<Grant>;
+
+    fn read(_: &String, register: &Register) -> Option<Arc<Grant>> {
+        serde_json::from_slice(&register.winner()?.bytes).ok()
+    }
+
+    fn set(definitions: &mut Definitions, name: String, grant: Option<Arc<Grant>>) {
+        super::set(&mut definitions.tokens.0, name, grant);
+    }
+}
+
+impl TokenRows {
+    /// The tokens that were created with this one, or with one of these. Its holder has seen them all.
+    pub(crate) fn created_with(&self, name: &str) -> Vec<String> {
+        let (mut found, mut next) = (vec![name.to_owned()], 0);
+        while let Some(parent) = found.get(next).cloned() {
+            let since = self.0.get(&parent).map_or(Wall(0), |grant| grant.created);
+            for (name, grant) in &self.0 {
+                if grant.parent.as_ref() == Some(&parent)
+                    && since <= grant.created
+                    && !found.contains(name)
+                {
+                    found.push(name.clone());
+                }
+            }
+            next += 1;
+        }
+        found.split_off(1)
+    }
+}
+
+/// Adds a token. It replaces one of the same name only if that has expired.
+pub(crate) fn create(name: String, grant: Grant) -> Edit {
+    Edit::new(move |definitions, now| {
+        let all = &definitions.tokens.0;
+        if all.get(&name).is_some_and(|one| now < one.expires) {
+            return Err(EditError::Refused(format!(
+                "token {name} exists; choose another name, or `maelctl token revoke {name}` first"
+            )));
+        }
+        if all.len() >= TOKENS_MAX && !all.contains_key(&name) {
+            return Err(EditError::Refused(format!(
+                "a cluster has at most {TOKENS_MAX} tokens; revoke one first"
+            )));
+        }
+        let only =
+            Some(format!(" only for {}", grant.only.join(","))).filter(|_| !grant.only.is_empty());
+        let text = format!(
+            "created, with role {}{} until {}",
+            grant.role,
+            only.unwrap_or_default(),
+            grant.expires
+        );
+        let write = TokenRows::write(&name, Some(json_row(&grant)))?;
+        Ok(Edited::of([write]).logged(AuditEntry::new(
+            EventKind::Put,
+            Subject::Token(name),
+            None,
+            text,
+        )))
+    })
+}
+
+/// Ends a token, and those that were created with it.
+pub(crate) fn revoke(name: String) -> Edit {
+    Edit::new(move |definitions, _| {
+        let all = &definitions.tokens.0;
+        if !all.contains_key(&name) {
+            return Err(not_found("token", &name, all.keys().map(String::as_str)));
+        }
+        let others = definitions.tokens.created_with(&name);
+        let text = match others.is_empty() {
+            true => "revoked".to_owned(),
+            false => format!(
+                "revoked, with the tokens that it has created: {}",
+                others.join(", ")
+            ),
+        };
+        let writes = others
+            .iter()
+            .chain([&name])
+            .map(|name| TokenRows::write(name, None));
+        let edited = Edited::of(writes.collect::<Result<Vec<_>, _>>()?);
+        Ok(edited.logged(AuditEntry::new(
+            EventKind::Removed,
+            Subject::Token(name),
+            None,
+            text,
+        )))
+    })
+}

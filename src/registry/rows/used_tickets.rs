@@ -1,0 +1,53 @@
+//! The join tokens for one machine that were used, as rows of the registry; and whether a join token still counts.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::{Definitions, Rows, json_row};
+use crate::base::time::Wall;
+use crate::crdt::{Kind, Register};
+use crate::registry::edit::{Edit, EditError, Edited};
+use crate::transport::join::Ticket;
+
+/// How long after the end of its token a row is kept: other nodes may have slower clocks.
+const KEPT: Duration = Duration::from_hours(48);
+
+/// The end of each token, by the id of its ticket.
+#[derive(Debug, Default)]
+pub(crate) struct UsedTicketRows(BTreeMap<u64, Wall>);
+
+impl Rows for UsedTicketRows {
+    const KIND: Kind = Kind(24);
+    type Name = u64;
+    type Value = Wall;
+
+    fn read(_: &u64, register: &Register) -> Option<Wall> {
+        serde_json::from_slice(&register.winner()?.bytes).ok()
+    }
+
+    fn set(definitions: &mut Definitions, id: u64, expires: Option<Wall>) {
+        super::set(&mut definitions.used_tickets.0, id, expires);
+    }
+}
+
+/// Uses a signed ticket. It is [`EditError::Refused`] if the ticket does not count any more.
+pub(crate) fn redeem(ticket: Ticket) -> Edit {
+    Edit::new(move |definitions, now| {
+        let used = &definitions.used_tickets.0;
+        let problem = if ticket.expires <= now {
+            format!("the join token has expired at {}", ticket.expires)
+        } else if ticket.issued < definitions.nodes.last_removal() {
+            "a node was removed since the join token was printed".to_owned()
+        } else if used.contains_key(&ticket.id) {
+            "the join token is for one machine, and was used".to_owned()
+        } else {
+            let over = used.iter().filter(|(_, expires)| expires.after(KEPT) < now);
+            let over = over.map(|(id, _)| UsedTicketRows::write(id, None));
+            let new = ticket
+                .is_single_use
+                .then(|| UsedTicketRows::write(&ticket.id, Some(json_row(&ticket.expires))));
+            return Ok(Edited::of(over.chain(new).collect::<Result<Vec<_>, _>>()?));
+        };
+        Err(EditError::Refused(problem))
+    })
+}

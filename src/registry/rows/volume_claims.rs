@@ -1,0 +1,198 @@
+//! Volume claims: each row records that a volume on a node holds data of this cluster.
+//!
+//! A home cannot tell that: it may be assigned before its volumes exist, and need not list volumes
+//! that were added later. Like the data, a claim outlives the components that mount the volume.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+use super::{Definitions, Rows, json_row};
+use crate::base::hash::hash64;
+use crate::base::id::{ComponentName, NodeId};
+use crate::crdt::{Kind, Register, Write};
+use crate::model::Component;
+use crate::model::volume_move::Access;
+use crate::registry::edit::{Edit, EditError, Edited};
+use crate::runtime::VolumeState;
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Claim {
+    node: NodeId,
+    volume: String,
+    /// The last component that used the volume was removed, so another program may own it by now.
+    is_orphaned: bool,
+    /// A lesser state means that the data is lost. `Absent` after the operator has accepted the volume
+    /// as it is, until its node marks it.
+    #[serde(default)]
+    expected: VolumeState,
+}
+
+impl Claim {
+    fn write(&self) -> Result<Write, EditError> {
+        ClaimRows::write(&row_name(self.node, &self.volume), Some(json_row(self)))
+    }
+}
+
+/// One row per node and volume, so nodes with volumes of the same name never conflict.
+#[derive(Debug, Default)]
+pub(crate) struct ClaimRows(BTreeMap<String, Claim>);
+
+impl Rows for ClaimRows {
+    const KIND: Kind = Kind(26);
+    type Name = String;
+    type Value = Claim;
+
+    fn read(_: &String, register: &Register) -> Option<Claim> {
+        serde_json::from_slice(&register.winner()?.bytes).ok()
+    }
+
+    fn set(definitions: &mut Definitions, name: String, claim: Option<Claim>) {
+        super::set(&mut definitions.volume_claims.0, name, claim);
+    }
+}
+
+impl ClaimRows {
+    fn get(&self, node: NodeId, volume: &str) -> Option<&Claim> {
+        self.0.get(&row_name(node, volume))
+    }
+
+    /// The least state in which a volume may be mounted.
+    pub(crate) fn expected(&self, node: NodeId, volume: &str) -> VolumeState {
+        self.get(node, volume)
+            .map_or(VolumeState::Absent, |claim| claim.expected)
+    }
+
+    /// Whether a claim exists and is not orphaned.
+    pub(crate) fn is_bound(&self, node: NodeId, volume: &str) -> bool {
+        self.get(node, volume)
+            .is_some_and(|claim| !claim.is_orphaned)
+    }
+
+    /// The claimed volumes of a node.
+    pub(crate) fn on(&self, node: NodeId) -> Vec<String> {
+        let claims = self.0.values().filter(|claim| claim.node == node);
+        claims.map(|claim| claim.volume.clone()).collect()
+    }
+
+    /// The writes that transfer the claims of these volumes to a node, unless it has its own.
+    pub(crate) fn transfer<'a>(
+        &self,
+        volumes: impl IntoIterator<Item = &'a String>,
+        from: NodeId,
+        to: NodeId,
+    ) -> Result<Vec<Write>, EditError> {
+        let mut writes = Vec::new();
+        for volume in BTreeSet::from_iter(volumes) {
+            if let (Some(claim), None) = (self.get(from, volume), self.get(to, volume)) {
+                writes.push(
+                    Claim {
+                        node: to,
+                        ..claim.clone()
+                    }
+                    .write()?,
+                );
+                writes.extend(self.without(from, volume)?);
+            }
+        }
+        Ok(writes)
+    }
+
+    /// The write that deletes a claim, if it exists.
+    pub(super) fn without(&self, node: NodeId, volume: &str) -> Result<Option<Write>, EditError> {
+        self.get(node, volume)
+            .map(|_| Self::write(&row_name(node, volume), None))
+            .transpose()
+    }
+}
+
+/// Claims volumes that an instance has mounted on `node`.
+pub(crate) fn claim(node: NodeId, volumes: BTreeMap<String, VolumeState>) -> Edit {
+    Edit::new(move |definitions, _| {
+        let mut writes = Vec::new();
+        for (volume, state) in &volumes {
+            // A move or a removal may have finished since the caller saw the mount.
+            let last_move = definitions.volume_moves.get(volume);
+            let has_moved = last_move.is_some_and(|last| last.access(node) == Access::Stale);
+            if !has_moved && !definitions.users(volume).is_empty() {
+                writes.push(write(node, volume, *state)?);
+            }
+        }
+        Ok(Edited::of(writes))
+    })
+}
+
+/// Accepts whatever a node has under the name of a volume, even nothing. The claim stays bound, so a
+/// sidecar does not block the next start.
+pub(crate) fn accept(node: NodeId, volume: String) -> Edit {
+    Edit::new(move |definitions, _| {
+        let Some(claim) = definitions.volume_claims.get(node, &volume) else {
+            return Err(EditError::Overtaken);
+        };
+        let accepted = Claim {
+            expected: VolumeState::Absent,
+            ..claim.clone()
+        };
+        Ok(Edited::of([accepted.write()?]))
+    })
+}
+
+/// Releases a claim, which allows the node to create the volume again.
+pub(crate) fn release(node: NodeId, volume: String) -> Edit {
+    Edit::new(move |definitions, _| {
+        Ok(Edited::of(
+            definitions.volume_claims.without(node, &volume)?,
+        ))
+    })
+}
+
+/// The writes that make the claims of a component follow its home to a host that rejoined as `to`. They
+/// must precede the write of the home, which lets instances start.
+///
+/// A new `node=` constraint has no current home and transfers nothing: the operator chose that node's volumes.
+pub(super) fn follow(
+    definitions: &Definitions,
+    component: &Component,
+    to: NodeId,
+) -> Result<Vec<Write>, EditError> {
+    let Some(home) = definitions.homes.of(component) else {
+        return Ok(Vec::new());
+    };
+    let mounted = component.named_volumes().map(|volume| &volume.source);
+    definitions
+        .volume_claims
+        .transfer(mounted.chain(&home.volumes), home.node, to)
+}
+
+/// The writes that orphan the claims whose only user is a component that is being removed.
+pub(super) fn orphan(
+    definitions: &Definitions,
+    removed: &ComponentName,
+) -> Result<Vec<Write>, EditError> {
+    let claims = definitions.volume_claims.0.values();
+    claims
+        .filter(|claim| definitions.users(&claim.volume).iter().eq([removed]))
+        .map(|claim| {
+            Claim {
+                is_orphaned: true,
+                ..claim.clone()
+            }
+            .write()
+        })
+        .collect()
+}
+
+pub(super) fn write(node: NodeId, volume: &str, expected: VolumeState) -> Result<Write, EditError> {
+    let claim = Claim {
+        node,
+        volume: volume.to_owned(),
+        is_orphaned: false,
+        expected,
+    };
+    claim.write()
+}
+
+/// Hashed, because a volume name alone can fill a key.
+fn row_name(node: NodeId, volume: &str) -> String {
+    format!("{node}/{:016x}", hash64(volume.as_bytes()))
+}

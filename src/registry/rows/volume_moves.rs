@@ -1,0 +1,198 @@
+//! The last move of each volume, as rows of the registry. Volumes that one component mounts move
+//! together, so each edit writes the rows of all of them.
+//!
+//! `model::volume_move` decides what a move allows.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use super::homes::{self, Group};
+use super::{Definitions, Rows, json_row, values, volume_claims};
+use crate::base::id::{ComponentName, NodeId};
+use crate::crdt::{Kind, Register, Write};
+use crate::model::Component;
+use crate::model::component::Home;
+use crate::model::volume_move::{Access, Stage, VolumeMove};
+use crate::registry::catalog::Catalog;
+use crate::registry::edit::{Edit, EditError, Edited};
+use crate::runtime::VolumeState;
+
+/// Only for volumes that somebody has tried to move.
+#[derive(Debug, Default)]
+pub(crate) struct MoveRows(BTreeMap<String, Arc<VolumeMove>>);
+
+/// The volumes of one move, each with the number of its row.
+pub(crate) type Numbers = BTreeMap<String, u64>;
+
+impl Rows for MoveRows {
+    const KIND: Kind = Kind::MOVE;
+    type Name = String;
+    type Value = VolumeMove;
+
+    fn read(_: &String, register: &Register) -> Option<VolumeMove> {
+        VolumeMove::read(values(register))
+    }
+
+    fn set(definitions: &mut Definitions, volume: String, last: Option<VolumeMove>) {
+        for name in definitions.users(&volume) {
+            definitions.components.parse_again(&name);
+            definitions.homes.note_changed(name);
+        }
+        super::set(&mut definitions.volume_moves.0, volume, last.map(Arc::new));
+    }
+
+    fn announce(catalog: &Catalog, _: String, changed: &mut Vec<ComponentName>) {
+        catalog.note(|definitions| changed.extend(definitions.homes.take_changed()));
+    }
+}
+
+impl MoveRows {
+    pub(crate) fn get(&self, volume: &str) -> Option<&VolumeMove> {
+        self.0.get(volume).map(|last| &**last)
+    }
+
+    /// The last moves of the volumes that a component mounts.
+    pub(crate) fn of(&self, component: &Component) -> Vec<Arc<VolumeMove>> {
+        let volumes = component.named_volumes();
+        let moves = volumes.filter_map(|volume| self.0.get(&volume.source));
+        moves.cloned().collect()
+    }
+
+    /// Whether `check` holds for all volumes of a move. It also gets the number that the row should have.
+    pub(crate) fn all(&self, numbers: &Numbers, check: impl Fn(&VolumeMove, u64) -> bool) -> bool {
+        let mut all = numbers.iter();
+        all.all(|(volume, number)| self.get(volume).is_some_and(|last| check(last, *number)))
+    }
+
+    /// The write after the last copy of a volume was removed: a new one may be on any node.
+    pub(super) fn without(&self, volume: &str) -> Result<Option<Write>, EditError> {
+        let delete = |_| Self::write(&volume.to_owned(), None);
+        self.get(volume).map(delete).transpose()
+    }
+}
+
+/// Begins to move these volumes from this node, `from`.
+pub(crate) fn begin(volumes: BTreeSet<String>, from: NodeId, to: NodeId) -> Edit {
+    Edit::new(move |definitions, _| {
+        let writes = volumes.iter().map(|volume| {
+            let first = VolumeMove::begin(definitions.volume_moves.get(volume), from, to);
+            let first = first.map_err(|why| EditError::Refused(format!("volume {volume} {why}")));
+            write(volume, &first?)
+        });
+        Ok(Edited::of(writes.collect::<Result<Vec<_>, _>>()?))
+    })
+}
+
+/// Takes a move from this stage to the next one. After the last one, the components have their home on
+/// the target, which has this name.
+pub(crate) fn advance(numbers: Numbers, stage: Stage, target: String) -> Edit {
+    Edit::new(move |definitions, _| {
+        let refused = |why: &str| EditError::Refused(why.to_owned());
+        let moves = &definitions.volume_moves;
+        let is_it = |last: &VolumeMove, number| (last.number, last.stage) == (number, stage);
+        let last = numbers.keys().find_map(|volume| moves.get(volume));
+        let last = last.filter(|_| moves.all(&numbers, is_it));
+        let last = last.ok_or_else(|| refused("another node has ended the move"))?;
+        let group = definitions.group(numbers.keys().cloned());
+        if !group.volumes.iter().eq(numbers.keys()) || group.nodes() != [last.from].into() {
+            return Err(refused(
+                "a component got other volumes or another node meanwhile",
+            ));
+        }
+        let mut writes = match stage {
+            Stage::Copying => rehomed(&group, last.to, &target)?,
+            Stage::Preparing | Stage::Failed | Stage::Done => Vec::new(),
+        };
+        for volume in numbers.keys() {
+            let next = moves.get(volume).map(VolumeMove::advanced);
+            writes.extend(next.map(|next| write(volume, &next)).transpose()?);
+            if stage == Stage::Copying {
+                writes.extend(definitions.volume_claims.without(last.from, volume)?);
+                writes.push(volume_claims::write(last.to, volume, VolumeState::Marked)?);
+            }
+        }
+        Ok(Edited::of(writes))
+    })
+}
+
+/// Ends the moves that nobody carries out: those of this node, `me`, which is not moving anything now, and
+/// those of removed nodes. It also corrects the homes that a put has written on a node which did not know
+/// of a move to this one. `None` if there is nothing to do.
+pub(crate) fn repair(
+    definitions: &Definitions,
+    me: NodeId,
+    name: &str,
+    problem: &str,
+) -> Option<Edit> {
+    let (name, problem) = (name.to_owned(), problem.to_owned());
+    let writes = move |definitions: &Definitions| {
+        let (mut writes, removed) = (BTreeMap::new(), definitions.nodes.removed());
+        for (volume, last) in &definitions.volume_moves.0 {
+            let mut new = Vec::new();
+            if last.is_moved_by(me) {
+                new.push(write(volume, &last.failed(&problem))?);
+            } else if last.is_under_way() && last.to == me && removed.contains(&last.from) {
+                new.push(write(volume, &last.failed("its node was removed"))?);
+            } else {
+                let mut late = Group::default();
+                late.homes.extend(definitions.homes.having(volume));
+                late.homes.retain(|_, home| last.corrects(me, home.node));
+                new = rehomed(&late, me, &name)?;
+            }
+            writes.extend(new.into_iter().map(|write| (write.key.clone(), write)));
+        }
+        Ok::<_, EditError>(writes)
+    };
+    let is_needed = writes(definitions).is_ok_and(|writes| !writes.is_empty());
+    let edit =
+        move |definitions: &Definitions, _| Ok(Edited::of(writes(definitions)?.into_values()));
+    is_needed.then(|| Edit::new(edit))
+}
+
+/// The writes for a put that binds a component to a node with a stale copy of its volume. An operator may
+/// choose such a copy only after the node with the data was removed.
+pub(super) fn revived(
+    definitions: &Definitions,
+    component: &Component,
+    home: &Home,
+) -> Result<Vec<Write>, EditError> {
+    let volumes = component.named_volumes().map(|volume| &volume.source);
+    let mut writes = Vec::new();
+    for volume in volumes.collect::<BTreeSet<_>>() {
+        let last = definitions.volume_moves.get(volume);
+        let Some(last) = last.filter(|last| last.access(home.node) == Access::Stale) else {
+            continue;
+        };
+        let removed = definitions.nodes.removed();
+        let mut homes = definitions.homes.having(volume);
+        if let Some((_, other)) = homes.find(|(_, other)| !removed.contains(&other.node)) {
+            return Err(EditError::Refused(format!(
+                "constraints: the data of volume {volume} are on node {}; `maelctl volume move \
+                 {volume} {}` moves them",
+                other.name, home.name
+            )));
+        }
+        let mut next = last.failed("its node was removed");
+        next.number = next.number.saturating_add(1);
+        next.stale.remove(&home.node);
+        writes.push(write(volume, &next)?);
+    }
+    Ok(writes)
+}
+
+/// The writes that put the homes of a group on another node.
+fn rehomed(group: &Group, node: NodeId, name: &str) -> Result<Vec<Write>, EditError> {
+    let writes = group.homes.iter().map(|(row, home)| {
+        let home = Home {
+            node,
+            name: name.to_owned(),
+            ..Home::clone(home)
+        };
+        homes::write(row, Some(&home))
+    });
+    writes.collect()
+}
+
+fn write(volume: &String, last: &VolumeMove) -> Result<Write, EditError> {
+    MoveRows::write(volume, Some(json_row(last)))
+}

@@ -1,0 +1,331 @@
+//! The values of settings as they are stored: plain, or encrypted with a key that is derived from
+//! the secret of the cluster. So every node can decrypt what any node of the cluster encrypted, and
+//! nobody else can. A rotation encrypts nothing again: whoever has taken an earlier secret from a node
+//! has taken the values of that time with it.
+//!
+//! Values are encrypted with ChaCha20-Poly1305 and a nonce of 96 random bits. Two values with the
+//! same nonce would reveal each other. Among 2^32 values (a hundred thousand secrets, changed daily
+//! for a hundred years) the probability of such a pair is 2^-33. The key of the row is
+//! authenticated as well: a value that is moved to another row cannot be decrypted.
+//!
+//! Rows of any kind may hold such values. Knows nothing of who uses one. No value gets into an error or into `Debug` output.
+
+use std::fmt;
+
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
+use ring::rand::{SecureRandom as _, SystemRandom};
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+
+use crate::base::id::ClusterId;
+use crate::base::wire;
+use crate::crdt::row::ROW_MAX;
+use crate::crdt::{Key, Row};
+use crate::pki::keyring::{Generation, Keyring};
+use crate::transport::token::Secret;
+use crate::transport::trust;
+
+/// The format of the rows that this version writes.
+const FORMAT: u16 = 1;
+
+/// Distinguishes this key from all others that are derived from the secret.
+const LABEL: &[u8] = b"maelstrom settings";
+
+/// A value as it is stored. New variants are only added at the end.
+#[derive(Serialize, Deserialize)]
+enum StoredValue {
+    Plain(Vec<u8>),
+    Sealed {
+        nonce: [u8; NONCE_LEN],
+        bytes: Vec<u8>,
+    },
+}
+
+/// Why a value cannot be read or encrypted. The text continues a sentence that starts with the
+/// setting.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum SecretError {
+    /// A newer release wrote it.
+    #[error("was written by a newer version of Maelstrom; update this node")]
+    Newer,
+    /// No release writes such bytes.
+    #[error("is damaged; put it again")]
+    Damaged,
+    /// It was encrypted with another key or for another row, or it was altered.
+    #[error(
+        "cannot be decrypted with the secret of this cluster: it was altered, or is from another \
+         cluster; put it again"
+    )]
+    Sealed,
+    /// The system provides no randomness for a nonce.
+    #[error("cannot be encrypted: the system returned no random bytes")]
+    NoRandomness,
+}
+
+/// The keys that encrypt the settings of a cluster: one for each of its secrets.
+pub(crate) struct ClusterKey {
+    pub(crate) cluster: ClusterId,
+    /// The secret with which this node has joined.
+    own: [u8; 32],
+    /// As far as it is durable.
+    pub(crate) keyring: watch::Sender<Keyring>,
+}
+
+impl fmt::Debug for ClusterKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("ClusterKey(hidden)")
+    }
+}
+
+impl ClusterKey {
+    pub(crate) fn new(cluster: ClusterId, own: &Secret) -> Self {
+        let own = *own.as_bytes();
+        let keyring = watch::Sender::new(Keyring::new(own, []));
+        Self {
+            cluster,
+            own,
+            keyring,
+        }
+    }
+
+    /// The keyring of this node, if the registry has these generations.
+    pub(super) fn keyring_with(&self, stored: &[Generation]) -> Keyring {
+        Keyring::new(self.own, stored.iter().cloned())
+    }
+
+    /// Derives a key, which is the same on every node of a cluster.
+    fn key(&self, of: &Generation) -> Option<LessSafeKey> {
+        let key = trust::derive(
+            &Secret::from_bytes(of.secret),
+            LABEL,
+            &self.cluster.0.to_be_bytes(),
+        );
+        UnboundKey::new(&CHACHA20_POLY1305, &key.ok()?)
+            .ok()
+            .map(LessSafeKey::new)
+    }
+
+    /// Encrypts a secret as a text, for a row that has other values too.
+    ///
+    /// # Errors
+    /// The system provides no randomness.
+    pub(crate) fn seal(&self, key: &Key, value: &[u8]) -> Result<String, SecretError> {
+        Ok(BASE64_STANDARD.encode(self.encrypt(key, value)?.bytes))
+    }
+
+    /// Whether only a secret that has ended decrypts the row. Whoever had that secret may know the value.
+    pub(crate) fn is_exposed(&self, key: &Key, row: &Row) -> bool {
+        let keyring = self.keyring.borrow();
+        keyring.live().len() < keyring.all().len()
+            && self.open(key, row, keyring.live()) == Err(SecretError::Sealed)
+    }
+
+    /// Encrypts a secret for the row under `key`.
+    ///
+    /// # Errors
+    /// The system provides no randomness.
+    pub(crate) fn encrypt(&self, key: &Key, value: &[u8]) -> Result<Row, SecretError> {
+        let mut nonce = [0; NONCE_LEN];
+        SystemRandom::new()
+            .fill(&mut nonce)
+            .map_err(|_| SecretError::NoRandomness)?;
+        let mut bytes = value.to_vec();
+        // All nodes have this one, also during a rotation.
+        let oldest = self
+            .key(&self.keyring.borrow().live()[0])
+            .ok_or(SecretError::Damaged)?;
+        let sealed = oldest.seal_in_place_append_tag(
+            Nonce::assume_unique_for_key(nonce),
+            Aad::from(key.to_bytes()),
+            &mut bytes,
+        );
+        // Encryption only fails above 256 GiB.
+        sealed.map_err(|_| SecretError::Damaged)?;
+        Ok(row(&StoredValue::Sealed { nonce, bytes }))
+    }
+
+    /// The value of the row under `key`, decrypted if necessary.
+    ///
+    /// # Errors
+    /// Says what is wrong with the row.
+    pub(crate) fn decrypt(&self, key: &Key, row: &Row) -> Result<Vec<u8>, SecretError> {
+        self.open(key, row, self.keyring.borrow().all())
+    }
+
+    fn open(&self, key: &Key, row: &Row, secrets: &[Generation]) -> Result<Vec<u8>, SecretError> {
+        let (nonce, sealed) = match decode(row)? {
+            StoredValue::Plain(value) => return Ok(value),
+            StoredValue::Sealed { nonce, bytes } => (nonce, bytes),
+        };
+        let open = |secret: &Generation| {
+            let (nonce, mut bytes) = (Nonce::assume_unique_for_key(nonce), sealed.clone());
+            let value =
+                self.key(secret)?
+                    .open_in_place(nonce, Aad::from(key.to_bytes()), &mut bytes);
+            value.ok().map(|value| value.to_vec())
+        };
+        secrets
+            .iter()
+            .rev()
+            .find_map(open)
+            .ok_or(SecretError::Sealed)
+    }
+}
+
+/// The row in a text of [`ClusterKey::seal`].
+pub(crate) fn row_of(sealed: &str) -> Row {
+    Row {
+        format: FORMAT,
+        bytes: BASE64_STANDARD.decode(sealed).unwrap_or_default().into(),
+    }
+}
+
+/// The row that stores a value without encryption.
+pub(crate) fn plain(value: &[u8]) -> Row {
+    row(&StoredValue::Plain(value.to_vec()))
+}
+
+/// The value of a row if it is not encrypted. A row that cannot be read counts as encrypted.
+pub(crate) fn shown(row: &Row) -> Option<Vec<u8>> {
+    match decode(row) {
+        Ok(StoredValue::Plain(value)) => Some(value),
+        Ok(StoredValue::Sealed { .. }) | Err(_) => None,
+    }
+}
+
+fn row(value: &StoredValue) -> Row {
+    // Bytes and an array can always be encoded.
+    Row {
+        format: FORMAT,
+        bytes: wire::encode(value).unwrap_or_default().into(),
+    }
+}
+
+fn decode(row: &Row) -> Result<StoredValue, SecretError> {
+    if row.format > FORMAT {
+        return Err(SecretError::Newer);
+    }
+    wire::decode::<StoredValue, ROW_MAX>(&row.bytes).map_err(|_| SecretError::Damaged)
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::crdt::Kind;
+    use crate::model::cfg::VALUE_MAX;
+
+    fn seal(cluster: u64, secret: u8) -> ClusterKey {
+        ClusterKey::new(ClusterId(cluster), &Secret::from_bytes([secret; 32]))
+    }
+
+    fn key(name: &str) -> Key {
+        Key::new(Kind::CONFIG, name).expect("a key")
+    }
+
+    #[test]
+    fn every_node_of_the_cluster_opens_a_secret_and_no_other_does() {
+        let row = seal(1, 2).encrypt(&key("A"), b"hush").expect("sealed");
+        assert_eq!(seal(1, 2).decrypt(&key("A"), &row), Ok(b"hush".to_vec()));
+        for other in [seal(1, 3), seal(2, 2)] {
+            assert_eq!(other.decrypt(&key("A"), &row), Err(SecretError::Sealed));
+        }
+    }
+
+    #[test]
+    fn a_secret_in_another_row_does_not_open() {
+        let seal = seal(1, 2);
+        let row = seal.encrypt(&key("api/A"), b"hush").expect("sealed");
+        for other in ["api/B", "A", "apiA", "web/A"] {
+            assert_eq!(
+                seal.decrypt(&key(other), &row),
+                Err(SecretError::Sealed),
+                "{other}"
+            );
+        }
+        let other = Key::new(Kind::SOURCE, "api/A").expect("a key");
+        assert_eq!(seal.decrypt(&other, &row), Err(SecretError::Sealed));
+    }
+
+    #[test]
+    fn a_secret_that_is_cut_or_altered_does_not_open() {
+        let seal = seal(1, 2);
+        let row = seal.encrypt(&key("A"), b"hush").expect("sealed");
+        for end in 0..row.bytes.len() {
+            let cut = Row {
+                format: row.format,
+                bytes: row.bytes.slice(..end),
+            };
+            assert!(seal.decrypt(&key("A"), &cut).is_err(), "{end}");
+            let mut altered = row.bytes.to_vec();
+            altered[end] ^= 1;
+            let altered = Row {
+                format: row.format,
+                bytes: altered.into(),
+            };
+            assert_ne!(
+                seal.decrypt(&key("A"), &altered),
+                Ok(b"hush".to_vec()),
+                "{end}"
+            );
+            assert_eq!(
+                shown(&altered).filter(|value| value.windows(4).any(|four| four == b"hush")),
+                None
+            );
+        }
+    }
+
+    #[test]
+    fn the_same_secret_never_looks_the_same_and_never_like_itself() {
+        let seal = seal(1, 2);
+        let rows = [(); 2].map(|()| seal.encrypt(&key("A"), b"hush-hush").expect("sealed"));
+        assert_ne!(rows[0], rows[1]);
+        for row in &rows {
+            assert!(!row.bytes.windows(4).any(|four| four == b"hush"));
+            assert_eq!(shown(row), None);
+        }
+        assert_eq!(format!("{seal:?}"), "ClusterKey(hidden)");
+    }
+
+    #[test]
+    fn a_plain_value_is_shown_and_its_bytes_are_those_of_earlier_releases() {
+        let row = plain(b"ab");
+        assert_eq!((row.format, &*row.bytes), (1, &[1, 0, 2, b'a', b'b'][..]));
+        assert_eq!(
+            (shown(&row), seal(1, 2).decrypt(&key("A"), &row)),
+            (Some(b"ab".to_vec()), Ok(b"ab".to_vec()))
+        );
+    }
+
+    #[test]
+    fn what_a_newer_release_wrote_is_named_as_such_and_shown_to_nobody() {
+        let newer = Row {
+            format: 2,
+            ..plain(b"ab")
+        };
+        assert_eq!(
+            (shown(&newer), seal(1, 2).decrypt(&key("A"), &newer)),
+            (None, Err(SecretError::Newer))
+        );
+    }
+
+    #[test]
+    fn the_largest_value_fits_a_row() {
+        let value = vec![7; VALUE_MAX];
+        let row = seal(1, 2).encrypt(&key("A"), &value).expect("sealed");
+        assert!(row.bytes.len() <= ROW_MAX, "{}", row.bytes.len());
+        assert_eq!(seal(1, 2).decrypt(&key("A"), &row), Ok(value));
+    }
+
+    proptest! {
+        #[test]
+        fn no_bytes_make_it_panic(format in 0..3_u16, bytes in proptest::collection::vec(any::<u8>(), 0..80)) {
+            let row = Row { format, bytes: bytes.into() };
+            let _ = seal(1, 2).decrypt(&key("A"), &row);
+            let _ = shown(&row);
+        }
+    }
+}

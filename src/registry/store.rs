@@ -1,0 +1,628 @@
+//! The durable state of a node, in its data directory: its identity, the number of its starts, its
+//! clock and the registry.
+//!
+//! Every call blocks on the disk, so the daemon calls from a thread that may block. The store
+//! decides nothing: it keeps what the registry passes and returns it. The directory contains
+//! `lock`, held while a daemon runs, and `registry.redb`.
+//!
+//! The file is an embedded database (redb): copy on write, checksummed pages, one fsync per commit.
+//! Each record has its own checksum too, so that a damaged row is found even if the pages are
+//! intact.
+
+use std::fs::{self, File, OpenOptions, TryLockError};
+use std::io::{self, Read as _, Write as _};
+use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _, PermissionsExt as _};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use redb::Database;
+
+use crate::base::id::{ClusterId, NodeId};
+use crate::base::rng::Rng;
+use crate::base::time::Wall;
+use crate::crdt::clock::Hlc;
+use crate::crdt::registry::Change;
+use crate::crdt::row::{Key, Register};
+
+mod error;
+mod file;
+
+pub use error::StoreError;
+
+/// The format of the file. It is increased when older releases could no longer read the file.
+pub const FORMAT: u64 = 3;
+
+/// The format before it, which is not converted: no release had it.
+const LAST_FORMAT: u64 = 2;
+
+/// How long to wait for the lock of a process that was killed. The process keeps the lock until its last
+/// thread has returned from the disk, which on a busy machine is after the next daemon has started.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
+const EXIT_CHECK: Duration = Duration::from_millis(10);
+
+/// The name of the database in the data directory.
+const DATABASE: &str = "registry.redb";
+
+/// The name of the note with the sync watermark: per writer, the last write that the stored rows
+/// contain. A row that it covers and that is missing counts as deleted in the whole cluster. The
+/// watermark is therefore removed when a row is quarantined, and the node gets the rows from its
+/// peers again.
+pub const SYNCED: &str = "synced";
+
+/// A row that could not be read. It stays in the file, unchanged, in a table of its own.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Quarantined {
+    /// The row's key, as far as it can be read.
+    pub key: String,
+    pub why: String,
+}
+
+/// The contents of the data directory.
+#[derive(Debug)]
+pub struct Loaded {
+    pub node: NodeId,
+    /// The cluster of the node. It is random at the first start; a node that joins a cluster takes
+    /// over that cluster's id.
+    pub cluster: ClusterId,
+    /// The incarnation of the node, which grows with each start.
+    pub epoch: u64,
+    /// Whether the disk took the new incarnation. If it is full, nothing was written.
+    pub is_durable: bool,
+    /// The high-water mark of the clock.
+    pub hlc: Hlc,
+    /// All rows, sorted by the hash of their key.
+    pub registers: Vec<(Key, Register)>,
+    /// Rows that were quarantined at this start. Each deserves a warning.
+    pub quarantined: Vec<Quarantined>,
+    /// Whether the directory had no database.
+    pub is_first_start: bool,
+}
+
+/// The open data directory of this node.
+///
+/// Invariant: after [`Store::commit`] has returned, the next [`Store::open`] finds its changes,
+/// however the process ends.
+#[derive(Debug)]
+pub struct Store {
+    path: PathBuf,
+    /// `None` after a failure: redb then refuses all work, and the next call opens the file again.
+    database: Option<Database>,
+    steps: Arc<AtomicU64>,
+    /// Keeps other processes out while the store is open.
+    _lock: Lock,
+}
+
+impl Store {
+    /// Opens the data directory and increases the incarnation. At the first start it creates the
+    /// directory with ids drawn from `seed`, which must then come from the system's random source;
+    /// later the seed is not used.
+    ///
+    /// A full disk does not keep a node from its start: [`Loaded::is_durable`] says so. The time
+    /// `now` makes the incarnation grow even if the last ones were never written.
+    ///
+    /// # Errors
+    /// A sentence for the operator: what is wrong with which path, and what to do. Never panics
+    /// because of the contents of the files, and never replaces a file that it cannot read.
+    pub fn open(dir: &Path, seed: u64, now: Wall) -> Result<(Self, Loaded), StoreError> {
+        create_dir(dir)?;
+        let lock = lock(dir)?;
+        let path = dir.join(DATABASE);
+        let is_first_start = !path
+            .try_exists()
+            .map_err(|source| StoreError::from_io(dir, "read", source))?;
+        if is_first_start {
+            create(dir, &path, seed)?;
+        }
+        // The file contains the cluster secret, and the folder may have been created readable for
+        // all. File systems without modes are fine.
+        let _ = fs::set_permissions(&path, fs::Permissions::from_mode(0o600));
+        let load = |is_durable| {
+            catch_panic(&path, "read", || {
+                let database = file::open(&path)?;
+                let loaded = file::load(&database, now, is_durable)?;
+                Ok((database, loaded))
+            })
+        };
+        let (database, mut loaded) = match load(true) {
+            Err(StoreError::Full { .. }) if !is_first_start => load(false)?,
+            loaded => loaded?,
+        };
+        loaded.is_first_start = is_first_start;
+        Ok((
+            Self {
+                path,
+                database: Some(database),
+                steps: Arc::default(),
+                _lock: lock,
+            },
+            loaded,
+        ))
+    }
+
+    /// Whether a node has used the data directory.
+    #[must_use]
+    pub fn exists(dir: &Path) -> bool {
+        dir.join(DATABASE).exists()
+    }
+
+    /// The database in a data directory.
+    #[must_use]
+    pub fn database(dir: &Path) -> PathBuf {
+        dir.join(DATABASE)
+    }
+
+    /// Keeps other processes out of a data directory without opening its database.
+    ///
+    /// # Errors
+    /// Another process uses the directory, or there is none.
+    pub fn lock(dir: &Path) -> Result<Lock, StoreError> {
+        lock(dir)
+    }
+
+    /// The ID of the process that has the directory open.
+    pub fn holder(dir: &Path) -> Option<u32> {
+        let lock = dir.join("lock");
+        let is_locked = File::open(&lock).ok()?.try_lock_shared().is_err();
+        holder(&lock).filter(|_| is_locked)
+    }
+
+    /// Checks that this version could take over the database of the process that has it open.
+    ///
+    /// # Errors
+    /// That process writes another format.
+    pub fn check_holder(dir: &Path) -> Result<(), StoreError> {
+        let Ok(mut file) = File::open(dir.join("lock")) else {
+            return Ok(());
+        };
+        let mut text = String::new();
+        if file.try_lock_shared().is_ok() || file.read_to_string(&mut text).unwrap_or(0) == 0 {
+            return Ok(());
+        }
+        let found = text.lines().nth(1).and_then(|line| line.parse().ok());
+        match found.unwrap_or(LAST_FORMAT) {
+            FORMAT => Ok(()),
+            found => Err(StoreError::Format {
+                path: Self::database(dir),
+                found,
+            }),
+        }
+    }
+
+    /// Removes the database, if there is one.
+    ///
+    /// # Errors
+    /// The disk fails.
+    pub fn remove(dir: &Path) -> Result<(), StoreError> {
+        remove(&dir.join(DATABASE))
+    }
+
+    /// Renames the database to `registry.redb.WHY-TIME`, so that the next [`Store::open`] is a first
+    /// start. Returns its new path.
+    ///
+    /// # Errors
+    /// Another process uses the data directory, or the file cannot be renamed.
+    pub fn put_aside(dir: &Path, why: &str, now: Wall) -> Result<PathBuf, StoreError> {
+        let _lock = lock(dir)?;
+        let (path, aside) = (
+            dir.join(DATABASE),
+            dir.join(format!("{DATABASE}.{why}-{}", now.0)),
+        );
+        fs::rename(&path, &aside).map_err(|source| StoreError::from_io(&path, "rename", source))?;
+        Ok(aside)
+    }
+
+    /// Makes rows and the clock's high-water mark durable, all or nothing: they are on the disk
+    /// when it returns. Each call costs one fsync, however many changes it has, so callers should
+    /// batch.
+    ///
+    /// # Errors
+    /// Nothing is written, except that after [`StoreError::Io`] the state of the disk is unknown.
+    /// The store stays usable: the next call tries again.
+    pub fn commit(&mut self, changes: &[Change], hlc: Hlc) -> Result<(), StoreError> {
+        self.commit_with(changes, &[], hlc, None)
+    }
+
+    /// Like [`Store::commit`], but also removes the rows in `forgotten` and sets the note
+    /// [`SYNCED`] if `synced` is given. One transaction is needed because the note must not be
+    /// stored without the rows that it covers.
+    ///
+    /// # Errors
+    /// As [`Store::commit`].
+    pub fn commit_with(
+        &mut self,
+        changes: &[Change],
+        forgotten: &[Key],
+        hlc: Hlc,
+        synced: Option<&[u8]>,
+    ) -> Result<(), StoreError> {
+        let note = synced.map(|bytes| (SYNCED, bytes));
+        self.with("write", |database| {
+            file::commit(database, changes, forgotten, hlc, note)
+        })
+    }
+
+    /// Durably changes the cluster id to that of the cluster that this node has joined.
+    ///
+    /// # Errors
+    /// As [`Store::commit`].
+    pub fn set_cluster(&mut self, cluster: ClusterId) -> Result<(), StoreError> {
+        self.with("write", |database| file::set_cluster(database, cluster))
+    }
+
+    /// Durably stores a few bytes of another module under a name; `None` removes them.
+    ///
+    /// # Errors
+    /// As [`Store::commit`].
+    pub fn set_note(&mut self, name: &str, bytes: Option<&[u8]>) -> Result<(), StoreError> {
+        self.with("write", |database| file::set_note(database, name, bytes))
+    }
+
+    /// Reads a note.
+    ///
+    /// # Errors
+    /// The file cannot be read, or the note is damaged.
+    pub fn note(&mut self, name: &str) -> Result<Option<Vec<u8>>, StoreError> {
+        self.with("read", |database| file::note(database, name))
+    }
+
+    /// What is stored now, to be written to another file while this store goes on.
+    ///
+    /// # Errors
+    /// The file cannot be read.
+    pub fn snapshot(&mut self) -> Result<Snapshot, StoreError> {
+        let frozen = self.with("read", file::freeze)?;
+        Ok(Snapshot {
+            path: self.path.clone(),
+            frozen,
+        })
+    }
+
+    /// Makes an empty data directory that of a new node, which has the rows, the clock and the given
+    /// notes of `backup`: a file that [`Snapshot::write`] has written, or the database of a node that
+    /// is not running. `node` chooses its ID by that of the old one, and `edit` may change the rest.
+    /// The directory has a database only if everything succeeded.
+    ///
+    /// # Errors
+    /// The directory is in use or not empty, `backup` cannot be read, or the disk fails.
+    pub fn restore<E: From<StoreError>>(
+        backup: &Path,
+        dir: &Path,
+        node: impl FnOnce(NodeId) -> NodeId,
+        notes: &[&str],
+        edit: impl FnOnce(&mut Self, Loaded) -> Result<(), E>,
+    ) -> Result<(), E> {
+        create_dir(dir)?;
+        let lock = lock(dir)?;
+        let path = dir.join(DATABASE);
+        if path.exists() {
+            return Err(StoreError::NotEmpty(dir.to_owned()).into());
+        }
+        let new = dir.join("registry.redb.new");
+        // A copy, because opening a database may change it.
+        let copy = dir.join("restore.tmp");
+        let copied = copy_private(backup, &copy).and_then(|()| {
+            create_private(&new)?;
+            catch_panic(backup, "read", || {
+                let database = file::open(&copy)?;
+                file::copy(&file::freeze(&database)?, &new, node, notes)
+            })
+        });
+        let _ = fs::remove_file(&copy);
+        if copied.is_err() {
+            let _ = fs::remove_file(&new);
+        }
+        copied.map_err(|error| {
+            if let StoreError::Damaged { path, why } = error {
+                StoreError::NoBackup { path, why }
+            } else {
+                error
+            }
+        })?;
+        let (database, loaded) = catch_panic(&new, "read", || {
+            let database = file::open(&new)?;
+            let loaded = file::load(&database, Wall(0), true)?;
+            Ok((database, loaded))
+        })?;
+        let mut store = Self {
+            path: new.clone(),
+            database: Some(database),
+            steps: Arc::default(),
+            _lock: lock,
+        };
+        edit(&mut store, loaded)?;
+        store.database = None;
+        Ok(put_in_place(dir, &new, &path)?)
+    }
+
+    /// Counts the beginnings and the ends of operations, so it is odd while one is under way. Other
+    /// threads see by it that the disk hangs.
+    pub fn steps(&self) -> Arc<AtomicU64> {
+        Arc::clone(&self.steps)
+    }
+
+    fn with<T>(
+        &mut self,
+        doing: &'static str,
+        act: impl FnOnce(&Database) -> Result<T, file::Failure>,
+    ) -> Result<T, StoreError> {
+        self.steps.fetch_add(1, Ordering::Relaxed);
+        let result = self.attempt(doing, act);
+        self.steps.fetch_add(1, Ordering::Relaxed);
+        result
+    }
+
+    fn attempt<T>(
+        &mut self,
+        doing: &'static str,
+        act: impl FnOnce(&Database) -> Result<T, file::Failure>,
+    ) -> Result<T, StoreError> {
+        let path = self.path.clone();
+        let database = match self.database.take() {
+            Some(database) => database,
+            None => catch_panic(&path, "open", || file::open(&path))?,
+        };
+        // After a failure the database is closed inside `catch_panic`, because closing writes too.
+        let (database, value) = catch_panic(&path, doing, || {
+            act(&database).map(|value| (database, value))
+        })?;
+        self.database = Some(database);
+        Ok(value)
+    }
+}
+
+/// The contents of a store at one moment.
+pub struct Snapshot {
+    path: PathBuf,
+    frozen: redb::ReadTransaction,
+}
+
+impl std::fmt::Debug for Snapshot {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Snapshot")
+            .field("path", &self.path)
+            .finish_non_exhaustive()
+    }
+}
+
+impl Snapshot {
+    /// Writes the rows, the clock and the given notes to a new file that only its owner can read.
+    ///
+    /// # Errors
+    /// A row is damaged, or the disk fails. The file is then incomplete.
+    pub fn write(&self, to: &Path, notes: &[&str]) -> Result<(), StoreError> {
+        create_private(to)?;
+        catch_panic(&self.path, "copy", || {
+            file::copy(&self.frozen, to, |own| own, notes)
+        })
+    }
+}
+
+/// Runs one operation on the file and turns a panic into an error. redb documents that it may panic
+/// on a file that was changed from outside, and its internal checks panic in debug builds. That
+/// must not stop the node, so a panic means that the file is damaged. Nothing that the closure
+/// touched is used after a panic.
+fn catch_panic<T>(
+    path: &Path,
+    doing: &'static str,
+    act: impl FnOnce() -> Result<T, file::Failure>,
+) -> Result<T, StoreError> {
+    match std::panic::catch_unwind(std::panic::AssertUnwindSafe(act)) {
+        Ok(Ok(value)) => Ok(value),
+        Ok(Err(failure)) => Err(failure.at(path, doing)),
+        Err(_) => Err(StoreError::Damaged {
+            path: path.to_owned(),
+            why: "its internal structure is broken".to_owned(),
+        }),
+    }
+}
+
+/// Keeps other processes out until it is dropped or the process ends, in whatever way.
+#[derive(Debug)]
+pub struct Lock(File);
+
+impl Drop for Lock {
+    fn drop(&mut self) {
+        // Closing the file is not enough: a child process that is being started holds a copy of the
+        // descriptor until its program runs.
+        let _ = self.0.unlock();
+    }
+}
+
+fn lock(dir: &Path) -> Result<Lock, StoreError> {
+    let path = dir.join("lock");
+    let mut options = OpenOptions::new();
+    options
+        .read(true)
+        .write(true)
+        .create(true)
+        .truncate(false)
+        .mode(0o600);
+    let mut file = options
+        .open(&path)
+        .map_err(|source| StoreError::from_io(&path, "open", source))?;
+    let mut patience = EXIT_TIMEOUT;
+    while let Err(error) = file.try_lock() {
+        if let TryLockError::Error(source) = error {
+            return Err(StoreError::from_io(&path, "lock", source));
+        }
+        let holder = holder(&path);
+        if holder.is_some_and(is_running) || patience.is_zero() {
+            let holder = holder.map(|id| format!(" (process {id})"));
+            return Err(StoreError::InUse {
+                dir: dir.to_owned(),
+                holder: holder.unwrap_or_default(),
+            });
+        }
+        patience = patience.saturating_sub(EXIT_CHECK);
+        std::thread::sleep(EXIT_CHECK);
+    }
+    // The process id and the format only inform other processes: the node must start even if the disk is
+    // full.
+    let _ = file
+        .set_len(0)
+        .and_then(|()| writeln!(file, "{}\n{FORMAT}", std::process::id()));
+    Ok(Lock(file))
+}
+
+/// The process id in a lock file. `None` while the holder has not written it.
+fn holder(lock: &Path) -> Option<u32> {
+    let mut text = String::new();
+    let file = File::open(lock).ok()?;
+    file.take(20).read_to_string(&mut text).ok()?;
+    text.lines().next()?.parse().ok()
+}
+
+/// A process has no command line any more once it has begun to exit.
+fn is_running(id: u32) -> bool {
+    fs::read(format!("/proc/{id}/cmdline")).is_ok_and(|line| !line.is_empty())
+}
+
+/// Creates the database under a temporary name and renames it when it is complete. So an empty or
+/// incomplete file is always damage and never a first start.
+fn create(dir: &Path, path: &Path, seed: u64) -> Result<(), StoreError> {
+    let new = dir.join("registry.redb.new");
+    create_private(&new)?;
+    let mut rng = Rng::from_seed(seed);
+    let (node, cluster) = (NodeId(rng.next_u64()), ClusterId(rng.next_u64()));
+    catch_panic(&new, "create", || file::create(&new, node, cluster))?;
+    put_in_place(dir, &new, path)
+}
+
+fn create_dir(dir: &Path) -> Result<(), StoreError> {
+    fs::DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(dir)
+        .map_err(|source| StoreError::from_io(dir, "create", source))
+}
+
+/// Creates an empty file that only its owner can read, in place of what is there.
+fn create_private(path: &Path) -> Result<(), StoreError> {
+    remove(path)?;
+    let mut options = OpenOptions::new();
+    let created = options.write(true).create_new(true).mode(0o600).open(path);
+    created
+        .map(drop)
+        .map_err(|source| StoreError::from_io(path, "create", source))
+}
+
+fn remove(path: &Path) -> Result<(), StoreError> {
+    match fs::remove_file(path) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => {
+            Err(StoreError::from_io(path, "remove", error))
+        }
+        _ => Ok(()),
+    }
+}
+
+fn copy_private(from: &Path, to: &Path) -> Result<(), StoreError> {
+    let mut source =
+        File::open(from).map_err(|source| StoreError::from_io(from, "read", source))?;
+    create_private(to)?;
+    let mut target = OpenOptions::new().write(true).open(to);
+    let copied = target
+        .as_mut()
+        .map_err(|error| io::Error::from(error.kind()))
+        .and_then(|target| io::copy(&mut source, target));
+    copied
+        .map(drop)
+        .map_err(|source| StoreError::from_io(to, "write", source))
+}
+
+/// Renames a complete database, so that it is there after a crash.
+fn put_in_place(dir: &Path, new: &Path, path: &Path) -> Result<(), StoreError> {
+    let moved = File::open(new)
+        .and_then(|file| file.sync_all())
+        .and_then(|()| fs::rename(new, path));
+    moved
+        .and_then(|()| File::open(dir)?.sync_all())
+        .map_err(|source| StoreError::from_io(path, "create", source))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_start_that_is_not_written_changes_nothing_and_has_an_epoch_of_its_own() {
+        let dir = tempfile::tempdir().expect("a folder");
+        drop(Store::open(dir.path(), 1, Wall(0)).expect("a store"));
+        let start = |now, is_durable| {
+            let load = || {
+                file::load(
+                    &file::open(&dir.path().join("registry.redb"))?,
+                    now,
+                    is_durable,
+                )
+            };
+            let loaded = catch_panic(dir.path(), "read", load).expect("a store");
+            assert_eq!(loaded.is_durable, is_durable);
+            loaded.epoch
+        };
+        assert_eq!(start(Wall(500), false), 500);
+        assert_eq!(start(Wall(600), false), 600);
+        assert_eq!(start(Wall(0), true), 2, "as if they had never been");
+    }
+
+    #[test]
+    fn a_backup_makes_another_node_with_the_same_notes_and_half_of_one_makes_none() {
+        let dir = tempfile::tempdir().expect("a folder");
+        let path = |name: &str| dir.path().join(name);
+        let (mut store, old) = Store::open(&path("old"), 1, Wall(5)).expect("a store");
+        store.set_note("kept", Some(b"yes")).expect("durable");
+        store.set_note("left", Some(b"yes")).expect("durable");
+        let snapshot = store.snapshot().expect("readable");
+        store.set_note("kept", Some(b"later")).expect("durable");
+        snapshot.write(&path("backup"), &["kept"]).expect("written");
+
+        let restore = |to: &Path| {
+            let edit = |_: &mut Store, _| Ok::<_, StoreError>(());
+            Store::restore(&path("backup"), to, |_| NodeId(7), &["kept"], edit)
+        };
+        restore(&path("new")).expect("restored");
+        let (mut new, loaded) = Store::open(&path("new"), 2, Wall(5)).expect("a store");
+        assert_eq!((loaded.node, loaded.cluster), (NodeId(7), old.cluster));
+        assert_eq!(new.note("kept").expect("readable"), Some(b"yes".to_vec()));
+        assert_eq!(new.note("left").expect("readable"), None);
+        drop(new);
+        assert!(matches!(
+            restore(&path("new")),
+            Err(StoreError::NotEmpty(_))
+        ));
+
+        let length = fs::metadata(path("backup")).expect("a file").len();
+        let file = OpenOptions::new().write(true).open(path("backup"));
+        file.and_then(|file| file.set_len(length / 2)).expect("cut");
+        let cut = restore(&path("none"));
+        assert!(matches!(cut, Err(StoreError::NoBackup { .. })), "{cut:?}");
+        let left = fs::read_dir(path("none")).expect("a folder");
+        let left: Vec<_> = left.flatten().map(|file| file.file_name()).collect();
+        assert_eq!(left, ["lock"]);
+    }
+
+    #[test]
+    fn the_lock_of_a_process_that_is_exiting_is_waited_for() {
+        let dir = tempfile::tempdir().expect("a folder");
+        let first = lock(dir.path()).expect("free");
+        fs::write(dir.path().join("lock"), format!("{}\n", u32::MAX)).expect("written");
+        std::thread::scope(|scope| {
+            let next = scope.spawn(|| lock(dir.path()));
+            std::thread::sleep(EXIT_CHECK * 10);
+            drop(first);
+            assert!(next.join().expect("a thread").is_ok());
+        });
+    }
+
+    #[test]
+    fn a_lock_ends_with_its_owner_although_a_process_that_is_being_started_has_a_copy() {
+        let dir = tempfile::tempdir().expect("a folder");
+        let first = lock(dir.path()).expect("free");
+        let copy = first.0.try_clone().expect("as a fork makes it");
+        assert!(lock(dir.path()).is_err());
+        drop(first);
+        assert!(lock(dir.path()).is_ok());
+        drop(copy);
+    }
+}

@@ -1,0 +1,380 @@
+//! The tables of the database and its transactions. The only module that uses redb.
+//!
+//! Knows nothing of directories, locks or first starts.
+
+use std::io;
+use std::path::Path;
+
+use redb::{Builder, Database, ReadTransaction, ReadableTable, Table, TableDefinition};
+
+use crate::base::hash::Hash64;
+use crate::base::id::{ClusterId, NodeId};
+use crate::base::time::Wall;
+use crate::crdt::clock::Hlc;
+use crate::crdt::registry::Change;
+use crate::crdt::row::{Key, Register};
+use crate::crdt::tree;
+use crate::registry::store::error::StoreError;
+use crate::registry::store::{FORMAT, LAST_FORMAT, Loaded, Quarantined, SYNCED};
+
+type Bytes = &'static [u8];
+
+/// Format, ids, epoch and clock as numbers, and the notes of other modules as `note/<name>`, each
+/// with a checksum.
+const META: TableDefinition<'_, &'static str, Bytes> = TableDefinition::new("meta");
+/// The hash of a key and the key itself, mapped to the encoded row with a checksum. Peers send rows
+/// in the order of their hashes, so a node that joins only appends.
+const ROWS: TableDefinition<'_, Bytes, Bytes> = TableDefinition::new("placed");
+/// Rows that could not be read, unchanged.
+const QUARANTINE: TableDefinition<'_, Bytes, Bytes> = TableDefinition::new("quarantine");
+
+/// The size of redb's cache in bytes. All rows are in memory anyway, so only the inner pages that a
+/// commit visits are worth caching: about 1 % of 40 MB with 100,000 rows. redb's default is 1 GiB.
+const CACHE: usize = 4 << 20;
+
+/// Why an operation on the file failed.
+pub(super) enum Failure {
+    Engine(redb::Error),
+    Damaged(String),
+    Format(u64),
+}
+
+impl<E: Into<redb::Error>> From<E> for Failure {
+    fn from(error: E) -> Self {
+        Self::Engine(error.into())
+    }
+}
+
+impl Failure {
+    /// Converts the failure to an error for the operator.
+    pub(super) fn at(self, path: &Path, doing: &'static str) -> StoreError {
+        let owned = path.to_owned();
+        match self {
+            Self::Engine(redb::Error::Io(source)) => StoreError::from_io(path, doing, source),
+            Self::Engine(
+                error @ (redb::Error::DatabaseAlreadyOpen
+                | redb::Error::PreviousIo
+                | redb::Error::DatabaseClosed),
+            ) => StoreError::Io {
+                path: owned,
+                doing,
+                source: io::Error::other(error),
+            },
+            Self::Engine(redb::Error::Corrupted(why)) | Self::Damaged(why) => {
+                StoreError::Damaged { path: owned, why }
+            }
+            Self::Engine(error) => StoreError::Damaged {
+                path: owned,
+                why: error.to_string(),
+            },
+            Self::Format(found) => StoreError::Format { path: owned, found },
+        }
+    }
+}
+
+fn builder() -> Builder {
+    let mut builder = Builder::new();
+    // Without this check redb trusts a file that was closed cleanly, and may later panic on it or
+    // return wrong rows.
+    builder
+        .set_cache_size(CACHE)
+        .set_check_integrity_on_open(true);
+    builder
+}
+
+/// Opens a file that must be complete; an empty one is refused.
+pub(super) fn open(path: &Path) -> Result<Database, Failure> {
+    Ok(builder().open(path)?)
+}
+
+pub(super) fn create(path: &Path, node: NodeId, cluster: ClusterId) -> Result<(), Failure> {
+    let database = builder().create(path)?;
+    let transaction = database.begin_write()?;
+    create_tables(&transaction, node, cluster, 0)?;
+    transaction.commit()?;
+    database.close()?;
+    Ok(())
+}
+
+fn create_tables(
+    transaction: &redb::WriteTransaction,
+    node: NodeId,
+    cluster: ClusterId,
+    hlc: u64,
+) -> Result<(), Failure> {
+    let mut meta = transaction.open_table(META)?;
+    for (name, number) in [
+        ("format", FORMAT),
+        ("node", node.0),
+        ("cluster", cluster.0),
+        ("epoch", 0),
+        ("hlc", hlc),
+    ] {
+        set_number(&mut meta, name, number)?;
+    }
+    transaction.open_table(ROWS)?;
+    transaction.open_table(QUARANTINE)?;
+    Ok(())
+}
+
+/// The state of a file at one moment. Later writes do not change it.
+pub(super) fn freeze(database: &Database) -> Result<ReadTransaction, Failure> {
+    use redb::ReadableDatabase as _;
+    Ok(database.begin_read()?)
+}
+
+/// Creates a file with the rows, the clock and the named notes of another one, for a node that has
+/// never started. `node` chooses its ID by that in the other file. Refuses damaged rows.
+pub(super) fn copy(
+    from: &ReadTransaction,
+    to: &Path,
+    node: impl FnOnce(NodeId) -> NodeId,
+    notes: &[&str],
+) -> Result<(), Failure> {
+    let meta = from.open_table(META)?;
+    check_format(&meta)?;
+    let node = node(NodeId(number(&meta, "node")?));
+    let cluster = ClusterId(number(&meta, "cluster")?);
+    let hlc = number(&meta, "hlc")?;
+    let database = builder().create(to)?;
+    let transaction = database.begin_write()?;
+    create_tables(&transaction, node, cluster, hlc)?;
+    {
+        let mut new_meta = transaction.open_table(META)?;
+        for name in notes {
+            let bytes = read_note(&meta, name)?;
+            write_note(&mut new_meta, name, bytes.as_deref())?;
+        }
+        let mut rows = transaction.open_table(ROWS)?;
+        for entry in from.open_table(ROWS)?.iter()? {
+            let (key, value) = entry?;
+            read_row(key.value(), value.value()).map_err(Failure::Damaged)?;
+            rows.insert(key.value(), value.value())?;
+        }
+    }
+    transaction.commit()?;
+    database.close()?;
+    Ok(())
+}
+
+/// Refuses a file of another format, which must not be taken for a damaged one and put aside.
+fn check_format(meta: &impl ReadableTable<&'static str, Bytes>) -> Result<(), Failure> {
+    // The checksums of the last format were made with another hash.
+    let stored = meta.get("format")?;
+    let is_last = stored.is_some_and(|bytes| bytes.value().ends_with(&LAST_FORMAT.to_le_bytes()));
+    match number(meta, "format") {
+        Ok(FORMAT) => Ok(()),
+        Ok(found) => Err(Failure::Format(found)),
+        Err(_) if is_last => Err(Failure::Format(LAST_FORMAT)),
+        Err(damage) => Err(damage),
+    }
+}
+
+/// Reads everything, increases the epoch and quarantines damaged rows, in one transaction. It is
+/// only written if `is_durable`.
+pub(super) fn load(database: &Database, now: Wall, is_durable: bool) -> Result<Loaded, Failure> {
+    let transaction = database.begin_write()?;
+    let loaded = {
+        let mut meta = transaction.open_table(META)?;
+        check_format(&meta)?;
+        // An epoch that could not be written was the time of its start.
+        let epoch = number(&meta, "epoch")?.saturating_add(1).max(now.0);
+        set_number(&mut meta, "epoch", epoch)?;
+        let mut rows = transaction.open_table(ROWS)?;
+        let (registers, damaged) = read_rows(&rows)?;
+        let mut quarantine = transaction.open_table(QUARANTINE)?;
+        let mut quarantined = Vec::new();
+        for (table_key, value, why) in damaged {
+            quarantine.insert(&table_key[..], &value[..])?;
+            rows.remove(&table_key[..])?;
+            let key = table_key
+                .get(size_of::<u64>()..)
+                .and_then(|key| Key::from_bytes(key).ok());
+            let key = key.map_or_else(|| format!("{table_key:02x?}"), |key| key.to_string());
+            quarantined.push(Quarantined { key, why });
+        }
+        if !quarantined.is_empty() {
+            write_note(&mut meta, SYNCED, None)?;
+        }
+        Loaded {
+            node: NodeId(number(&meta, "node")?),
+            cluster: ClusterId(number(&meta, "cluster")?),
+            epoch,
+            is_durable,
+            hlc: Hlc(number(&meta, "hlc")?),
+            registers,
+            quarantined,
+            is_first_start: false,
+        }
+    };
+    if is_durable {
+        transaction.commit()?;
+    } else {
+        transaction.abort()?;
+    }
+    Ok(loaded)
+}
+
+/// The intact rows; and for each damaged one its table key, its value and what is wrong with it.
+type ReadRows = (Vec<(Key, Register)>, Vec<(Vec<u8>, Vec<u8>, String)>);
+
+fn read_rows(rows: &Table<'_, Bytes, Bytes>) -> Result<ReadRows, Failure> {
+    let (mut registers, mut damaged) = (Vec::new(), Vec::new());
+    for entry in rows.iter()? {
+        let (table_key, value) = entry?;
+        match read_row(table_key.value(), value.value()) {
+            Ok(row) => registers.push(row),
+            Err(why) => damaged.push((table_key.value().to_vec(), value.value().to_vec(), why)),
+        }
+    }
+    Ok((registers, damaged))
+}
+
+fn read_row(table_key: &[u8], value: &[u8]) -> Result<(Key, Register), String> {
+    let (hash, key) = table_key
+        .split_first_chunk::<8>()
+        .ok_or("its key is cut short")?;
+    let bytes = strip_checksum(key, value).ok_or("its checksum is wrong")?;
+    let key = Key::from_bytes(key).map_err(|error| error.to_string())?;
+    if *hash != tree::key_hash(key.kind(), key.name()).to_be_bytes() {
+        return Err("it is stored under the key of another row".to_owned());
+    }
+    Ok((
+        key,
+        Register::decode(bytes).map_err(|error| error.to_string())?,
+    ))
+}
+
+/// The table key of a row: the hash of its key, then the key. Invalid keys get one too, and are
+/// detected when the row is read.
+fn table_key_of(key: &[u8]) -> Vec<u8> {
+    let hash = Key::from_bytes(key).map_or(0, |key| tree::key_hash(key.kind(), key.name()));
+    [&hash.to_be_bytes(), key].concat()
+}
+
+/// Writes and removes rows, and writes the clock's high-water mark and a note, in one durable
+/// transaction.
+pub(super) fn commit(
+    database: &Database,
+    changes: &[Change],
+    removed: &[Key],
+    hlc: Hlc,
+    note: Option<(&str, &[u8])>,
+) -> Result<(), Failure> {
+    // If a key was changed twice, the later change must win: the sort is stable.
+    let mut sorted: Vec<_> = changes
+        .iter()
+        .map(|change| (table_key_of(&change.key.to_bytes()), change))
+        .collect();
+    sorted.sort_by(|(a, _), (b, _)| a.cmp(b));
+    let transaction = database.begin_write()?;
+    {
+        let mut rows = transaction.open_table(ROWS)?;
+        for (table_key, Change { key, encoded }) in sorted {
+            rows.insert(&table_key[..], &add_checksum(&key.to_bytes(), encoded)[..])?;
+        }
+        for key in removed {
+            rows.remove(&table_key_of(&key.to_bytes())[..])?;
+        }
+        let mut meta = transaction.open_table(META)?;
+        // Callers batch several writes, which may arrive out of order; the mark must never
+        // decrease.
+        let mark = number(&meta, "hlc")?.max(hlc.0);
+        set_number(&mut meta, "hlc", mark)?;
+        if let Some((name, bytes)) = note {
+            write_note(&mut meta, name, Some(bytes))?;
+        }
+    }
+    Ok(transaction.commit()?)
+}
+
+pub(super) fn set_cluster(database: &Database, cluster: ClusterId) -> Result<(), Failure> {
+    let transaction = database.begin_write()?;
+    set_number(&mut transaction.open_table(META)?, "cluster", cluster.0)?;
+    Ok(transaction.commit()?)
+}
+
+/// Writes a note, or removes it if `bytes` is `None`.
+pub(super) fn set_note(
+    database: &Database,
+    name: &str,
+    bytes: Option<&[u8]>,
+) -> Result<(), Failure> {
+    let transaction = database.begin_write()?;
+    write_note(&mut transaction.open_table(META)?, name, bytes)?;
+    Ok(transaction.commit()?)
+}
+
+fn write_note(
+    meta: &mut Table<'_, &'static str, Bytes>,
+    name: &str,
+    bytes: Option<&[u8]>,
+) -> Result<(), Failure> {
+    let name = format!("note/{name}");
+    match bytes {
+        Some(bytes) => meta.insert(&name[..], &add_checksum(name.as_bytes(), bytes)[..])?,
+        None => meta.remove(&name[..])?,
+    };
+    Ok(())
+}
+
+pub(super) fn note(database: &Database, name: &str) -> Result<Option<Vec<u8>>, Failure> {
+    read_note(&freeze(database)?.open_table(META)?, name)
+}
+
+fn read_note(
+    meta: &impl ReadableTable<&'static str, Bytes>,
+    name: &str,
+) -> Result<Option<Vec<u8>>, Failure> {
+    let name = format!("note/{name}");
+    let Some(value) = meta.get(&name[..])? else {
+        return Ok(None);
+    };
+    let bytes = strip_checksum(name.as_bytes(), value.value());
+    bytes
+        .map(|bytes| Some(bytes.to_vec()))
+        .ok_or_else(|| Failure::Damaged(format!("the checksum of {name} is wrong")))
+}
+
+fn number(meta: &impl ReadableTable<&'static str, Bytes>, name: &str) -> Result<u64, Failure> {
+    let value = meta
+        .get(name)?
+        .ok_or_else(|| Failure::Damaged(format!("{name} is missing")))?;
+    let bytes =
+        strip_checksum(name.as_bytes(), value.value()).and_then(|bytes| bytes.try_into().ok());
+    bytes
+        .map(u64::from_le_bytes)
+        .ok_or_else(|| Failure::Damaged(format!("the checksum of {name} is wrong")))
+}
+
+fn set_number(
+    meta: &mut Table<'_, &'static str, Bytes>,
+    name: &str,
+    number: u64,
+) -> Result<(), Failure> {
+    meta.insert(
+        name,
+        &add_checksum(name.as_bytes(), &number.to_le_bytes())[..],
+    )?;
+    Ok(())
+}
+
+fn checksum(key: &[u8], bytes: &[u8]) -> [u8; 8] {
+    let mut hash = Hash64::default();
+    hash.bytes(key);
+    hash.bytes(bytes);
+    hash.finish().to_le_bytes()
+}
+
+/// Prepends a checksum. It covers the key too, so a value that ended up under another key is
+/// detected.
+fn add_checksum(key: &[u8], bytes: &[u8]) -> Vec<u8> {
+    let mut value = checksum(key, bytes).to_vec();
+    value.extend_from_slice(bytes);
+    value
+}
+
+fn strip_checksum<'a>(key: &[u8], value: &'a [u8]) -> Option<&'a [u8]> {
+    let (sum, bytes) = value.split_first_chunk::<8>()?;
+    (*sum == checksum(key, bytes)).then_some(bytes)
+}

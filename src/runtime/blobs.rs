@@ -1,0 +1,271 @@
+//! The blobs on the disk of one node, each in a file that is named by its digest. A file gets that name
+//! only when it is complete, checked and durable.
+//!
+//! Knows nothing of other nodes, nor of what is needed. All methods block.
+
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::io::{self, Read as _, Write as _};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, UNIX_EPOCH};
+
+use ring::digest::{Context, SHA256};
+use tempfile::NamedTempFile;
+
+use crate::base::time::Wall;
+use crate::model::blob::{Artifact, CONTENT, Digest, MANIFEST_MAX, Manifest};
+use crate::model::units::round_bytes;
+
+/// How long a blob is kept after it was last needed.
+pub const KEPT_FOR: Duration = Duration::from_secs(24 * 3600);
+
+/// The same where room is short. The release that names a new blob begins when all its blobs have arrived.
+pub const KEPT_AT_LEAST: Duration = Duration::from_secs(600);
+
+/// What blobs leave free on the disk, in bytes, for the registry and for logs.
+const SPARE: u64 = 16 << 20;
+
+/// The ending of the folder into which an archive was unpacked.
+const UNPACKED: &str = "unpacked";
+
+/// Why a blob was not stored. Nothing of it is left.
+#[derive(Debug, thiserror::Error)]
+pub enum BlobError {
+    #[error("its disk has {} free, and {} are needed", round_bytes(*.free), round_bytes(*.needed))]
+    Full { free: u64, needed: u64 },
+    #[error("the bytes that arrived are not those of {0}")]
+    Damaged(Digest),
+    #[error("its disk has failed: {0}")]
+    Disk(#[from] io::Error),
+}
+
+/// The folder with the blobs.
+#[derive(Debug, Clone)]
+pub struct BlobStore(PathBuf);
+
+/// A blob that is being written. It is removed if this is dropped.
+pub struct NewBlob {
+    file: NamedTempFile,
+    hash: Context,
+}
+
+impl std::fmt::Debug for NewBlob {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.file.fmt(f)
+    }
+}
+
+impl NewBlob {
+    /// # Errors
+    /// The disk is full, or has failed.
+    pub fn write(&mut self, bytes: &[u8]) -> Result<(), BlobError> {
+        self.hash.update(bytes);
+        Ok(self.file.write_all(bytes)?)
+    }
+}
+
+impl BlobStore {
+    /// The folder is created with the first blob.
+    pub fn new(data_dir: &Path) -> Self {
+        Self(data_dir.join("blobs"))
+    }
+
+    /// Whether this node has ever had a blob.
+    pub fn exists(&self) -> bool {
+        self.0.exists()
+    }
+
+    pub fn path(&self, digest: Digest) -> PathBuf {
+        self.0.join(digest.hex())
+    }
+
+    /// Whether a blob is here. If so, it counts as needed at this time.
+    pub fn touch(&self, digest: Digest, now: Wall) -> bool {
+        let time = UNIX_EPOCH + Duration::from_millis(now.0);
+        // A disk that is read-only removes nothing either.
+        (File::open(self.path(digest)).map(|file| file.set_modified(time))).is_ok()
+    }
+
+    /// All blobs of an artifact. `None` for an image whose manifest is not here.
+    pub fn blobs(&self, artifact: Artifact) -> Option<Vec<Digest>> {
+        match artifact {
+            Artifact::Archive(digest) => Some(vec![digest]),
+            Artifact::Image(digest) => Some(Vec::from_iter(
+                [digest].into_iter().chain(self.manifest(digest)?.blobs()),
+            )),
+        }
+    }
+
+    /// `None` if the blob is not here, or is no manifest.
+    pub fn manifest(&self, digest: Digest) -> Option<Manifest> {
+        let file = File::open(self.path(digest)).ok()?;
+        serde_json::from_reader(io::BufReader::new(file.take(MANIFEST_MAX))).ok()
+    }
+
+    /// # Errors
+    /// The disk has no room for this many more bytes.
+    pub fn check_room(&self, bytes: u64) -> Result<(), BlobError> {
+        fs::create_dir_all(&self.0)?;
+        let disk = rustix::fs::statvfs(&self.0).map_err(io::Error::from)?;
+        let free = disk.f_bavail.saturating_mul(disk.f_frsize);
+        let needed = bytes.saturating_add(SPARE);
+        match free < needed {
+            true => Err(BlobError::Full { free, needed }),
+            false => Ok(()),
+        }
+    }
+
+    /// # Errors
+    /// The disk has no room for a blob of this size.
+    pub fn create(&self, size: u64) -> Result<NewBlob, BlobError> {
+        self.check_room(size)?;
+        let (file, hash) = (NamedTempFile::new_in(&self.0)?, Context::new(&SHA256));
+        Ok(NewBlob { file, hash })
+    }
+
+    /// Makes a blob durable under its digest.
+    ///
+    /// # Errors
+    /// It has another digest, or the disk has not taken it.
+    pub fn keep(&self, NewBlob { file, hash }: NewBlob, digest: Digest) -> Result<(), BlobError> {
+        if hash.finish().as_ref() != digest.0 {
+            return Err(BlobError::Damaged(digest));
+        }
+        file.as_file().sync_all()?;
+        file.persist(self.path(digest)).map_err(io::Error::from)?;
+        Ok(File::open(&self.0)?.sync_all()?)
+    }
+
+    /// Removes a blob if its bytes are no longer those of its digest, so that it is fetched again.
+    pub fn remove_if_damaged(&self, digest: Digest) {
+        let hashed = || -> io::Result<bool> {
+            let (mut file, mut hash) = (File::open(self.path(digest))?, Context::new(&SHA256));
+            let mut buffer = vec![0; 1 << 16];
+            while let read @ 1.. = file.read(&mut buffer)? {
+                hash.update(&buffer[..read]);
+            }
+            Ok(hash.finish().as_ref() == digest.0)
+        };
+        if hashed().is_ok_and(|is_whole| !is_whole) {
+            tracing::warn!(%digest, "removing a blob that was damaged on the disk");
+            let _ = fs::remove_file(self.path(digest));
+        }
+    }
+
+    /// Unpacks an archive unless that was done before, and returns the path of its file or folder.
+    ///
+    /// # Errors
+    /// The blob is missing or no such archive, or the disk is full.
+    pub fn unpacked(&self, digest: Digest) -> Result<PathBuf, BlobError> {
+        let folder = self.path(digest).with_extension(UNPACKED);
+        if !folder.exists() {
+            let archive = File::open(self.path(digest))?;
+            self.check_room(archive.metadata()?.len())?;
+            let new = tempfile::tempdir_in(&self.0)?;
+            let mut archive = tar::Archive::new(io::BufReader::new(archive));
+            // All times in the archive are equal, and a web server would take a changed file for the old one.
+            archive.set_preserve_mtime(false);
+            archive.unpack(&new)?;
+            rustix::fs::syncfs(File::open(&new)?).map_err(io::Error::from)?;
+            // Another start may have been faster.
+            fs::rename(&new, &folder)
+                .or_else(|error| folder.exists().then_some(()).ok_or(error))?;
+        }
+        let content = std::path::absolute(folder.join(CONTENT))?;
+        match content.symlink_metadata()?.is_symlink() {
+            true => Err(io::Error::other("the archive is only a link").into()),
+            false => Ok(content),
+        }
+    }
+
+    /// Removes the blobs that are not `needed` and were last needed more than `after` ago, and what an
+    /// earlier process has left unfinished. Returns how many blobs that were.
+    pub fn sweep(&self, needed: &BTreeSet<Digest>, after: Duration, now: Wall) -> usize {
+        let mut removed = 0;
+        for entry in fs::read_dir(&self.0).into_iter().flatten().flatten() {
+            let path = entry.path();
+            let digest = (path.file_stem()).and_then(|name| Digest::from_hex(name.to_str()?));
+            let blob = digest.map_or_else(|| path.clone(), |digest| self.path(digest));
+            let time = blob.metadata().and_then(|found| found.modified()).ok();
+            let time = time.and_then(|time| time.duration_since(UNIX_EPOCH).ok());
+            let is_old = time.is_none_or(|time| now.since(Wall(0).after(time)) >= after);
+            if is_old && digest.is_none_or(|digest| !needed.contains(&digest)) {
+                removed += usize::from(digest.is_some() && blob == path);
+                // The next sweep tries again.
+                let _ = fs::remove_file(&path).or_else(|_| self.remove_folder(&path));
+            }
+        }
+        removed
+    }
+
+    /// First takes its name from a folder, so that a part of it is never taken for the whole.
+    fn remove_folder(&self, path: &Path) -> io::Result<()> {
+        let doomed = path.with_extension("removed");
+        fs::rename(path, &doomed)?;
+        fs::remove_dir_all(doomed)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn put(store: &BlobStore, bytes: &[u8]) -> Digest {
+        let digest = ring::digest::digest(&SHA256, bytes);
+        let digest = Digest(digest.as_ref().try_into().expect("32 bytes"));
+        let mut new = store.create(bytes.len() as u64).expect("room");
+        new.write(bytes).expect("written");
+        store.keep(new, digest).expect("kept");
+        digest
+    }
+
+    #[test]
+    fn bytes_with_another_digest_leave_nothing_behind() {
+        let dir = tempfile::tempdir().expect("a folder");
+        let store = BlobStore::new(dir.path());
+        let mut new = store.create(3).expect("room");
+        new.write(b"abc").expect("written");
+        let kept = store.keep(new, Digest([7; 32]));
+        assert!(matches!(kept, Err(BlobError::Damaged(_))), "{kept:?}");
+        assert_eq!(fs::read_dir(&store.0).expect("a folder").count(), 0);
+        assert!(matches!(
+            store.create(u64::MAX),
+            Err(BlobError::Full { .. })
+        ));
+    }
+
+    #[test]
+    fn what_nothing_names_goes_after_a_day_with_its_unpacked_files() {
+        let dir = tempfile::tempdir().expect("a folder");
+        let store = BlobStore::new(dir.path());
+        let mut archive = tar::Builder::new(Vec::new());
+        let mut header = tar::Header::new_gnu();
+        header.set_size(2);
+        header.set_mode(0o644);
+        (archive.append_data(&mut header, CONTENT, &b"hi"[..])).expect("packed");
+        let files = put(&store, &archive.into_inner().expect("packed"));
+        let (named, begun) = (put(&store, b"named"), Wall(1_000_000));
+        assert!(store.touch(files, begun) && store.touch(named, begun));
+        let content = store.unpacked(files).expect("unpacked");
+        assert_eq!(fs::read(&content).expect("a file"), b"hi");
+
+        let needed = [named].into();
+        assert_eq!(store.sweep(&needed, KEPT_FOR, begun.after(KEPT_FOR / 2)), 0);
+        assert!(content.exists());
+        assert_eq!(store.sweep(&needed, KEPT_FOR, begun.after(KEPT_FOR)), 1);
+        assert!(!content.exists() && store.path(named).exists());
+    }
+
+    #[test]
+    fn only_a_damaged_blob_is_removed_as_damaged() {
+        let dir = tempfile::tempdir().expect("a folder");
+        let store = BlobStore::new(dir.path());
+        let (whole, damaged) = (put(&store, b"one"), put(&store, b"two"));
+        fs::write(store.path(damaged), "tw0").expect("written");
+        let is_left = |digest| {
+            store.remove_if_damaged(digest);
+            store.path(digest).exists()
+        };
+        assert_eq!([whole, damaged].map(is_left), [true, false]);
+    }
+}

@@ -1,0 +1,413 @@
+//! The source worker for schedules: carries out what `schedule::Worker` decides, and sends the
+//! requests of the runs. Knows nothing of the registry or of other nodes; [`CronRecords`] does.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::future::Future;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use http::HeaderMap;
+use http::header::{HeaderName, HeaderValue};
+use tokio::sync::watch;
+use tokio::task::{AbortHandle, JoinHandle, JoinSet};
+use tokio_util::sync::CancellationToken;
+
+use crate::base::id::{ComponentName, SourceName};
+use crate::base::rng::Rng;
+use crate::base::telemetry;
+use crate::base::time::Mono;
+use crate::model::Source;
+use crate::model::component::Kind;
+use crate::model::failure::Failure;
+use crate::model::source::{Cron, Delivery, Request, Trigger};
+use crate::proxy::RUN_ID;
+use crate::source::cron::history::{Holder, OUTPUT_MAX, Outcome, Run, RunKey, Status};
+use crate::source::cron::worker::{Call, Facts, Input, Output};
+use crate::source::cron::{Runs, Worker};
+use crate::source::dead_letter::{GivenUp, last_answer};
+use crate::source::event_sender::{AT_MOST_ONCE, Answer, Event, EventSender};
+use crate::source::worker::{Partition, Reporter, SourceWorker};
+
+/// How many bytes of a response are read; the end of them is recorded.
+const RESPONSE_MAX: usize = 64 * 1024;
+
+const SOURCE: HeaderName = HeaderName::from_static("maelstrom-cron-source");
+const PLANNED: HeaderName = HeaderName::from_static("maelstrom-planned-at");
+const ATTEMPT: HeaderName = HeaderName::from_static("maelstrom-attempt");
+const CAUSE: HeaderName = HeaderName::from_static("maelstrom-cause");
+
+pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
+
+/// Access to the records of runs and to other nodes; implemented by the daemon.
+pub trait CronRecords: fmt::Debug + Send + Sync + 'static {
+    /// What this node knows now.
+    fn facts(&self, source: &Source) -> Facts;
+
+    /// Changes whenever the recorded runs of a schedule do.
+    fn changes(&self, source: &SourceName) -> watch::Receiver<u64>;
+
+    /// Stores the dead letter of a run for this component, unless it is stored already.
+    fn store_dead_letter<'a>(
+        &'a self,
+        run: &'a str,
+        to: &'a ComponentName,
+        request: Request,
+    ) -> BoxFuture<'a, ()>;
+
+    /// Carries out a call, and returns its result within a time limit.
+    fn call(self: Arc<Self>, source: Arc<Source>, call: Call) -> BoxFuture<'static, Input>;
+}
+
+/// Works schedules.
+#[derive(Debug)]
+pub struct Schedules {
+    /// This process.
+    me: Holder,
+    event_sender: EventSender,
+    records: Arc<dyn CronRecords>,
+    /// Schedules that other nodes work now, although runs of this node have not ended. If the
+    /// token is cancelled, the task returns them.
+    unfinished: Mutex<BTreeMap<SourceName, (CancellationToken, JoinHandle<Schedule>)>>,
+}
+
+impl Schedules {
+    pub fn new(me: Holder, event_sender: EventSender, records: Arc<dyn CronRecords>) -> Self {
+        Self {
+            me,
+            event_sender,
+            records,
+            unfinished: Mutex::default(),
+        }
+    }
+
+    async fn work(self: Arc<Self>, mut partition: Partition) {
+        let name = partition.source.borrow().name.clone();
+        let unfinished = || {
+            self.unfinished
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+        };
+        let before = unfinished().remove(&name);
+        let before = match before {
+            Some((resume, schedule)) => {
+                resume.cancel();
+                schedule.await.ok()
+            }
+            None => None,
+        };
+        let mut schedule = before.unwrap_or_else(|| Schedule::new(&self, &partition));
+        schedule.reporter = partition.reporter.clone();
+        schedule.work(&mut partition).await;
+        if schedule.worker.is_done() {
+            return;
+        }
+        tracing::info!(source = %name, "runs continue after this node handed over the schedule");
+        let resume = CancellationToken::new();
+        let resumed = resume.clone();
+        let rest = partition.background.track_future(async move {
+            resumed.run_until_cancelled(schedule.finish()).await;
+            schedule
+        });
+        let rest = telemetry::spawn("scheduled runs", rest);
+        let mut unfinished = unfinished();
+        unfinished.retain(|_, (_, rest)| !rest.is_finished());
+        unfinished.insert(name, (resume, rest));
+    }
+}
+
+impl SourceWorker for Schedules {
+    fn takes(&self, source: &Source) -> bool {
+        matches!(source.trigger, Trigger::Cron(_))
+    }
+
+    fn run(self: Arc<Self>, partition: Partition) -> BoxFuture<'static, ()> {
+        Box::pin(self.work(partition))
+    }
+}
+
+/// A schedule that this node works, or of which it still has runs.
+#[derive(Debug)]
+struct Schedule {
+    source: Arc<Source>,
+    worker: Worker,
+    event_sender: EventSender,
+    records: Arc<dyn CronRecords>,
+    record_changes: watch::Receiver<u64>,
+    reporter: Reporter,
+    /// Cancelled when the partition must be released; `None` once the worker knows it.
+    stop: Option<CancellationToken>,
+    /// Calls and requests that are under way.
+    tasks: JoinSet<Input>,
+    requests: BTreeMap<RunKey, AbortHandle>,
+}
+
+impl Schedule {
+    fn new(schedules: &Schedules, partition: &Partition) -> Self {
+        let source = Arc::clone(&partition.source.borrow());
+        let rng = Rng::from_seed(schedules.event_sender.random());
+        Self {
+            // The monotonic clock begins with the process.
+            worker: Worker::new(schedules.me, Mono(0), rng),
+            event_sender: schedules.event_sender.clone(),
+            records: Arc::clone(&schedules.records),
+            record_changes: schedules.records.changes(&source.name),
+            reporter: partition.reporter.clone(),
+            stop: None,
+            tasks: JoinSet::new(),
+            requests: BTreeMap::new(),
+            source,
+        }
+    }
+
+    /// Works a partition until it is released.
+    async fn work(&mut self, partition: &mut Partition) {
+        let defined = self.define(partition);
+        self.handle(defined);
+        self.stop = Some(partition.stop.clone());
+        let mut input = Input::Start;
+        while !self.handle(input) {
+            input = tokio::select! {
+                biased;
+                () = partition.stop.cancelled(), if self.stop.is_some() => {
+                    self.stop = None;
+                    Input::Stop
+                }
+                Ok(()) = partition.source.changed() => self.define(partition),
+                input = self.next() => input,
+            };
+        }
+    }
+
+    /// Takes over the current definition.
+    fn define(&mut self, partition: &mut Partition) -> Input {
+        self.source = Arc::clone(&partition.source.borrow_and_update());
+        let (name, Trigger::Cron(cron)) = (&self.source.name, &self.source.trigger) else {
+            return Input::Define(None);
+        };
+        let rules = Runs::new(name, cron).inspect_err(|refusal| {
+            tracing::warn!(source = %name, %refusal, "this version cannot run this schedule");
+        });
+        Input::Define(rules.ok())
+    }
+
+    /// Records the ends of runs that go on after the partition was released.
+    async fn finish(&mut self) {
+        while !self.worker.is_done() {
+            let input = self.next().await;
+            self.handle(input);
+        }
+    }
+
+    /// Waits until something happens. Can be cancelled at any time.
+    async fn next(&mut self) -> Input {
+        let due = self.worker.poll_timeout();
+        let wait = due.map(|due| due.since(self.event_sender.now()));
+        let timer = async {
+            match wait {
+                Some(wait) => tokio::time::sleep(wait).await,
+                None => std::future::pending().await,
+            }
+        };
+        tokio::select! {
+            Some(done) = self.tasks.join_next() => match done {
+                Ok(input) => input,
+                Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
+                // The request of a run that was replaced.
+                Err(_) => Input::Tick,
+            },
+            Ok(()) = self.record_changes.changed() => Input::Tick,
+            () = timer => Input::Tick,
+        }
+    }
+
+    /// Passes an input to the worker and carries out what it wants. Returns whether the partition
+    /// is released.
+    fn handle(&mut self, input: Input) -> bool {
+        if let Input::Ended(key, _) = &input {
+            self.requests.remove(key);
+        }
+        let name = self.source.name.clone();
+        let mut facts = self.records.facts(&self.source);
+        // After a standstill another node may have the partition. The node says so before it calls its
+        // knowledge current, so this must be looked at last.
+        if (self.stop.as_ref()).is_some_and(CancellationToken::is_cancelled) {
+            facts.current_since = None;
+        }
+        self.worker.handle(input, &facts);
+        let mut is_released = false;
+        while let Some(output) = self.worker.poll_output() {
+            match output {
+                Output::Call(call) => {
+                    let (records, source) = (Arc::clone(&self.records), Arc::clone(&self.source));
+                    self.tasks.spawn(records.call(source, call));
+                }
+                Output::Send(run) => self.send(&run, facts.kind),
+                Output::Await(run) => self.wait_for(&run),
+                Output::Cancel(key) => self.cancel(key),
+                Output::Report { text, is_repeated } if is_repeated => {
+                    tracing::info!(source = %name, "{text}");
+                }
+                Output::Report { text, .. } => {
+                    tracing::warn!(source = %name, "{text}");
+                    self.reporter.failed(&text);
+                }
+                Output::Release => is_released = true,
+            }
+        }
+        is_released
+    }
+
+    /// Sends the request of a run. `kind`: that of the component.
+    fn send(&mut self, run: &Run, kind: Kind) {
+        let Trigger::Cron(cron) = &self.source.trigger else {
+            return;
+        };
+        let (key, event) = (run.key(), event(&self.source, cron, run));
+        let event_sender = self.event_sender.clone();
+        let is_last = !self.worker.is_tried_again(run, kind);
+        let (records, source) = (Arc::clone(&self.records), Arc::clone(&self.source));
+        let (run, sent) = (run.clone(), cron.request.body.clone());
+        let request = self.tasks.spawn(async move {
+            let result = event_sender.send(event, RESPONSE_MAX).await;
+            let outcome = match &result {
+                Ok(answer) => outcome(answer),
+                Err(failure) => unanswered(failure),
+            };
+            // If this node is stopping, the run may have failed for that, and begins again elsewhere.
+            let facts = records.facts(&source);
+            let is_given_up = (is_last || outcome.is_stopped)
+                && outcome.status == Status::Failed
+                && (result.is_ok() || !facts.is_stopping);
+            let component = event_sender.component(&source.component);
+            let to = component.and_then(|component| component.dead_letter.clone());
+            if let Some(to) = to.filter(|_| is_given_up) {
+                let id = identity(&source, &run);
+                let given_up = GivenUp {
+                    id: &id,
+                    component: &source.component,
+                    body: sent.as_deref(),
+                    answer: last_answer(&result, outcome.problem.as_deref().unwrap_or_default()),
+                    attempts: run.attempt,
+                };
+                // Before the end of the run is stored: after a crash in between nobody would do it.
+                let request = given_up.request(facts.now.wall);
+                records.store_dead_letter(&id, &to, request).await;
+            }
+            Input::Ended(key, outcome)
+        });
+        self.requests.insert(key, request);
+    }
+
+    /// Waits for the result of a run whose request another process has sent.
+    fn wait_for(&mut self, run: &Run) {
+        let (key, id) = (run.key(), delivery(&self.source, run.key()));
+        let (event_sender, component) = (self.event_sender.clone(), self.source.component.clone());
+        let request = self.tasks.spawn(async move {
+            let outcome = match event_sender.result(&component, &id).await {
+                Ok(Some(answer)) => outcome(&answer),
+                Ok(None) => {
+                    let problem = "the node that sent its request is gone, and so is its job";
+                    Outcome::with_problem(Status::Lost, problem)
+                }
+                Err(failure) => unanswered(&failure),
+            };
+            Input::Ended(key, outcome)
+        });
+        self.requests.insert(key, request);
+    }
+
+    /// Gives up an attempt, and ends its job.
+    fn cancel(&mut self, key: RunKey) {
+        let Some(request) = self.requests.remove(&key) else {
+            return;
+        };
+        request.abort();
+        let id = delivery(&self.source, key);
+        let (event_sender, component) = (self.event_sender.clone(), self.source.component.clone());
+        self.tasks.spawn(async move {
+            event_sender.end(&component, &id).await;
+            Input::Tick
+        });
+    }
+}
+
+/// Identifies the request of an attempt.
+fn delivery(source: &Source, (run, attempt): RunKey) -> String {
+    format!("{}/{run}/{attempt}", source.name)
+}
+
+/// The same for all attempts of a run.
+fn identity(source: &Source, run: &Run) -> String {
+    format!("{}/{}", source.name, run.id())
+}
+
+fn event(source: &Source, cron: &Cron, run: &Run) -> Event {
+    let identity = identity(source, run);
+    let mut event_headers = HeaderMap::new();
+    let mut add = |name: HeaderName, value: String| {
+        // Names, numbers and times are visible ASCII.
+        event_headers.extend(
+            HeaderValue::from_str(&value)
+                .ok()
+                .map(|value| (name, value)),
+        );
+    };
+    add(SOURCE, source.name.to_string());
+    add(PLANNED, run.id().planned.to_string());
+    add(RUN_ID, identity.clone());
+    add(ATTEMPT, run.attempt.to_string());
+    add(CAUSE, run.cause.to_string());
+    if cron.delivery == Delivery::AtMostOnce {
+        let (name, value) = AT_MOST_ONCE;
+        event_headers.insert(name, value);
+    }
+    Event {
+        delivery: Some(delivery(source, run.key())),
+        ..Event::of(source, &cron.request, &identity, event_headers)
+    }
+}
+
+/// The outcome of a run that got no response.
+fn unanswered(failure: &Failure) -> Outcome {
+    let status = if matches!(failure, Failure::NodeLost { .. }) {
+        Status::Lost
+    } else if matches!(failure, Failure::Stopped(_)) {
+        // The component was stopped a moment ago.
+        Status::Skipped
+    } else {
+        Status::Failed
+    };
+    Outcome {
+        is_stopped: matches!(failure, Failure::Ended(_)),
+        ..Outcome::with_problem(status, failure.to_string())
+    }
+}
+
+/// The outcome of a run that got a response.
+fn outcome(answer: &Answer) -> Outcome {
+    let problem = answer.problem();
+    let text = String::from_utf8_lossy(&answer.body);
+    let mut from = text.len().saturating_sub(OUTPUT_MAX);
+    while !text.is_char_boundary(from) {
+        from += 1;
+    }
+    let output = text
+        .get(from..)
+        .filter(|text| !text.is_empty())
+        .map(str::to_owned);
+    Outcome {
+        status: match problem {
+            None => Status::Ok,
+            Some(_) => Status::Failed,
+        },
+        http: (answer.exit_code.is_none()).then(|| answer.status.as_u16()),
+        instance: answer
+            .timing
+            .as_ref()
+            .map(|timing| timing.instance.to_string()),
+        problem,
+        output,
+        is_stopped: false,
+    }
+}

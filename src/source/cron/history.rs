@@ -1,0 +1,813 @@
+//! What the cluster knows of the runs of one schedule: up to which planned time everything is
+//! decided, which runs are open, and how the last ones ended. One row of the registry, written by
+//! the node that fires the schedule.
+//!
+//! Copies that were written at the same time are merged: no decision is undone, and no result is
+//! lost. Has no clock and decides nothing; `runs` does.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use super::claim::CLOCK_TOLERANCE;
+use crate::base::id::NodeId;
+use crate::base::time::Wall;
+
+/// How many ended runs are kept, successful and other ones each: nearly a day of an hourly job, and
+/// small enough to be sent to all nodes with every run.
+pub const KEPT: usize = 20;
+
+/// Bytes of output that are kept of all runs together, newest first: a row stays below 20 KiB.
+const OUTPUT_TOTAL: usize = 8 * 1024;
+
+/// Bytes of output that are kept of one run.
+pub const OUTPUT_MAX: usize = 1024;
+
+/// Characters that are kept of the reason why a run failed: some lines of a terminal.
+const PROBLEM_MAX: usize = 400;
+
+/// The longest row in bytes. The registry allows 64 KiB for one value, and keeps up to eight
+/// siblings of it.
+const BYTES_MAX: usize = 48 * 1024;
+
+/// The most open runs, including those that wait; further ones are skipped.
+pub const OPEN_MAX: usize = 64;
+
+/// Identifies an attempt of a run: the run, and the number of the attempt.
+pub type RunKey = (RunId, u32);
+
+/// Identifies a run by its planned time, or by the time at which a user requested it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct RunId {
+    pub planned: Wall,
+    /// Whether a user requested it.
+    pub is_manual: bool,
+}
+
+impl fmt::Display for RunId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let by_hand = if self.is_manual { "-manual" } else { "" };
+        write!(f, "{}{by_hand}", self.planned)
+    }
+}
+
+/// Why a run was started.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Cause {
+    /// Its planned time had come.
+    Schedule,
+    /// A user requested it.
+    Manual,
+    /// Its planned time had passed while no node could fire it.
+    CatchUp,
+    /// The previous attempt failed or was lost.
+    Retry,
+}
+
+impl fmt::Display for Cause {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(match self {
+            Self::Schedule => "schedule",
+            Self::Manual => "manual",
+            Self::CatchUp => "catch-up",
+            Self::Retry => "retry",
+        })
+    }
+}
+
+/// How an attempt ended. The order matters: if copies disagree, the greater value wins.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Status {
+    /// The node that carried it out is gone; the component may have handled it.
+    Lost,
+    /// It was not started.
+    Skipped,
+    /// It was given up for a later run.
+    Replaced,
+    /// The component did not answer in time, or not with a 2xx status.
+    Failed,
+    /// The component answered with a 2xx status.
+    Ok,
+}
+
+impl fmt::Display for Status {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(match self {
+            Self::Lost => "lost",
+            Self::Skipped => "skipped",
+            Self::Replaced => "replaced",
+            Self::Failed => "failed",
+            Self::Ok => "ok",
+        })
+    }
+}
+
+/// One incarnation of a node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Holder {
+    pub node: NodeId,
+    /// The start time of its process: grows with every start.
+    pub incarnation: u64,
+}
+
+/// A run that has not ended.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Run {
+    planned: Wall,
+    #[serde(default, skip_serializing_if = "is_false")]
+    is_manual: bool,
+    /// Counts from 1.
+    pub attempt: u32,
+    /// Why it is started.
+    pub cause: Cause,
+    /// It does not start before this time.
+    pub due: Wall,
+    /// Which node carries it out, and since when; `None` while the run waits.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub held: Option<(Holder, Wall)>,
+    /// Whether another node sent its request, and this one only waits for the result.
+    #[serde(default, skip_serializing_if = "is_false")]
+    pub is_taken_over: bool,
+}
+
+impl Run {
+    /// A run that waits until `due`.
+    pub fn new(id: RunId, cause: Cause, due: Wall) -> Self {
+        let RunId { planned, is_manual } = id;
+        Self {
+            planned,
+            is_manual,
+            attempt: 1,
+            cause,
+            due,
+            held: None,
+            is_taken_over: false,
+        }
+    }
+
+    pub fn id(&self) -> RunId {
+        RunId {
+            planned: self.planned,
+            is_manual: self.is_manual,
+        }
+    }
+
+    /// Identifies an attempt.
+    pub fn key(&self) -> RunKey {
+        (self.id(), self.attempt)
+    }
+
+    /// If two copies of a run differ, the one with the greater rank wins. Of two holders that is the
+    /// later one: it did not see the record of the other, which probably stood still and has sent
+    /// nothing.
+    fn rank(&self) -> (u32, bool, Option<(Wall, Holder)>, Wall, Cause) {
+        (
+            self.attempt,
+            self.is_taken_over,
+            self.held.map(|(holder, since)| (since, holder)),
+            self.due,
+            self.cause,
+        )
+    }
+}
+
+/// The result of an attempt. Everything but the status may be unknown.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Outcome {
+    pub status: Status,
+    /// The HTTP status of the response.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub http: Option<u16>,
+    /// The instance that answered.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub instance: Option<String>,
+    /// Why it did not succeed, in words.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub problem: Option<String>,
+    /// The end of the response body.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub output: Option<String>,
+    /// An operator ended the attempt, so the run is not tried again. Not a status of its own, because
+    /// the release before could not read that.
+    #[serde(default, skip_serializing_if = "is_false")]
+    pub is_stopped: bool,
+}
+
+impl Outcome {
+    /// An outcome with only a status and the reason for it.
+    pub fn with_problem(status: Status, problem: impl Into<String>) -> Self {
+        let problem = problem.into().chars().take(PROBLEM_MAX).collect();
+        Self {
+            status,
+            http: None,
+            instance: None,
+            problem: Some(problem),
+            output: None,
+            is_stopped: false,
+        }
+    }
+
+    /// Describes the outcome in a sentence.
+    pub fn describe(&self, id: RunId, attempt: u32) -> String {
+        let problem = self.problem.as_deref().unwrap_or("the reason is unknown");
+        format!("run {id}, attempt {attempt}, {}: {problem}", self.status())
+    }
+
+    /// The status in one word.
+    pub fn status(&self) -> String {
+        match self.is_stopped {
+            true => "stopped".to_owned(),
+            false => self.status.to_string(),
+        }
+    }
+}
+
+/// An attempt that has ended.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Ended {
+    planned: Wall,
+    #[serde(default, skip_serializing_if = "is_false")]
+    is_manual: bool,
+    /// Counts from 1.
+    pub attempt: u32,
+    /// Why it was started.
+    pub cause: Cause,
+    /// Which node carried it out, and since when; `None` if it was never started.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub held: Option<(Holder, Wall)>,
+    /// When the end was recorded.
+    pub at: Wall,
+    #[serde(flatten)]
+    pub outcome: Outcome,
+}
+
+impl Ended {
+    pub fn new(run: &Run, at: Wall, outcome: Outcome) -> Self {
+        let Run {
+            planned,
+            is_manual,
+            attempt,
+            cause,
+            held,
+            ..
+        } = *run;
+        Self {
+            planned,
+            is_manual,
+            attempt,
+            cause,
+            held,
+            at,
+            outcome,
+        }
+    }
+
+    pub fn id(&self) -> RunId {
+        RunId {
+            planned: self.planned,
+            is_manual: self.is_manual,
+        }
+    }
+
+    fn is_ok(&self) -> bool {
+        self.outcome.status == Status::Ok
+    }
+}
+
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde wants it so")]
+fn is_false(flag: &bool) -> bool {
+    !flag
+}
+
+/// The state of one schedule.
+///
+/// Invariant: there is at most one open run for an id, and open runs are sorted by id; ended
+/// attempts are sorted by (id, attempt).
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Ledger {
+    /// Planned times up to this one are ignored: the schedule was defined, changed or resumed then.
+    #[serde(default)]
+    pub since: Wall,
+    /// Planned times up to this one are decided: their runs are open, ended or skipped.
+    #[serde(default)]
+    pub decided: Wall,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    open: Vec<Run>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    ended: Vec<Ended>,
+}
+
+impl Ledger {
+    /// The ledger of a schedule that is new at this moment.
+    pub fn starting_at(since: Wall) -> Self {
+        Self {
+            since,
+            ..Self::default()
+        }
+    }
+
+    /// Reads a row; `None` if this release cannot read it.
+    pub fn parse(bytes: &[u8]) -> Option<Self> {
+        let read: Self = serde_json::from_slice(bytes).ok()?;
+        Some(Self::merge([read]))
+    }
+
+    /// Encodes a row; drops the oldest ended runs until it is short enough.
+    pub fn encode(&self) -> Vec<u8> {
+        let mut kept = self.clone();
+        loop {
+            // Strings and numbers can always be serialized.
+            let bytes = serde_json::to_vec(&kept).unwrap_or_default();
+            if bytes.len() <= BYTES_MAX || kept.ended.is_empty() {
+                return bytes;
+            }
+            kept.ended.remove(0);
+        }
+    }
+
+    /// Planned times up to this one need no decision any more.
+    pub fn floor(&self) -> Wall {
+        self.since.max(self.decided)
+    }
+
+    /// The latest time that appears anywhere in the ledger.
+    pub(super) fn newest(&self) -> Wall {
+        let open = self.open.iter().map(|run| run.planned.max(run.due));
+        let ended = self.ended.iter().map(|ended| ended.planned.max(ended.at));
+        open.chain(ended)
+            .max()
+            .unwrap_or_default()
+            .max(self.floor())
+    }
+
+    /// Removes what a clock that was ahead has written: runs and decisions of planned times beyond
+    /// `horizon`, and retry pauses beyond `latest`. If runs `may_repeat`, decisions then end at the
+    /// last run that is known, so that runs missed meanwhile are caught up like any others.
+    /// Otherwise everything counts as decided that a correct clock may have fired, because nobody
+    /// knows any more what was fired.
+    pub(super) fn forget_beyond(
+        &mut self,
+        horizon: Wall,
+        now: Wall,
+        latest: Wall,
+        may_repeat: bool,
+    ) {
+        let latest_now = now.after(CLOCK_TOLERANCE);
+        // Runs that were really started keep their results.
+        self.ended.retain(|ended| {
+            ended.planned <= horizon && (ended.at <= latest_now || ended.held.is_some())
+        });
+        for ended in self.ended.iter_mut().filter(|one| one.at > latest_now) {
+            ended.at = now;
+        }
+        // A run that was started in the future is dropped like its result. Otherwise it would come
+        // back from a copy that has no result yet, and stay open for ever.
+        self.open.retain(|run| {
+            let is_from_future = run.held.is_some_and(|(_, since)| since > latest_now);
+            let is_kept = run.is_manual || run.held.is_some();
+            run.planned <= horizon || (is_kept && !is_from_future)
+        });
+        for run in self
+            .open
+            .iter_mut()
+            .filter(|run| run.held.is_none() && run.due > latest && run.due > horizon)
+        {
+            run.due = now;
+        }
+        if self.since > horizon {
+            self.since = now;
+        }
+        if self.decided > horizon && !may_repeat {
+            self.decided = now.after(CLOCK_TOLERANCE);
+        } else if self.decided > horizon {
+            let planned = self
+                .open
+                .iter()
+                .filter(|run| !run.is_manual)
+                .map(|run| run.planned);
+            let ended = self
+                .ended
+                .iter()
+                .filter(|ended| !ended.is_manual)
+                .map(|ended| ended.planned);
+            self.decided = planned
+                .chain(ended)
+                .filter(|planned| *planned <= now)
+                .max()
+                .unwrap_or(now);
+        }
+    }
+
+    /// Open runs in the order of their planned times.
+    pub fn open(&self) -> &[Run] {
+        &self.open
+    }
+
+    /// Ended attempts in the order of their planned times.
+    pub fn ended(&self) -> &[Ended] {
+        &self.ended
+    }
+
+    /// The open run with this id.
+    pub fn run(&self, id: RunId) -> Option<&Run> {
+        self.open.iter().find(|run| run.id() == id)
+    }
+
+    /// Whether an attempt of this run succeeded.
+    pub fn is_done(&self, id: RunId) -> bool {
+        self.ended
+            .iter()
+            .any(|ended| ended.id() == id && ended.is_ok())
+    }
+
+    /// Whether this attempt is obsolete: another attempt or another run has replaced it, or an
+    /// attempt has succeeded. That the attempt was recorded as lost is not enough: its node may
+    /// have been cut off for a moment, and will record the real result. Nor is it enough that another
+    /// node waits for the same result.
+    pub fn is_superseded(&self, run: &Run) -> bool {
+        let replaced = |ended: &Ended| {
+            (ended.id(), ended.attempt, ended.outcome.status)
+                == (run.id(), run.attempt, Status::Replaced)
+        };
+        let by = |run: &Run| run.held.map(|(by, _)| by);
+        self.run(run.id()).is_some_and(|open| {
+            let is_other = by(open) != by(run) && !open.is_taken_over;
+            open.attempt > run.attempt || is_other
+        }) || self.is_done(run.id())
+            || self.ended.iter().any(replaced)
+    }
+
+    /// Whether this attempt of a run, or a later one, has ended, however it did.
+    pub fn has_ended(&self, run: &Run) -> bool {
+        (self.ended.iter()).any(|ended| ended.id() == run.id() && ended.attempt >= run.attempt)
+    }
+
+    /// Adds a run, or replaces the previous attempt of it.
+    pub fn set(&mut self, run: Run) {
+        match self.open.binary_search_by_key(&run.id(), Run::id) {
+            Ok(at) => self.open[at] = run,
+            Err(at) => self.open.insert(at, run),
+        }
+    }
+
+    /// Records the end of an attempt. The run stays open if another attempt of it is.
+    pub fn end(&mut self, run: &Run, at: Wall, outcome: Outcome) {
+        self.open.retain(|open| open.key() != run.key());
+        self.ended.push(Ended::new(run, at, outcome));
+        self.prune();
+    }
+
+    /// Removes an open run that another copy knows to be done.
+    pub fn drop_run(&mut self, id: RunId) {
+        self.open.retain(|open| open.id() != id);
+    }
+
+    /// Merges copies that were written at the same time.
+    pub fn merge(copies: impl IntoIterator<Item = Self>) -> Self {
+        let mut copies = copies.into_iter();
+        let mut all = copies.next().unwrap_or_default();
+        all.prune();
+        for copy in copies {
+            all = all.join(copy);
+        }
+        all
+    }
+
+    fn join(self, other: Self) -> Self {
+        let open = |a: &Self, b: &Self| -> Vec<Run> {
+            a.open
+                .iter()
+                .filter(|run| b.run(run.id()).is_some() || !b.has_closed(run.id()))
+                .cloned()
+                .collect()
+        };
+        let mut runs: BTreeMap<RunId, Run> = BTreeMap::new();
+        for run in open(&self, &other).into_iter().chain(open(&other, &self)) {
+            match runs.get_mut(&run.id()) {
+                Some(known) if run.rank() > known.rank() => *known = run,
+                Some(_) => {}
+                None => drop(runs.insert(run.id(), run)),
+            }
+        }
+        let ended: Vec<Ended> = self.ended.into_iter().chain(other.ended).collect();
+        // Before the oldest results are dropped, because they close runs as well.
+        let closed: BTreeSet<RunKey> = ended.iter().map(|one| (one.id(), one.attempt)).collect();
+        let is_closed = |run: &Run| {
+            let mut later = closed.range(run.key()..=(run.id(), u32::MAX));
+            later.next().is_some()
+        };
+        let mut all = Self {
+            since: self.since.max(other.since),
+            decided: self.decided.max(other.decided),
+            open: runs.into_values().filter(|run| !is_closed(run)).collect(),
+            ended,
+        };
+        all.prune();
+        all
+    }
+
+    /// Whether a run has ended, and so long ago that its result is no longer kept.
+    pub fn is_forgotten(&self, id: RunId) -> bool {
+        self.run(id).is_none() && self.has_closed(id)
+    }
+
+    /// Whether this copy has closed a run and forgotten how it ended.
+    fn has_closed(&self, id: RunId) -> bool {
+        !id.is_manual && self.decided >= id.planned && !self.remembers(id.planned)
+    }
+
+    /// Whether a run with this planned time would still be among the ended ones that are kept.
+    fn remembers(&self, planned: Wall) -> bool {
+        [true, false].into_iter().all(|is_ok| {
+            let mut kept = self
+                .ended
+                .iter()
+                .filter(|ended| ended.is_ok() == is_ok && !ended.is_manual);
+            let oldest = kept.next().map(|ended| ended.planned);
+            kept.count() + 1 < KEPT || oldest.is_none_or(|oldest| planned >= oldest)
+        })
+    }
+
+    /// Sorts the ended attempts and drops what exceeds the limits.
+    fn prune(&mut self) {
+        // The better outcome of an attempt comes first, and is the one that is kept.
+        self.ended.sort_by(|a, b| {
+            (a.id(), a.attempt, Reverse(&a.outcome), a.at, a.held).cmp(&(
+                b.id(),
+                b.attempt,
+                Reverse(&b.outcome),
+                b.at,
+                b.held,
+            ))
+        });
+        self.ended.dedup_by_key(|ended| (ended.id(), ended.attempt));
+        let mut counts: BTreeMap<(bool, bool), usize> = BTreeMap::new();
+        let (mut output, mut kept) = (0, Vec::new());
+        for mut ended in std::mem::take(&mut self.ended).into_iter().rev() {
+            let count = counts.entry((ended.is_ok(), ended.is_manual)).or_default();
+            *count += 1;
+            if *count > KEPT {
+                continue;
+            }
+            output += ended.outcome.output.as_ref().map_or(0, String::len);
+            if output > OUTPUT_TOTAL {
+                ended.outcome.output = None;
+            }
+            kept.push(ended);
+        }
+        kept.reverse();
+        self.ended = kept;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    const A: Holder = Holder {
+        node: NodeId(1),
+        incarnation: 1,
+    };
+
+    fn id(second: u64) -> RunId {
+        RunId {
+            planned: Wall(second * 1000),
+            is_manual: false,
+        }
+    }
+
+    fn outcome(status: Status) -> Outcome {
+        Outcome {
+            status,
+            http: None,
+            instance: None,
+            problem: None,
+            output: None,
+            is_stopped: false,
+        }
+    }
+
+    /// Decides, starts and ends a run for every second of a range.
+    fn ran(ledger: &mut Ledger, seconds: std::ops::Range<u64>, status: Status) {
+        for second in seconds {
+            let run = Run {
+                held: Some((A, Wall(0))),
+                ..Run::new(id(second), Cause::Schedule, Wall(0))
+            };
+            ledger.decided = Wall(second * 1000);
+            ledger.set(run.clone());
+            ledger.end(&run, Wall(second * 1000 + 1), outcome(status));
+        }
+    }
+
+    #[test]
+    fn a_run_that_a_wrong_clock_started_and_ended_does_not_come_back_as_open() {
+        let (now, future) = (Wall(1_000_000), Wall(900_000_000));
+        let of = |second: u64| Run {
+            held: Some((A, future)),
+            ..Run::new(id(second), Cause::CatchUp, future)
+        };
+        let mut begun = Ledger::starting_at(Wall(5));
+        begun.decided = future;
+        begun.set(of(899_000));
+        begun.set(of(900));
+        let mut ended = begun.clone();
+        ended.end(&of(899_000), future, outcome(Status::Ok));
+        ended.end(&of(900), future, outcome(Status::Ok));
+        for ledger in [&mut begun, &mut ended] {
+            ledger.forget_beyond(now, now, now, true);
+        }
+        let merged = Ledger::merge([begun, ended]);
+        assert_eq!(merged.open(), [], "one is forgotten, one has a result");
+        assert_eq!(merged.ended().len(), 1);
+        assert_eq!(merged.ended()[0].at, now);
+    }
+
+    #[test]
+    fn a_run_that_one_side_finished_is_closed_even_if_its_result_is_the_first_to_be_dropped() {
+        let mut there = Ledger::starting_at(Wall(5));
+        ran(&mut there, 2..22, Status::Ok);
+        there.set(Run::new(id(1), Cause::Schedule, Wall(0)));
+        let mut here = Ledger::starting_at(Wall(5));
+        ran(&mut here, 1..2, Status::Ok);
+        for copies in [[there.clone(), here.clone()], [here, there]] {
+            assert_eq!(Ledger::merge(copies).open(), []);
+        }
+    }
+
+    #[test]
+    fn the_last_twenty_of_each_kind_are_kept_and_a_row_stays_small() {
+        let mut ledger = Ledger::starting_at(Wall(5));
+        ran(&mut ledger, 0..100, Status::Ok);
+        ran(&mut ledger, 100..125, Status::Failed);
+        assert_eq!(ledger.ended().len(), 2 * KEPT);
+        assert_eq!(ledger.ended()[0].id(), id(80));
+        let text = "x".repeat(OUTPUT_MAX);
+        for ended in &mut ledger.ended {
+            ended.outcome.output = Some(text.clone());
+            ended.outcome.problem = Some("\u{1}".repeat(500));
+        }
+        ledger.prune();
+        assert_eq!(
+            ledger
+                .ended()
+                .iter()
+                .filter(|ended| ended.outcome.output.is_some())
+                .count(),
+            8
+        );
+        let bytes = ledger.encode();
+        assert!(bytes.len() <= BYTES_MAX, "{}", bytes.len());
+        let read = Ledger::parse(&bytes).expect("a ledger");
+        assert_eq!(
+            (read.since, read.decided, read.ended().last()),
+            (Wall(5), Wall(124_000), ledger.ended().last())
+        );
+    }
+
+    #[test]
+    fn an_end_that_one_copy_knows_closes_the_run_of_the_other_also_when_it_is_forgotten() {
+        let mut stale = Ledger::starting_at(Wall(0));
+        stale.decided = Wall(1000);
+        stale.set(Run {
+            held: Some((A, Wall(0))),
+            ..Run::new(id(1), Cause::Schedule, Wall(1000))
+        });
+        let mut fresh = stale.clone();
+        let run = fresh.run(id(1)).cloned().expect("open");
+        fresh.end(&run, Wall(2000), outcome(Status::Ok));
+        assert_eq!(Ledger::merge([stale.clone(), fresh.clone()]).open(), []);
+        ran(&mut fresh, 2..60, Status::Ok);
+        assert!(!fresh.is_done(id(1)));
+        assert_eq!(Ledger::merge([stale.clone(), fresh]).open(), []);
+        // A copy that never knew of the run does not close it.
+        assert_eq!(
+            Ledger::merge([stale.clone(), Ledger::starting_at(Wall(0))]).open(),
+            stale.open()
+        );
+        // Nor does a copy that has decided later times and would still know how this run ended.
+        let mut other = Ledger::starting_at(Wall(0));
+        ran(&mut other, 2..4, Status::Ok);
+        assert_eq!(Ledger::merge([stale.clone(), other]).open(), stale.open());
+    }
+
+    #[test]
+    fn of_two_ends_of_one_attempt_the_better_holds_and_a_later_attempt_stays_open() {
+        let mut a = Ledger::starting_at(Wall(0));
+        let run = Run {
+            held: Some((A, Wall(0))),
+            ..Run::new(id(1), Cause::Schedule, Wall(1000))
+        };
+        a.decided = Wall(1000);
+        a.set(run.clone());
+        let mut b = a.clone();
+        a.end(&run, Wall(3000), outcome(Status::Lost));
+        a.set(Run {
+            attempt: 2,
+            ..Run::new(id(1), Cause::Retry, Wall(3000))
+        });
+        b.end(&run, Wall(2000), outcome(Status::Ok));
+        let both = Ledger::merge([a, b]);
+        assert!(both.is_done(id(1)));
+        assert_eq!(both.ended().len(), 1);
+        assert_eq!(
+            both.open()
+                .iter()
+                .map(|run| run.attempt)
+                .collect::<Vec<_>>(),
+            [2]
+        );
+    }
+
+    #[test]
+    fn an_attempt_that_was_taken_for_lost_goes_on_until_something_takes_its_place() {
+        let mut ledger = Ledger::starting_at(Wall(0));
+        let run = Run {
+            held: Some((A, Wall(0))),
+            ..Run::new(id(1), Cause::Schedule, Wall(1000))
+        };
+        ledger.set(run.clone());
+        assert!(!ledger.is_superseded(&run));
+        let (mut replaced, mut again, mut done) = (ledger.clone(), ledger.clone(), ledger.clone());
+        ledger.end(&run, Wall(2000), outcome(Status::Lost));
+        assert!(!ledger.is_superseded(&run));
+        replaced.end(&run, Wall(2000), outcome(Status::Replaced));
+        again.end(&run, Wall(2000), outcome(Status::Lost));
+        again.set(Run {
+            attempt: 2,
+            ..Run::new(id(1), Cause::Retry, Wall(2000))
+        });
+        done.end(
+            &Run {
+                attempt: 2,
+                ..run.clone()
+            },
+            Wall(2000),
+            outcome(Status::Ok),
+        );
+        for ledger in [replaced, again, done] {
+            assert!(ledger.is_superseded(&run), "{ledger:?}");
+        }
+    }
+
+    fn any_ledger() -> impl Strategy<Value = Ledger> {
+        let status = prop::sample::select(vec![
+            Status::Lost,
+            Status::Skipped,
+            Status::Failed,
+            Status::Ok,
+        ]);
+        let step = (
+            0u64..40,
+            1u32..4,
+            any::<bool>(),
+            any::<bool>(),
+            prop::option::of(status),
+            0u64..9,
+        );
+        (prop::collection::vec(step, 0..60), 0u64..9).prop_map(|(steps, since)| {
+            let mut ledger = Ledger::starting_at(Wall(since));
+            for (second, attempt, is_manual, is_held, status, at) in steps {
+                let id = RunId {
+                    planned: Wall(second * 1000),
+                    is_manual,
+                };
+                let held = is_held.then_some((
+                    Holder {
+                        node: NodeId(at % 3),
+                        incarnation: at,
+                    },
+                    Wall(at),
+                ));
+                let run = Run {
+                    attempt,
+                    held,
+                    ..Run::new(id, Cause::Schedule, Wall(at))
+                };
+                ledger.decided = ledger.decided.max(Wall(second * 1000));
+                match status {
+                    Some(status) => ledger.end(&run, Wall(at), outcome(status)),
+                    None => ledger.set(run),
+                }
+            }
+            Ledger::merge([ledger])
+        })
+    }
+
+    proptest! {
+        #[test]
+        fn copies_merge_in_either_order_and_twice_is_once(a in any_ledger(), b in any_ledger()) {
+            let both = Ledger::merge([a.clone(), b.clone()]);
+            prop_assert_eq!(&both, &Ledger::merge([b.clone(), a.clone()]));
+            prop_assert_eq!(&Ledger::merge([both.clone(), both.clone()]), &both);
+            prop_assert_eq!(Ledger::parse(&both.encode()), Some(both.clone()));
+            prop_assert!(both.decided >= a.decided.max(b.decided));
+        }
+    }
+}

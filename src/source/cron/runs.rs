@@ -1,0 +1,492 @@
+//! What to do now for one schedule: which planned times are due and which were missed, which runs
+//! may start beside those under way, which are tried again and which are lost.
+//!
+//! All state is in the [`Ledger`], so that any node can continue where another stopped. A turn
+//! takes the ledger, a time and what is known of other nodes, and changes the ledger; the runs that
+//! it returns are fired once the change is durable. A planned time is decided exactly once by nodes
+//! that have seen the ledger, whatever their clocks do. Knows nothing of requests.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use super::claim::CLOCK_TOLERANCE;
+use super::history::{Cause, Holder, KEPT, Ledger, OPEN_MAX, Outcome, Run, RunId, Status};
+use super::times::Times;
+use crate::base::hash::hash64;
+use crate::base::id::SourceName;
+use crate::base::time::{Backoff, Wall};
+use crate::model::component::Kind;
+use crate::model::invalid::Refusal;
+use crate::model::source::{Cron, Delivery, Missed, Overlap};
+
+/// A run that starts within this time after its planned time is on time. Longer than another node
+/// needs to take over from one that died (a second or two to detect it, and a vote), and still what
+/// people call "at eight".
+const ON_TIME: Duration = Duration::from_secs(5);
+
+/// How long a run that a user requested may wait for a node that fires it.
+pub const MANUAL_WAIT: Duration = Duration::from_secs(60);
+
+/// How often to check whether the nodes that hold runs are still alive.
+const HOLDER_CHECK: Duration = Duration::from_millis(500);
+
+/// The pauses before a retry.
+const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
+
+/// The first step, in milliseconds, when missed times are searched; steps double. A minute has at
+/// most sixty planned times.
+const SEARCH_STEP: u64 = 60_000;
+
+/// The rules of one schedule.
+#[derive(Debug, Clone)]
+pub struct Runs {
+    times: Times,
+    overlap: Overlap,
+    missed: Missed,
+    start_deadline: Duration,
+    shift: Duration,
+    retries: Option<u32>,
+    delivery: Delivery,
+}
+
+/// What to do after a turn.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Turn {
+    /// The runs to start now, in this order, once the ledger is durable.
+    pub fire: Vec<Run>,
+    /// What to report of the runs that turned out to be lost, if there are any.
+    pub lost: Option<String>,
+    /// When the next turn is due at the latest. Any change of the ledger calls for a turn as well.
+    pub next: Option<Wall>,
+}
+
+impl Runs {
+    /// Reads the rules from a definition.
+    ///
+    /// # Errors
+    /// The expression or the time zone is unknown to this release.
+    pub fn new(source: &SourceName, cron: &Cron) -> Result<Self, Refusal> {
+        let spread = u64::try_from(cron.jitter.as_millis()).unwrap_or(u64::MAX);
+        let shift = (u128::from(hash64(source.as_str().as_bytes())) * u128::from(spread)) >> 64;
+        Ok(Self {
+            times: Times::new(cron)?,
+            overlap: cron.overlap,
+            missed: cron.missed,
+            start_deadline: cron.start_deadline,
+            shift: Duration::from_millis(u64::try_from(shift).unwrap_or(spread)),
+            retries: cron.retries,
+            delivery: cron.delivery,
+        })
+    }
+
+    /// Whether a run must not start twice.
+    pub(super) fn is_at_most_once(&self) -> bool {
+        self.delivery == Delivery::AtMostOnce
+    }
+
+    /// Whether another attempt follows if this one fails. `kind`: that of the component.
+    pub fn is_tried_again(&self, run: &Run, kind: Kind) -> bool {
+        let usual = kind.usual_retries();
+        !self.is_at_most_once() && run.attempt <= self.retries.unwrap_or(usual)
+    }
+
+    pub fn times(&self) -> &Times {
+        &self.times
+    }
+
+    /// The delay between the planned time and the start of a run.
+    pub fn start_delay(&self) -> Duration {
+        self.shift
+    }
+
+    /// Up to which planned time everything is decided. Decisions from a clock that was ahead for a
+    /// while do not count: they are more than one period in the future.
+    pub fn floor(&self, ledger: &Ledger, now: Wall) -> Wall {
+        let floor = ledger.floor();
+        if floor <= now.after(CLOCK_TOLERANCE) || floor <= self.horizon(now) {
+            floor
+        } else {
+            now
+        }
+    }
+
+    /// The latest time that may appear in a correct ledger.
+    fn horizon(&self, now: Wall) -> Wall {
+        let second = self
+            .times
+            .following(now)
+            .nth(1)
+            .map(|second| Wall(second.0.saturating_sub(1)));
+        second.unwrap_or_default().max(now.after(CLOCK_TOLERANCE))
+    }
+
+    /// Removes what a clock that was ahead for a while has written.
+    fn undo_clock_error(&self, ledger: &mut Ledger, now: Wall) {
+        if ledger.newest() > now.after(CLOCK_TOLERANCE) {
+            ledger.forget_beyond(
+                self.horizon(now),
+                now,
+                now.after(BACKOFF.most + CLOCK_TOLERANCE),
+                !self.is_at_most_once(),
+            );
+        }
+    }
+
+    /// When the next planned time will be fired if nothing goes wrong.
+    pub fn next_fire(&self, ledger: &Ledger, now: Wall) -> Option<Wall> {
+        let from = self.floor(ledger, now).max(earlier(now, self.shift));
+        self.times
+            .after(from)
+            .map(|planned| planned.after(self.shift))
+    }
+
+    /// Does what is due. The ledger must be durable before anything is fired; if it did not change,
+    /// there is nothing to fire.
+    /// `is_lost`: whether the process is gone that has a run under way.
+    pub fn turn(
+        &self,
+        ledger: &mut Ledger,
+        now: Wall,
+        me: Holder,
+        is_lost: &dyn Fn(&Run) -> bool,
+    ) -> Turn {
+        self.undo_clock_error(ledger, now);
+        let lost = self.end_lost_runs(ledger, now, is_lost);
+        self.decide(ledger, now);
+        let fire = self.start_runs(ledger, now, me);
+        Turn {
+            fire,
+            lost,
+            next: self.next_turn(ledger, now, me),
+        }
+    }
+
+    /// Records the end of an attempt that this process sent, and plans the next one if it failed or
+    /// was lost. `kind`: that of the component. `random`: jitter for the pause, as a fraction of 2^64.
+    pub fn end(
+        &self,
+        ledger: &mut Ledger,
+        run: &Run,
+        now: Wall,
+        outcome: Outcome,
+        kind: Kind,
+        random: u64,
+    ) {
+        // Another node may have given this attempt up, and started the next one.
+        let is_open = ledger
+            .run(run.id())
+            .is_some_and(|open| open.key() == run.key());
+        let may_repeat = is_open && !self.is_at_most_once();
+        let (status, is_stopped) = (outcome.status, outcome.is_stopped);
+        ledger.end(run, now, outcome);
+        let is_tried_again = !is_stopped && self.is_tried_again(run, kind);
+        if may_repeat && status == Status::Failed && is_tried_again {
+            let pause = BACKOFF.pause(run.attempt, random);
+            ledger.set(next_attempt(run, now.after(pause)));
+        } else if may_repeat && status == Status::Lost {
+            self.repeat_lost(ledger, run, now);
+        }
+    }
+
+    /// Takes over the runs whose sender is gone, but whose job may go on. Returns them: their results
+    /// have to be found.
+    pub(super) fn take_over(
+        &self,
+        ledger: &mut Ledger,
+        me: Holder,
+        is_lost: &dyn Fn(&Run) -> bool,
+    ) -> Vec<Run> {
+        let is_elsewhere = |run: &&Run| run.held.is_some_and(|(holder, _)| holder != me);
+        let open = ledger.open().iter().filter(is_elsewhere);
+        let mut taken: Vec<Run> = open.filter(|run| is_lost(run)).cloned().collect();
+        for run in &mut taken {
+            run.held = run.held.map(|(_, since)| (me, since));
+            run.is_taken_over = true;
+            ledger.set(run.clone());
+        }
+        taken
+    }
+
+    /// Ends runs as lost whose sender is gone. Returns what to report.
+    fn end_lost_runs(
+        &self,
+        ledger: &mut Ledger,
+        now: Wall,
+        is_lost: &dyn Fn(&Run) -> bool,
+    ) -> Option<String> {
+        let open = ledger.open().iter();
+        let lost = open.filter(|run| run.held.is_some() && is_lost(run));
+        let lost: Vec<Run> = lost.cloned().collect();
+        let outcome = Outcome::with_problem(Status::Lost, "the node that sent its request is down");
+        for run in &lost {
+            ledger.end(run, now, outcome.clone());
+            if !self.is_at_most_once() {
+                self.repeat_lost(ledger, run, now);
+            }
+        }
+        let first = lost.first()?;
+        let text = outcome.describe(first.id(), first.attempt);
+        Some(match lost.len() - 1 {
+            0 => text,
+            more => format!("{text}; {more} more runs were lost with it"),
+        })
+    }
+
+    /// Tries a lost run again, unless its start deadline has passed. This does not count as one of its
+    /// retries: the component is not to blame.
+    fn repeat_lost(&self, ledger: &mut Ledger, run: &Run, now: Wall) {
+        let latest = self.shift.saturating_add(self.start_deadline);
+        if now > run.id().planned.after(latest) || ledger.is_done(run.id()) {
+            return;
+        }
+        let pause = match self.overlap {
+            Overlap::Allow | Overlap::Replace => Duration::ZERO,
+            // Its job is told to end, and must not run beside the next one.
+            Overlap::Forbid | Overlap::Queue => Kind::Job.end_grace(),
+        };
+        ledger.set(next_attempt(run, now.after(pause)));
+    }
+
+    /// Decides the planned times that have come.
+    fn decide(&self, ledger: &mut Ledger, now: Wall) {
+        let (floor, last) = (ledger.floor(), earlier(now, self.shift));
+        let due = |from: Wall| {
+            self.times
+                .following(from)
+                .take_while(move |planned| *planned <= last)
+        };
+        if due(floor).next().is_none() {
+            return;
+        }
+        let most = match self.missed {
+            Missed::None | Missed::Latest => 1,
+            Missed::All(most) => usize::try_from(most).unwrap_or(usize::MAX),
+        };
+        let late = if self.missed == Missed::None {
+            ON_TIME
+        } else {
+            self.start_deadline
+        };
+        // Times past the deadline cannot be chosen. The rest is searched backwards in growing
+        // steps, since there may be many.
+        let oldest = earlier(last, late).0.saturating_sub(1).max(floor.0);
+        let mut span = SEARCH_STEP;
+        let chosen = loop {
+            let from = Wall(last.0.saturating_sub(span).max(oldest));
+            let mut found: VecDeque<Wall> = VecDeque::new();
+            for planned in due(from) {
+                found.push_back(planned);
+                if found.len() > most {
+                    found.pop_front();
+                }
+            }
+            if found.len() >= most || from.0 <= oldest {
+                break found;
+            }
+            span = span.saturating_mul(2);
+        };
+        let first = chosen.front().copied();
+        let skipped = due(floor)
+            .next()
+            .filter(|planned| first.is_none_or(|first| *planned < first));
+        if let Some(skipped) = skipped {
+            let until = first.map_or(last, |first| Wall(first.0 - 1));
+            let id = RunId {
+                planned: skipped,
+                is_manual: false,
+            };
+            let problem = format!("planned times from {skipped} to {until} were missed");
+            let run = Run::new(id, Cause::CatchUp, skipped);
+            ledger.end(&run, now, Outcome::with_problem(Status::Skipped, problem));
+        }
+        let newest = chosen.back().copied();
+        for planned in chosen {
+            let is_on_time = Some(planned) == newest && now <= planned.after(self.shift + ON_TIME);
+            let cause = if is_on_time {
+                Cause::Schedule
+            } else {
+                Cause::CatchUp
+            };
+            let run = Run::new(
+                RunId {
+                    planned,
+                    is_manual: false,
+                },
+                cause,
+                planned.after(self.shift),
+            );
+            let is_begun = ledger.run(run.id()).is_some() || ledger.is_done(run.id());
+            if is_begun {
+                // It was fired early, by a clock that was ahead.
+                continue;
+            }
+            if ledger.open().len() < OPEN_MAX {
+                ledger.set(run);
+            } else {
+                let problem = format!("{OPEN_MAX} runs have not finished");
+                ledger.end(&run, now, Outcome::with_problem(Status::Skipped, problem));
+            }
+        }
+        ledger.decided = ledger.decided.max(last);
+    }
+
+    /// Starts the runs that wait and may start.
+    fn start_runs(&self, ledger: &mut Ledger, now: Wall, me: Holder) -> Vec<Run> {
+        // Another attempt of these runs succeeded on the other side of a network partition. A node
+        // that still has an attempt gives it up without recording an end.
+        let done: Vec<RunId> = ledger
+            .open()
+            .iter()
+            .map(Run::id)
+            .filter(|id| ledger.is_done(*id))
+            .collect();
+        done.into_iter().for_each(|id| ledger.drop_run(id));
+        let mut fire = Vec::new();
+        let mut waits = false;
+        let due = ledger
+            .open()
+            .iter()
+            .filter(|run| run.held.is_none() && run.due <= now);
+        for mut run in due.cloned().collect::<Vec<_>>() {
+            let id = run.id();
+            if id.is_manual
+                && run.attempt == 1
+                && now
+                    > self
+                        .free_since(ledger, now)
+                        .max(id.planned)
+                        .after(MANUAL_WAIT)
+            {
+                ledger.end(
+                    &run,
+                    now,
+                    Outcome::with_problem(Status::Skipped, "no node started it in time"),
+                );
+                continue;
+            }
+            // The schedule was paused, or all nodes were down.
+            if run.cause == Cause::Retry && now > run.due.after(self.start_deadline) {
+                let problem = "no node retried it in time";
+                ledger.end(&run, now, Outcome::with_problem(Status::Skipped, problem));
+                continue;
+            }
+            let others: Vec<Run> = ledger
+                .open()
+                .iter()
+                .filter(|other| other.held.is_some() && other.id() != id)
+                .cloned()
+                .collect();
+            if let Some(other) = others.first() {
+                match self.overlap {
+                    Overlap::Allow => {}
+                    Overlap::Forbid => {
+                        let problem = format!("the run of {} has not finished", other.id());
+                        ledger.end(&run, now, Outcome::with_problem(Status::Skipped, problem));
+                        continue;
+                    }
+                    Overlap::Replace
+                        if others.iter().any(|other| other.id().planned > id.planned) =>
+                    {
+                        ledger.end(
+                            &run,
+                            now,
+                            Outcome::with_problem(Status::Replaced, "replaced by a later run"),
+                        );
+                        continue;
+                    }
+                    Overlap::Replace => {
+                        for other in &others {
+                            fire.retain(|run: &Run| run.id() != other.id());
+                            let problem = format!("replaced by the run of {id}");
+                            ledger.end(
+                                other,
+                                now,
+                                Outcome::with_problem(Status::Replaced, problem),
+                            );
+                        }
+                    }
+                    Overlap::Queue if waits => {
+                        let problem = format!(
+                            "the run of {} has not finished, and another one is waiting",
+                            other.id()
+                        );
+                        ledger.end(&run, now, Outcome::with_problem(Status::Skipped, problem));
+                        continue;
+                    }
+                    Overlap::Queue => {
+                        waits = true;
+                        continue;
+                    }
+                }
+            }
+            run.held = Some((me, now));
+            ledger.set(run.clone());
+            fire.push(run);
+        }
+        fire
+    }
+
+    /// Since when no other run blocks a queued one.
+    fn free_since(&self, ledger: &Ledger, now: Wall) -> Wall {
+        if self.overlap != Overlap::Queue {
+            return Wall(0);
+        }
+        if ledger.open().iter().any(|run| run.held.is_some()) {
+            return now;
+        }
+        ledger
+            .ended()
+            .iter()
+            .filter(|ended| ended.held.is_some())
+            .map(|ended| ended.at)
+            .max()
+            .unwrap_or_default()
+    }
+
+    fn next_turn(&self, ledger: &Ledger, now: Wall, me: Holder) -> Option<Wall> {
+        let planned = self
+            .times
+            .after(ledger.floor())
+            .map(|planned| planned.after(self.shift));
+        let waiting = ledger
+            .open()
+            .iter()
+            .filter(|run| run.held.is_none() && run.due > now)
+            .map(|run| run.due);
+        let elsewhere = ledger
+            .open()
+            .iter()
+            .any(|run| run.held.is_some_and(|(holder, _)| holder != me));
+        let holder_check = elsewhere.then(|| now.after(HOLDER_CHECK));
+        planned.into_iter().chain(waiting).chain(holder_check).min()
+    }
+}
+
+/// Whether a user may request one more run. The limit is half of what the ledger keeps, so that no
+/// run is forgotten while it could still be started twice.
+pub fn may_request_run(ledger: &Ledger, now: Wall) -> bool {
+    let since = earlier(now, MANUAL_WAIT);
+    let open = ledger.open().iter().map(Run::id);
+    let recent = open.chain(ledger.ended().iter().map(super::history::Ended::id));
+    recent
+        .filter(|id| id.is_manual && id.planned >= since)
+        .count()
+        < KEPT / 2
+}
+
+fn next_attempt(run: &Run, due: Wall) -> Run {
+    let mut next = Run::new(run.id(), Cause::Retry, due);
+    next.attempt = run.attempt.saturating_add(1);
+    next
+}
+
+pub(super) fn earlier(moment: Wall, time: Duration) -> Wall {
+    Wall(
+        moment
+            .0
+            .saturating_sub(u64::try_from(time.as_millis()).unwrap_or(u64::MAX)),
+    )
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,831 @@
+//! The logic of one poller for one queue: when to receive and how many messages, which to deliver
+//! to the component, how long to hold them, and when to delete or release them (make them visible
+//! again). [`poller`] joins the consumers of all queues of a source.
+//!
+//! A state machine without IO. Events and the time go in through `handle_*` and `set_*`,
+//! [`Effect`]s come out, and [`Consumer::poll_timeout`] says when to call again. Knows nothing of
+//! HTTP, the SDK or other pollers.
+//!
+//! Invariants: it receives no more messages than could start now. A message is deleted only after
+//! it was handled, and released at most once. A FIFO group has at most one delivery in progress,
+//! and none while an earlier message of the group is neither deleted nor released. A message whose
+//! visibility timeout expired is neither deleted nor released.
+
+mod backoff;
+mod budget;
+mod message;
+mod outbox;
+pub mod poller;
+mod polls;
+mod queue;
+mod response;
+#[cfg(test)]
+mod tests;
+mod throttle;
+mod visibility;
+mod waiting;
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+pub use backoff::backoff;
+pub use message::{Attribute, Message};
+pub use queue::{FoundQueue, QueueAttributes, Redrive};
+pub use response::{Outcome, Report, read as read_answer};
+
+use crate::base::mutants::{self, Bug};
+use crate::base::rng::Rng;
+use crate::base::time::Mono;
+use budget::QueueUsage;
+use outbox::Outbox;
+use polls::{Need, Polls};
+use waiting::WaitingMessages;
+
+/// The most entries of one delete or visibility call: the limit of SQS.
+const CALL_MAX: usize = 10;
+
+/// How long a delete waits for others to share its call. A tenth of a second is short compared with
+/// a visibility timeout, and above 100 messages per second the calls are full before it ends.
+const LINGER: Duration = Duration::from_millis(100);
+
+/// How often to try to release a message. After that it becomes visible when its visibility timeout
+/// ends, within seconds.
+const RELEASE_TRIES: u32 = 3;
+
+/// From this receive count on, a message is delivered alone, to find out whether it is the one that
+/// fails its batches. The count is the queue's own, so it holds on every node and after restarts.
+const ALONE_FROM: u32 = 3;
+
+/// Settings of one consumer.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Options {
+    /// Whether the queue keeps groups in order.
+    pub fifo: bool,
+    /// The most messages per delivery.
+    pub batch: usize,
+    /// How long a delivery that is not full waits for more messages; not for FIFO queues.
+    pub window: Duration,
+    /// The visibility timeout. It is extended for as long as a message is held.
+    pub visibility: Duration,
+    /// The longest wait of a receive.
+    pub long_poll: Duration,
+    /// The delay before a message that failed for the first time is visible again; doubles with
+    /// each receive.
+    pub backoff: Duration,
+    /// Whether messages that the component rejects (400 and the like) go to the dead-letter queue
+    /// at once.
+    pub dead_letter_rejected: bool,
+    /// After so many receives the queue moves a message to its dead-letter queue.
+    pub max_receives: Option<u32>,
+}
+
+/// An action for the caller. The result of each call is reported with the call's number.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Effect {
+    /// Receive messages; never cancelled. Report the result to [`Consumer::handle_received`].
+    Receive {
+        call: u64,
+        /// The most messages, 1 to 10.
+        max: usize,
+        /// How long the queue may wait for a message.
+        wait: Duration,
+        /// Identifies the attempt: the number of an earlier call if that call's response was lost
+        /// and this one repeats it.
+        attempt: u64,
+    },
+    /// Hand these messages to the component, in this order. Report the result to
+    /// [`Consumer::handle_answered`].
+    Deliver {
+        delivery: u64,
+        /// One message or a batch; of a FIFO queue, all of the same group.
+        messages: Vec<Arc<Message>>,
+    },
+    /// Cancel a delivery; no result is expected.
+    Cancel(u64),
+    /// Delete by receipt. Report the results to [`Consumer::handle_called`], in the same order.
+    Delete {
+        call: u64,
+        /// At most ten.
+        receipts: Vec<Arc<str>>,
+    },
+    /// Set how long messages stay invisible from now on. Report the results to
+    /// [`Consumer::handle_called`], in the same order.
+    Change {
+        call: u64,
+        /// At most ten.
+        changes: Vec<(Arc<str>, Duration)>,
+    },
+    /// Send a copy to the dead-letter queue. Report the result to [`Consumer::handle_called`].
+    SendToDeadLetterQueue { call: u64, message: Arc<Message> },
+    /// For the log: the visibility timeout of this message expired while we held it, so it may be
+    /// handled again, here or elsewhere.
+    Lost(Arc<Message>),
+}
+
+/// Why a receive failed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ReceiveError {
+    /// The service rejected it.
+    Refused,
+    /// There was no response: the service may have delivered messages.
+    Unanswered,
+}
+
+/// The result for one entry of a call.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum EntryResult {
+    Done,
+    /// The receipt is no longer valid.
+    Gone,
+    /// It failed, and may succeed later.
+    Failed,
+}
+
+/// Counters since the start of this consumer.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Counters {
+    pub received: u64,
+    pub delivered: u64,
+    pub deleted: u64,
+    pub failed: u64,
+    pub released: u64,
+    pub extended: u64,
+    pub buried: u64,
+    /// Messages that failed at the last receive that the redrive policy allows.
+    pub exhausted: u64,
+    pub lease_lost: u64,
+    pub received_again: u64,
+    pub empty_receives: u64,
+    pub calls: u64,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum State {
+    /// Not delivered yet.
+    Waiting,
+    /// Being handled, as part of this delivery.
+    Running(u64),
+    /// Being handled, but its visibility timeout has expired.
+    Expired(u64),
+    /// Handled; to be deleted.
+    Handled,
+    /// To be sent to the dead-letter queue.
+    DeadLetter,
+    /// To be released, and visible after this delay.
+    Releasing(Duration),
+}
+
+#[derive(Debug)]
+struct Held {
+    message: Arc<Message>,
+    /// The latest one.
+    receipt: Arc<str>,
+    state: State,
+    /// When the message was received.
+    since: Mono,
+    /// When its visibility timeout ends.
+    ends: Mono,
+    /// When to extend the visibility timeout; `None` while a call is in progress.
+    due: Option<Mono>,
+    /// Failed attempts of the current call for this message.
+    tries: u32,
+}
+
+/// A call without a response yet, and the messages that it is for.
+#[derive(Debug)]
+enum Call {
+    Delete(Vec<u64>),
+    Extend(Vec<u64>, Mono, Duration),
+    Release(Vec<u64>),
+    Bury(u64),
+}
+
+/// The state machine; see the module documentation.
+#[derive(Debug)]
+pub struct Consumer {
+    options: Options,
+    limit: usize,
+    paused: Option<Mono>,
+    is_stopping: bool,
+    held: BTreeMap<u64, Held>,
+    ids: BTreeMap<String, u64>,
+    lines: WaitingMessages,
+    deliveries: BTreeMap<u64, Vec<u64>>,
+    /// How many messages the component is handling.
+    running: usize,
+    ends: BTreeSet<(Mono, u64)>,
+    extensions: BTreeSet<(Mono, u64)>,
+    deletes: Outbox,
+    releases: Outbox,
+    calls: BTreeMap<u64, Call>,
+    polls: Polls,
+    counters: Counters,
+    effects: VecDeque<Effect>,
+    next: u64,
+    rng: Rng,
+}
+
+impl Consumer {
+    /// Does nothing until [`Consumer::set_limit`].
+    pub fn new(options: Options, rng: Rng) -> Self {
+        Self {
+            lines: WaitingMessages::new(options.fifo),
+            // The next message of a FIFO group only starts when this one is deleted, so do not
+            // wait.
+            deletes: Outbox::new(if options.fifo { Duration::ZERO } else { LINGER }),
+            releases: Outbox::new(LINGER),
+            polls: Polls::new(options.fifo, options.long_poll),
+            options,
+            limit: 0,
+            paused: None,
+            is_stopping: false,
+            held: BTreeMap::new(),
+            ids: BTreeMap::new(),
+            deliveries: BTreeMap::new(),
+            running: 0,
+            ends: BTreeSet::new(),
+            extensions: BTreeSet::new(),
+            calls: BTreeMap::new(),
+            counters: Counters::default(),
+            effects: VecDeque::new(),
+            next: 0,
+            rng,
+        }
+    }
+
+    /// Sets how many messages the component may handle at once. If it is handling more, nothing new
+    /// starts until it is not.
+    pub fn set_limit(&mut self, now: Mono, limit: usize) {
+        if limit != self.limit {
+            self.limit = limit;
+            self.turn(now);
+        }
+    }
+
+    /// Delivers and receives nothing before `until`.
+    pub fn set_pause(&mut self, now: Mono, until: Option<Mono>) {
+        let until = until.filter(|until| now < *until);
+        if until != self.paused {
+            self.paused = until;
+            self.turn(now);
+        }
+    }
+
+    /// Sets how long receives may wait, from the next one on.
+    pub fn set_long_poll(&mut self, wait: Duration) {
+        self.polls.long_poll = wait;
+    }
+
+    /// The result of [`Effect::Receive`].
+    pub fn handle_received(
+        &mut self,
+        now: Mono,
+        call: u64,
+        result: Result<Vec<Message>, ReceiveError>,
+    ) {
+        let free = self.free();
+        match result {
+            Ok(messages) => {
+                self.counters.received += messages.len() as u64;
+                self.counters.empty_receives += u64::from(messages.is_empty());
+                self.polls
+                    .answered(now, call, messages.len(), free, self.limit);
+                for message in messages {
+                    self.add(now, message);
+                }
+            }
+            Err(error) => self.polls.failed(now, call, error, &mut self.rng),
+        }
+        self.turn(now);
+    }
+
+    /// The result of [`Effect::Deliver`].
+    pub fn handle_answered(&mut self, now: Mono, delivery: u64, outcome: &Outcome) {
+        let Some(keys) = self.deliveries.remove(&delivery) else {
+            return;
+        };
+        self.running -= keys.len();
+        // It is unknown which message of a batch was rejected: all are released, and finally
+        // delivered alone.
+        let may_bury = self.options.dead_letter_rejected && keys.len() == 1;
+        let mut stop = false;
+        let mut unserved: Vec<u64> = Vec::new();
+        for key in keys {
+            let Some(held) = self.held.get(&key) else {
+                continue;
+            };
+            if held.state != State::Running(delivery) {
+                self.forget(key);
+                continue;
+            }
+            let id = held.message.id.as_str();
+            let receives = held.message.receives;
+            let failed = |me: &mut Self| {
+                me.counters.failed += 1;
+                me.counters.exhausted +=
+                    u64::from(me.options.max_receives.is_some_and(|max| receives >= max));
+                if mutants::is(Bug::DeletedAfterFailure) {
+                    return State::Handled;
+                }
+                State::Releasing(backoff(me.options.backoff, receives, &mut me.rng))
+            };
+            let state = match outcome {
+                // In a FIFO group, whatever follows a failed message counts as not handled.
+                Outcome::Done(report) if stop || !report.is_good(id) => failed(self),
+                Outcome::Done(_) => State::Handled,
+                Outcome::Refused if may_bury => State::DeadLetter,
+                Outcome::Refused | Outcome::Failed | Outcome::TimedOut => failed(self),
+                Outcome::Busy(Some(after)) => State::Releasing(*after),
+                Outcome::Busy(None) => failed(self),
+                Outcome::Unserved => State::Waiting,
+            };
+            stop |= self.options.fifo && matches!(state, State::Releasing(_));
+            if state == State::Waiting {
+                unserved.push(key);
+            } else {
+                self.settle(now, key, state);
+            }
+        }
+        for key in unserved.into_iter().rev() {
+            self.requeue(key);
+        }
+        self.turn(now);
+    }
+
+    /// The results for the entries of a call, in their order. Missing ones count as
+    /// [`EntryResult::Failed`], so an empty list means that the whole call failed.
+    pub fn handle_called(&mut self, now: Mono, call: u64, results: &[EntryResult]) {
+        let result = |index: usize| results.get(index).copied().unwrap_or(EntryResult::Failed);
+        match self.calls.remove(&call) {
+            None => return,
+            Some(Call::Delete(keys)) => {
+                for (index, key) in keys.into_iter().enumerate() {
+                    self.deleted(now, key, result(index));
+                }
+            }
+            Some(Call::Extend(keys, at, length)) => {
+                for (index, key) in keys.into_iter().enumerate() {
+                    self.extended(now, key, result(index), at, length);
+                }
+            }
+            Some(Call::Release(keys)) => {
+                for (index, key) in keys.into_iter().enumerate() {
+                    self.released(now, key, result(index));
+                }
+            }
+            Some(Call::Bury(key)) => self.buried(now, key, result(0)),
+        }
+        self.turn(now);
+    }
+
+    /// The time of [`Consumer::poll_timeout`] has come.
+    pub fn handle_tick(&mut self, now: Mono) {
+        self.turn(now);
+    }
+
+    /// Begins to stop: receives nothing more, finishes what is in progress, and releases what
+    /// cannot start at once.
+    pub fn handle_stop(&mut self, now: Mono) {
+        self.is_stopping = true;
+        self.turn(now);
+    }
+
+    /// Cancels all deliveries and releases their messages. Call it only after
+    /// [`Consumer::handle_stop`].
+    pub fn handle_grace_over(&mut self, now: Mono) {
+        let running = std::mem::take(&mut self.deliveries);
+        self.running = 0;
+        // The newest first, so that the tail of a group is released before its head.
+        for (delivery, keys) in running.into_iter().rev() {
+            self.effects.push_back(Effect::Cancel(delivery));
+            for key in keys.into_iter().rev() {
+                match self.held.get(&key).map(|held| held.state) {
+                    Some(State::Running(_)) => {
+                        self.settle(now, key, State::Releasing(Duration::ZERO))
+                    }
+                    Some(State::Expired(_)) => self.forget(key),
+                    _ => {}
+                }
+            }
+        }
+        self.turn(now);
+    }
+
+    /// The next action for the caller.
+    pub fn poll_effect(&mut self) -> Option<Effect> {
+        self.effects.pop_front()
+    }
+
+    /// When to call [`Consumer::handle_tick`].
+    pub fn poll_timeout(&self) -> Option<Mono> {
+        let first = |set: &BTreeSet<(Mono, u64)>| set.first().map(|(at, _)| *at);
+        let window = self.window_end().filter(|_| self.paused.is_none());
+        let receive = self
+            .polls
+            .timeout()
+            .filter(|_| self.paused.is_none() && self.can_receive());
+        let (deletes, releases) = (self.deletes.timeout(), self.releases_timeout());
+        [
+            first(&self.ends),
+            first(&self.extensions),
+            deletes,
+            releases,
+            self.paused,
+            window,
+            receive,
+        ]
+        .into_iter()
+        .flatten()
+        .min()
+    }
+
+    /// Whether everything is finished after [`Consumer::handle_stop`].
+    pub fn is_done(&self) -> bool {
+        self.is_stopping && self.held.is_empty() && self.calls.is_empty() && self.polls.is_quiet()
+    }
+
+    /// Counters since the start.
+    pub fn counters(&self) -> Counters {
+        self.counters
+    }
+
+    /// How much of the concurrency this queue uses, including what a receive in progress may
+    /// return.
+    fn used(&self) -> QueueUsage {
+        QueueUsage {
+            held: self.active(),
+            asked: self.polls.asked(),
+            is_busy: self.polls.was_full,
+            is_closed: self.is_closed(),
+            last: self.polls.last,
+        }
+    }
+
+    /// How many messages are held: neither deleted nor released.
+    pub fn in_flight(&self) -> usize {
+        self.held.len()
+    }
+
+    /// When the oldest of the held messages was sent.
+    pub fn oldest(&self) -> Option<crate::base::time::Wall> {
+        self.held
+            .values()
+            .filter_map(|held| held.message.sent)
+            .min()
+    }
+
+    /// Whether another poller of this queue would help.
+    fn need(&self, now: Mono) -> Need {
+        self.polls.need(now)
+    }
+
+    fn number(&mut self) -> u64 {
+        self.next += 1;
+        self.next
+    }
+
+    fn active(&self) -> usize {
+        self.running + self.lines.len()
+    }
+
+    /// How many more messages may be received.
+    fn free(&self) -> usize {
+        self.limit
+            .saturating_sub(self.active() + self.polls.asked())
+    }
+
+    fn turn(&mut self, now: Mono) {
+        self.paused = self.paused.filter(|until| now < *until);
+        self.expire(now);
+        self.deliver(now);
+        self.release_waiting(now);
+        self.extend(now);
+        self.flush(now);
+        self.receive(now);
+    }
+
+    fn add(&mut self, now: Mono, message: Message) {
+        let message = Arc::new(message);
+        let ends = now.after(self.options.visibility);
+        if let Some(key) = self.ids.get(&message.id).copied() {
+            let known = self.held.get_mut(&key).map(|held| {
+                held.receipt = Arc::clone(&message.receipt);
+                held.state
+            });
+            // We already hold this message: its visibility timeout had expired, or the queue
+            // delivered it twice. It is ours again.
+            match known {
+                Some(State::Expired(delivery)) => {
+                    self.renew(key, now, ends, Some(State::Running(delivery)))
+                }
+                Some(State::Waiting | State::Running(_) | State::DeadLetter | State::Handled) => {
+                    self.renew(key, now, ends, None);
+                }
+                Some(State::Releasing(_)) | None => {
+                    self.forget(key);
+                    return self.add_new(now, ends, message);
+                }
+            }
+            self.counters.received_again += 1;
+            return;
+        }
+        self.add_new(now, ends, message);
+    }
+
+    fn add_new(&mut self, now: Mono, ends: Mono, message: Arc<Message>) {
+        let key = self.number();
+        self.ids.insert(message.id.clone(), key);
+        self.lines.push(key, message.group.as_ref());
+        let receipt = Arc::clone(&message.receipt);
+        let held = Held {
+            message,
+            receipt,
+            state: State::Waiting,
+            since: now,
+            ends,
+            due: None,
+            tries: 0,
+        };
+        self.held.insert(key, held);
+        self.renew(key, now, ends, None);
+    }
+
+    fn deliver(&mut self, now: Mono) {
+        if self.paused.is_some() {
+            return;
+        }
+        while self.running < self.limit {
+            if !self.is_stopping && self.window_end().is_some_and(|end| now < end) {
+                return;
+            }
+            let (held, alone) = (&self.held, self.options.batch > 1);
+            let is_alone = |key: u64| {
+                alone
+                    && held
+                        .get(&key)
+                        .is_some_and(|held: &Held| held.message.receives >= ALONE_FROM)
+            };
+            let keys = self
+                .lines
+                .next(self.options.batch.min(self.limit - self.running), is_alone);
+            if keys.is_empty() {
+                return;
+            }
+            let delivery = self.number();
+            let mut messages = Vec::with_capacity(keys.len());
+            for key in &keys {
+                if let Some(held) = self.held.get_mut(key) {
+                    held.state = State::Running(delivery);
+                    messages.push(Arc::clone(&held.message));
+                }
+            }
+            self.running += keys.len();
+            self.counters.delivered += keys.len() as u64;
+            self.deliveries.insert(delivery, keys);
+            if mutants::is(Bug::DeletedEarly) {
+                let receipts = messages
+                    .iter()
+                    .map(|message| Arc::clone(&message.receipt))
+                    .collect();
+                let call = self.call(Call::Delete(Vec::new()));
+                self.effects.push_back(Effect::Delete { call, receipts });
+            }
+            self.effects
+                .push_back(Effect::Deliver { delivery, messages });
+        }
+    }
+
+    /// Until when a batch that is not full waits for more messages; `None` if it does not wait.
+    fn window_end(&self) -> Option<Mono> {
+        if self.options.fifo
+            || self.options.window.is_zero()
+            || self.lines.len() >= self.options.batch
+        {
+            return None;
+        }
+        // At the limit no more messages will be received.
+        if self.running + self.lines.len() >= self.limit {
+            return None;
+        }
+        let held = self.held.get(&self.lines.first()?)?;
+        Some(held.since.after(self.options.window))
+    }
+
+    /// When stopping, releases the messages that have not started. During a pause they stay
+    /// instead: releasing them would use up a receive although nobody handled them.
+    fn release_waiting(&mut self, now: Mono) {
+        if self.is_stopping {
+            for key in self.lines.take_all() {
+                self.settle(now, key, State::Releasing(Duration::ZERO));
+            }
+        }
+    }
+
+    /// Records the next state of a message that the component no longer handles, and schedules the
+    /// call for it.
+    fn settle(&mut self, now: Mono, key: u64, state: State) {
+        let Some(held) = self.held.get_mut(&key) else {
+            return;
+        };
+        held.state = state;
+        held.tries = 0;
+        let group = held.message.group.clone();
+        match state {
+            State::Handled => self.deletes.push(now, key),
+            State::DeadLetter => {
+                let message = Arc::clone(&held.message);
+                let call = self.number();
+                self.calls.insert(call, Call::Bury(key));
+                self.counters.calls += 1;
+                self.effects
+                    .push_back(Effect::SendToDeadLetterQueue { call, message });
+            }
+            State::Releasing(delay) => {
+                if self.options.fifo && !self.is_stopping {
+                    self.polls
+                        .request_singly(now.after(delay + self.options.visibility));
+                }
+                // The messages behind it in its group would overtake it: release them too, the last
+                // one first. SQS returns none of the group until this one is visible again.
+                for later in self.lines.take_group(group.as_ref()) {
+                    self.settle(now, later, State::Releasing(Duration::ZERO));
+                }
+                self.releases.push(now, key);
+            }
+            State::Waiting | State::Running(_) | State::Expired(_) => {}
+        }
+    }
+
+    /// Returns a message that nobody handled to the front of its line.
+    fn requeue(&mut self, key: u64) {
+        let Some(held) = self.held.get_mut(&key) else {
+            return;
+        };
+        held.state = State::Waiting;
+        let group = held.message.group.clone();
+        self.lines.push_front(key, group.as_ref());
+    }
+
+    fn forget(&mut self, key: u64) {
+        let Some(held) = self.held.remove(&key) else {
+            return;
+        };
+        self.ends.remove(&(held.ends, key));
+        if let Some(due) = held.due {
+            self.extensions.remove(&(due, key));
+        }
+        if self.ids.get(&held.message.id) == Some(&key) {
+            self.ids.remove(&held.message.id);
+        }
+        if held.state == State::Waiting {
+            self.lines.remove(key, held.message.group.as_ref());
+        } else {
+            self.lines.ended(held.message.group.as_ref());
+        }
+    }
+
+    fn deleted(&mut self, now: Mono, key: u64, result: EntryResult) {
+        let again = match self.held.get_mut(&key) {
+            Some(held) if held.state == State::Handled => held,
+            _ => return,
+        };
+        match result {
+            EntryResult::Done => {
+                self.counters.deleted += 1;
+                self.forget(key);
+            }
+            EntryResult::Gone => self.give_up(now, key),
+            EntryResult::Failed => {
+                let at = now.after(backoff::call_delay(again.tries, &mut self.rng));
+                again.tries += 1;
+                self.deletes.push_alone(at, key);
+            }
+        }
+    }
+
+    fn released(&mut self, now: Mono, key: u64, result: EntryResult) {
+        let again = match self.held.get_mut(&key) {
+            Some(held) if matches!(held.state, State::Releasing(_)) => held,
+            _ => return,
+        };
+        if result == EntryResult::Failed && again.tries < RELEASE_TRIES {
+            let at = now.after(backoff::call_delay(again.tries, &mut self.rng));
+            again.tries += 1;
+            self.releases.push_alone(at, key);
+            return;
+        }
+        self.counters.released += u64::from(result == EntryResult::Done);
+        self.forget(key);
+    }
+
+    fn buried(&mut self, now: Mono, key: u64, result: EntryResult) {
+        let receives = match self.held.get(&key) {
+            Some(held) if held.state == State::DeadLetter => held.message.receives,
+            _ => return,
+        };
+        let state = if result == EntryResult::Done {
+            self.counters.buried += 1;
+            State::Handled
+        } else {
+            self.counters.failed += 1;
+            State::Releasing(backoff(self.options.backoff, receives, &mut self.rng))
+        };
+        self.settle(now, key, state);
+    }
+
+    /// When the next release is due; `None` while it must wait for another call.
+    fn releases_timeout(&self) -> Option<Mono> {
+        if self.release_blocked() {
+            None
+        } else {
+            self.releases.timeout()
+        }
+    }
+
+    /// A FIFO queue gets one release call at a time, so that no message becomes visible before
+    /// those behind it.
+    fn release_blocked(&self) -> bool {
+        self.options.fifo
+            && self
+                .calls
+                .values()
+                .any(|call| matches!(call, Call::Release(_)))
+    }
+
+    fn flush(&mut self, now: Mono) {
+        while let Some(keys) = self.deletes.take(now, self.is_stopping) {
+            let keys = self.in_state(keys, |state| state == State::Handled);
+            let receipts: Vec<_> = keys
+                .iter()
+                .filter_map(|key| self.held.get(key))
+                .map(|h| h.receipt.clone())
+                .collect();
+            if !receipts.is_empty() {
+                let call = self.call(Call::Delete(keys));
+                self.effects.push_back(Effect::Delete { call, receipts });
+            }
+        }
+        while !self.release_blocked()
+            && let Some(keys) = self.releases.take(now, self.is_stopping)
+        {
+            let keys = self.in_state(keys, |state| matches!(state, State::Releasing(_)));
+            let changes: Vec<_> = keys
+                .iter()
+                .filter_map(|key| self.held.get(key))
+                .filter_map(|held| match held.state {
+                    State::Releasing(delay) => Some((Arc::clone(&held.receipt), delay)),
+                    State::Waiting
+                    | State::Running(_)
+                    | State::Expired(_)
+                    | State::Handled
+                    | State::DeadLetter => None,
+                })
+                .collect();
+            if !changes.is_empty() {
+                let call = self.call(Call::Release(keys));
+                self.effects.push_back(Effect::Change { call, changes });
+            }
+        }
+    }
+
+    fn in_state(&self, mut keys: Vec<u64>, is: impl Fn(State) -> bool) -> Vec<u64> {
+        keys.retain(|key| self.held.get(key).is_some_and(|held| is(held.state)));
+        keys
+    }
+
+    fn call(&mut self, call: Call) -> u64 {
+        let number = self.number();
+        self.calls.insert(number, call);
+        self.counters.calls += 1;
+        number
+    }
+
+    /// Whether to receive nothing more.
+    fn is_closed(&self) -> bool {
+        // Messages that cannot be deleted pile up: the service has problems, and more messages
+        // would make them worse.
+        self.is_stopping || self.deletes.len() + self.releases.len() > self.limit.max(10 * CALL_MAX)
+    }
+
+    fn can_receive(&self) -> bool {
+        !self.is_closed() && self.limit > 0
+    }
+
+    fn receive(&mut self, now: Mono) {
+        while self.can_receive() && self.paused.is_none() {
+            let Some(poll) = self.polls.next(now, self.free(), self.limit) else {
+                return;
+            };
+            let call = self.number();
+            let (max, wait, attempt) = self.polls.begin(now, call, poll);
+            self.counters.calls += 1;
+            self.effects.push_back(Effect::Receive {
+                call,
+                max,
+                wait,
+                attempt,
+            });
+        }
+    }
+}

@@ -1,0 +1,73 @@
+//! How long to wait before something that failed is tried again.
+
+use std::time::Duration;
+
+use crate::base::rng::Rng;
+use crate::base::time::Backoff;
+
+/// The longest delay of a message: the 15 minutes that are also the longest delay of SQS.
+const MESSAGE_MAX: Duration = Duration::from_secs(15 * 60);
+
+/// The delays of a failed call. The first is short enough to go unnoticed, and long enough for a
+/// throttled service. The longest is a third of the shortest visibility timeout, so that an
+/// extension is still in time.
+const CALL: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(10));
+
+/// The delay of a message with this receive count: `first`, doubled with each receive, up to 15
+/// minutes. A quarter more or less is random, so that messages that failed together do not come
+/// back together.
+pub fn backoff(first: Duration, receives: u32, rng: &mut Rng) -> Duration {
+    // 2^16 seconds are far above the maximum.
+    let doubled = first.saturating_mul(1 << receives.saturating_sub(1).min(16));
+    (doubled.min(MESSAGE_MAX) * 3 / 4 + jitter(doubled.min(MESSAGE_MAX) / 2, rng)).min(MESSAGE_MAX)
+}
+
+/// The delay before a call is repeated that was repeated this many times before.
+pub(super) fn call_delay(tries: u32, rng: &mut Rng) -> Duration {
+    CALL.pause(tries.saturating_add(1), rng.next_u64())
+}
+
+fn jitter(bound: Duration, rng: &mut Rng) -> Duration {
+    Duration::from_nanos(rng.below(u64::try_from(bound.as_nanos()).unwrap_or(u64::MAX)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_message_waits_twice_as_long_each_time_up_to_a_quarter_of_an_hour() {
+        let mut rng = Rng::from_seed(1);
+        for (receives, seconds) in [
+            (0, 10),
+            (1, 10),
+            (2, 20),
+            (3, 40),
+            (7, 640),
+            (8, 900),
+            (9, 900),
+            (u32::MAX, 900),
+        ] {
+            for _ in 0..100 {
+                let wait = backoff(Duration::from_secs(10), receives, &mut rng).as_secs_f64();
+                let (low, high) = (
+                    f64::from(seconds) * 0.75,
+                    (f64::from(seconds) * 1.25).min(900.0),
+                );
+                assert!((low..=high).contains(&wait), "{receives}: {wait}");
+            }
+        }
+    }
+
+    #[test]
+    fn the_delay_of_a_call_is_never_zero_and_at_most_a_third_of_the_shortest_visibility_timeout() {
+        let mut rng = Rng::from_seed(2);
+        for tries in [0, 1, 5, u32::MAX] {
+            let wait = call_delay(tries, &mut rng);
+            assert!(
+                wait >= CALL.first / 2 && wait <= CALL.most,
+                "{tries}: {wait:?}"
+            );
+        }
+    }
+}

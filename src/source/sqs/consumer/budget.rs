@@ -1,0 +1,174 @@
+//! Divides the concurrency of one poller among the queues of its source. Queues have priority in
+//! the order of their names.
+
+use super::CALL_MAX;
+use crate::base::time::Mono;
+
+/// How much of the concurrency one queue uses.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct QueueUsage {
+    /// Messages that wait or are being handled.
+    pub(super) held: usize,
+    /// Messages that receives in progress may return.
+    pub(super) asked: usize,
+    /// Whether its last receive returned as many messages as requested.
+    pub(super) is_busy: bool,
+    /// Whether it receives no more: it needs nothing beyond what it uses.
+    pub(super) is_closed: bool,
+    /// When its last receive began.
+    pub(super) last: Mono,
+}
+
+/// Returns the limit of each queue; `queues` is in order of priority. The first busy queue gets all
+/// that is free, and the queues behind it get nothing more. The idle queues before it first share
+/// what is free, up to one full receive each; if there is too little for all, the one that was
+/// polled longest ago comes first. Together the limits never exceed `total`, unless more is already
+/// in use.
+pub(super) fn divide(total: usize, queues: &[QueueUsage]) -> Vec<usize> {
+    let used: usize = queues.iter().map(|queue| queue.held + queue.asked).sum();
+    let mut free = total.saturating_sub(used);
+    let mut limits: Vec<usize> = queues
+        .iter()
+        .map(|queue| queue.held + queue.asked)
+        .collect();
+    let busy = queues
+        .iter()
+        .position(|queue| queue.is_busy && !queue.is_closed);
+    let before = &queues[..busy.unwrap_or(queues.len())];
+    let mut idle: Vec<(Mono, usize)> = before
+        .iter()
+        .enumerate()
+        .filter(|(_, queue)| queue.asked == 0 && !queue.is_closed)
+        .map(|(index, queue)| (queue.last, index))
+        .collect();
+    idle.sort_unstable();
+    // The busy queue has its turn as well: the idle ones could take all, again and again.
+    if let Some(busy) = busy.filter(|busy| limits[*busy] == 0 && free > 0)
+        && idle.iter().all(|(last, _)| queues[busy].last < *last)
+    {
+        free -= 1;
+        limits[busy] = 1;
+    }
+    for (rank, (_, index)) in idle.iter().enumerate() {
+        let sharers = idle.len() - rank + usize::from(busy.is_some());
+        let more = if sharers == 1 && queues.len() == 1 {
+            free
+        } else {
+            free.div_ceil(sharers).min(CALL_MAX)
+        };
+        free -= more;
+        limits[*index] += more;
+    }
+    if let Some(busy) = busy {
+        limits[busy] += free;
+    }
+    limits
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn queue(held: usize, asked: usize, is_busy: bool) -> QueueUsage {
+        QueueUsage {
+            held,
+            asked,
+            is_busy,
+            is_closed: false,
+            last: Mono(0),
+        }
+    }
+
+    #[test]
+    fn one_queue_gets_everything() {
+        assert_eq!(divide(70, &[queue(0, 0, false)]), [70]);
+        assert_eq!(divide(7, &[queue(3, 2, true)]), [7]);
+        assert_eq!(divide(2, &[queue(3, 2, true)]), [5], "what it has it keeps");
+    }
+
+    #[test]
+    fn a_busy_queue_goes_before_those_behind_it() {
+        assert_eq!(
+            divide(
+                20,
+                &[queue(5, 0, true), queue(0, 0, false), queue(3, 0, true)]
+            ),
+            [17, 0, 3]
+        );
+        assert_eq!(
+            divide(20, &[queue(0, 10, false), queue(5, 0, true)]),
+            [10, 10]
+        );
+    }
+
+    #[test]
+    fn a_closed_queue_leaves_its_concurrency_to_others() {
+        let closed = QueueUsage {
+            is_closed: true,
+            ..queue(2, 0, true)
+        };
+        assert_eq!(divide(20, &[closed, queue(0, 0, true)]), [2, 18]);
+        assert_eq!(divide(3, &[closed, queue(0, 0, false)]), [2, 1]);
+    }
+
+    #[test]
+    fn all_idle_queues_are_polled_if_there_is_enough_concurrency() {
+        assert_eq!(divide(3, &[QueueUsage::default(); 3]), [1, 1, 1]);
+        assert_eq!(
+            divide(2, &[QueueUsage::default(); 3]),
+            [1, 1, 0],
+            "the first first"
+        );
+        assert_eq!(divide(100, &[QueueUsage::default(); 3]), [10, 10, 10]);
+    }
+
+    #[test]
+    fn with_too_little_concurrency_the_queue_polled_longest_ago_comes_first() {
+        let mut queues = [QueueUsage::default(); 3];
+        let mut asked = Vec::new();
+        for turn in 1..=6 {
+            let limits = divide(1, &queues);
+            let next = limits
+                .iter()
+                .position(|limit| *limit == 1)
+                .expect("one is asked");
+            queues[next].last = Mono(turn);
+            asked.push(next);
+        }
+        assert_eq!(asked, [0, 1, 2, 0, 1, 2]);
+    }
+
+    #[test]
+    fn an_idle_queue_does_not_keep_a_busy_one_from_its_turn() {
+        let polled = |last, is_busy| QueueUsage {
+            last: Mono(last),
+            ..queue(0, 0, is_busy)
+        };
+        assert_eq!(divide(1, &[polled(2, false), polled(1, true)]), [0, 1]);
+        assert_eq!(divide(1, &[polled(2, false), polled(3, true)]), [1, 0]);
+    }
+
+    #[test]
+    fn never_more_is_given_than_there_is() {
+        let mut rng = crate::base::rng::Rng::from_seed(4);
+        for _ in 0..10_000 {
+            let total = usize::try_from(rng.below(60)).expect("small");
+            let mut some = |bound| usize::try_from(rng.below(bound)).expect("small");
+            let queues: Vec<QueueUsage> = (0..some(6) + 1)
+                .map(|_| queue(some(9), some(9), some(2) == 0))
+                .collect();
+            let limits = divide(total, &queues);
+            let used: usize = queues.iter().map(|queue| queue.held + queue.asked).sum();
+            assert!(
+                limits.iter().sum::<usize>() <= total.max(used),
+                "{total} {queues:?} {limits:?}"
+            );
+            assert!(
+                limits
+                    .iter()
+                    .zip(&queues)
+                    .all(|(limit, queue)| *limit >= queue.held + queue.asked)
+            );
+        }
+    }
+}

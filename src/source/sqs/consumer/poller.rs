@@ -1,0 +1,561 @@
+//! The logic of one poller, for all queues of a source: which queues it reads, how they share its
+//! concurrency, and how many pollers the source needs.
+//!
+//! A state machine without IO, which has a [`Consumer`] for each queue. After any `handle_*`, call
+//! [`Poller::poll_output`] until it returns `None`; [`Poller::poll_timeout`] says when to call again.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use super::budget::{QueueUsage, divide};
+use super::polls::Need;
+use super::throttle::Throttle;
+use super::{
+    Consumer, Effect, EntryResult, FoundQueue, Message, Options, Outcome, QueueAttributes,
+    ReceiveError,
+};
+use crate::base::rng::Rng;
+use crate::base::time::{Backoff, Mono};
+use crate::model::source::{Refused, Sqs};
+
+/// How often queues with a prefix are listed: a new queue is found within a minute, at the cost of
+/// one call.
+const LIST_INTERVAL: Duration = Duration::from_secs(60);
+
+/// How often the backlog of a queue is read; only of queues that deliver messages.
+const BACKLOG_INTERVAL: Duration = Duration::from_secs(30);
+const BACKLOG_INTERVAL_WATCHED: Duration = Duration::from_millis(500);
+
+/// The pauses before queues that were not found are looked for again.
+const FIND: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
+
+/// The long poll while the concurrency is lower than the number of queues, so that each gets its
+/// turn.
+const SHARED_WAIT: Duration = Duration::from_secs(2);
+
+/// The most pollers of one source: with 8,000 messages per second each, they handle more than one
+/// SQS queue delivers.
+const POLLERS_MAX: u32 = 16;
+
+/// Each partition gets at least enough concurrency for one full receive.
+const CONCURRENCY_MIN: u32 = 10;
+
+/// The time between two changes of the number of partitions, so that each can take effect first.
+const CHANGE_INTERVAL: Duration = Duration::from_secs(10);
+
+/// What the caller has to do.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Output {
+    /// List the queues of the source, and read the attributes of those that are not polled yet. Report to
+    /// [`Poller::handle_listed`] or [`Poller::handle_list_failed`].
+    List,
+    /// Read the attributes of a queue. Report a success to [`Poller::handle_attributes`].
+    ReadAttributes(FoundQueue),
+    /// Carry out an effect for the queue of this name.
+    Effect(String, Effect),
+    /// The source should have this many partitions.
+    Partitions(u32),
+    /// For the log: this queue is read from now on.
+    Added(String),
+    /// For the log: this queue no longer exists.
+    Gone(String),
+}
+
+/// The queues of a source.
+#[derive(Debug)]
+pub struct Listing {
+    pub found: Vec<FoundQueue>,
+    /// Those that are not polled yet. The permissions may allow receiving but not reading attributes.
+    pub new: Vec<(FoundQueue, Option<QueueAttributes>)>,
+    /// Whether attributes are missing for a reason that may pass.
+    pub is_incomplete: bool,
+}
+
+/// A queue that is polled.
+#[derive(Debug)]
+pub struct Queue {
+    pub found: FoundQueue,
+    pub attributes: Option<QueueAttributes>,
+    pub consumer: Consumer,
+    /// When each delivery in progress began, and how many messages it has.
+    deliveries: BTreeMap<u64, (Mono, u32)>,
+    /// The number of messages received when the backlog was last read.
+    looked: u64,
+    /// The queue is no longer listed: it is finished and then removed.
+    is_gone: bool,
+}
+
+impl Queue {
+    fn is_at_limit(&self) -> bool {
+        self.attributes
+            .as_ref()
+            .is_some_and(QueueAttributes::is_at_limit)
+    }
+
+    fn used(&self) -> QueueUsage {
+        let mut used = self.consumer.used();
+        used.is_closed |= self.is_at_limit();
+        used
+    }
+}
+
+/// The state machine; see the module documentation.
+#[derive(Debug)]
+pub struct Poller {
+    settings: Sqs,
+    /// The partition of this poller, and how many the source has.
+    index: u32,
+    partitions: u32,
+    /// How many partitions this poller last asked for, and when.
+    wanted: (u32, Mono),
+    queues: BTreeMap<String, Queue>,
+    throttle: Throttle,
+    /// Whether a queue is waiting for its part of the concurrency.
+    is_short: bool,
+    is_stopping: bool,
+    /// How often listing has failed; `None` once it has succeeded.
+    find_failures: Option<u32>,
+    list_at: Option<Mono>,
+    look_at: Mono,
+    outputs: VecDeque<Output>,
+    rng: Rng,
+}
+
+impl Poller {
+    /// The poller of partition `index` of `partitions`. It first lists the queues.
+    pub fn new(settings: Sqs, index: u32, partitions: u32, now: Mono, mut rng: Rng) -> Self {
+        Self {
+            throttle: Throttle::new(share(&settings, index, partitions), rng.child("throttle")),
+            settings,
+            index,
+            partitions,
+            wanted: (1, now),
+            queues: BTreeMap::new(),
+            is_short: false,
+            is_stopping: false,
+            find_failures: Some(0),
+            list_at: None,
+            look_at: now.after(BACKLOG_INTERVAL),
+            outputs: VecDeque::from([Output::List]),
+            rng,
+        }
+    }
+
+    /// Begins to read new queues, and finishes those that are no longer listed. Returns false if the
+    /// listing was of no use.
+    pub fn handle_listed(&mut self, now: Mono, mut listing: Listing) -> bool {
+        self.find_failures = None;
+        let prefix = self.settings.prefix;
+        // A consumer that is started now would not be told to stop. And a queue without attributes may have
+        // one of the others as its dead-letter queue.
+        if self.is_stopping || prefix && listing.is_incomplete {
+            self.list_at = Some(now.after(FIND.most));
+            return false;
+        }
+        if prefix {
+            // A prefix often matches dead-letter queues as well. Dead letters must not be handled again.
+            let known = self.queues.values().map(|queue| &queue.attributes);
+            let all = known.chain(listing.new.iter().map(|(_, attributes)| attributes));
+            for redrive in all.flatten().filter_map(|one| one.redrive.as_ref()) {
+                listing.found.retain(|queue| queue.name != redrive.name());
+            }
+        }
+        for (name, queue) in &mut self.queues {
+            if !listing.found.contains(&queue.found) && !queue.is_gone {
+                self.outputs.push_back(Output::Gone(name.clone()));
+                queue.is_gone = true;
+                queue.consumer.handle_stop(now);
+            }
+        }
+        for (found, attributes) in listing.new {
+            if listing.found.contains(&found) && !self.queues.contains_key(&found.name) {
+                self.add(found, attributes);
+            }
+        }
+        self.list_at = prefix.then(|| now.after(LIST_INTERVAL));
+        true
+    }
+
+    /// The queues could not be listed. Returns whether that keeps the poller from starting.
+    pub fn handle_list_failed(&mut self, now: Mono) -> bool {
+        self.find_failures = self.find_failures.map(|count| count.saturating_add(1));
+        let pause = |failures| FIND.pause(failures, self.rng.next_u64());
+        self.list_at = Some(now.after(self.find_failures.map_or(LIST_INTERVAL, pause)));
+        self.find_failures.is_some()
+    }
+
+    /// The result of [`Output::ReadAttributes`].
+    pub fn handle_attributes(&mut self, queue: &str, attributes: QueueAttributes) {
+        if let Some(queue) = self.queues.get_mut(queue) {
+            queue.attributes = Some(attributes);
+        }
+    }
+
+    /// The result of [`Effect::Receive`].
+    pub fn handle_received(
+        &mut self,
+        now: Mono,
+        queue: &str,
+        call: u64,
+        result: Result<Vec<Message>, ReceiveError>,
+    ) {
+        if let Some(queue) = self.queues.get_mut(queue) {
+            // An empty queue would poll again at once, and the one that waits would never get its turn.
+            let is_empty = result.as_ref().is_ok_and(Vec::is_empty) && queue.used().held == 0;
+            if is_empty && self.is_short {
+                queue.consumer.set_limit(now, 0);
+            }
+            queue.consumer.handle_received(now, call, result);
+        }
+        self.count_partitions(now);
+    }
+
+    /// See [`Consumer::handle_called`].
+    pub fn handle_called(&mut self, now: Mono, queue: &str, call: u64, results: &[EntryResult]) {
+        if let Some(queue) = self.queues.get_mut(queue) {
+            queue.consumer.handle_called(now, call, results);
+        }
+    }
+
+    /// The result of [`Effect::Deliver`]. `pause` is what the component asked for; for
+    /// [`Outcome::Unserved`] it is when to try again.
+    pub fn handle_answered(
+        &mut self,
+        now: Mono,
+        queue: &str,
+        delivery: u64,
+        outcome: &Outcome,
+        pause: Option<Duration>,
+    ) {
+        if let Some(queue) = self.queues.get_mut(queue)
+            && let Some((begun, count)) = queue.deliveries.remove(&delivery)
+        {
+            self.throttle.handle(now, begun, count, outcome, pause);
+            queue.consumer.set_pause(now, self.throttle.paused());
+            queue.consumer.handle_answered(now, delivery, outcome);
+        }
+    }
+
+    /// The source has this many partitions now.
+    pub fn handle_partitions(&mut self, partitions: u32) {
+        self.partitions = partitions;
+        self.throttle
+            .set_max(share(&self.settings, self.index, partitions));
+    }
+
+    /// Applies a change of the concurrency, path or timeout. Returns false if a new poller must take the
+    /// place of this one: after any other change, or if this one has failed to find its queues.
+    pub fn handle_settings(&mut self, new: &Sqs) -> bool {
+        let kept = Sqs {
+            concurrency: self.settings.concurrency,
+            path: self.settings.path.clone(),
+            timeout: self.settings.timeout,
+            ..new.clone()
+        };
+        if kept != self.settings || self.find_failures.is_some_and(|count| count > 0) {
+            return false;
+        }
+        self.settings = new.clone();
+        self.handle_partitions(self.partitions);
+        true
+    }
+
+    /// Begins to stop; see [`Consumer::handle_stop`].
+    pub fn handle_stop(&mut self, now: Mono) {
+        self.is_stopping = true;
+        for queue in self.queues.values_mut() {
+            queue.consumer.handle_stop(now);
+        }
+    }
+
+    /// Cancels all deliveries. Call it only after [`Poller::handle_stop`].
+    pub fn handle_grace_over(&mut self, now: Mono) {
+        for queue in self.queues.values_mut() {
+            queue.deliveries.clear();
+            queue.consumer.handle_grace_over(now);
+        }
+    }
+
+    /// Does everything that is due.
+    pub fn handle_tick(&mut self, now: Mono) {
+        for queue in self.queues.values_mut() {
+            if queue.consumer.poll_timeout().is_some_and(|due| due <= now) {
+                queue.consumer.handle_tick(now);
+            }
+        }
+        if !self.is_stopping && self.list_at.take_if(|at| *at <= now).is_some() {
+            self.outputs.push_back(Output::List);
+        }
+        if self.look_at <= now {
+            self.look_at = now.after(BACKLOG_INTERVAL);
+            for queue in self.queues.values_mut() {
+                let received = queue.consumer.counters().received;
+                // A queue at its in-flight limit delivers nothing new, but we must notice when it
+                // is below the limit again.
+                if received != std::mem::replace(&mut queue.looked, received) || queue.is_at_limit()
+                {
+                    self.outputs
+                        .push_back(Output::ReadAttributes(queue.found.clone()));
+                }
+            }
+        }
+    }
+
+    /// Reads the backlogs of the queues that are in use, because somebody looks at them. It does so twice a second
+    /// at most.
+    pub fn read_backlogs(&mut self, now: Mono) {
+        if self.look_at.since(now) > BACKLOG_INTERVAL - BACKLOG_INTERVAL_WATCHED {
+            return;
+        }
+        let has_backlog = |queue: &Queue| {
+            queue
+                .attributes
+                .as_ref()
+                .is_some_and(|known| known.visible > 0)
+        };
+        for queue in self
+            .queues
+            .values()
+            .filter(|queue| !queue.deliveries.is_empty() || has_backlog(queue))
+        {
+            self.look_at = now.after(BACKLOG_INTERVAL);
+            self.outputs
+                .push_back(Output::ReadAttributes(queue.found.clone()));
+        }
+    }
+
+    /// The next action for the caller.
+    pub fn poll_output(&mut self, now: Mono) -> Option<Output> {
+        if self.outputs.is_empty() {
+            self.divide(now);
+        }
+        if self.outputs.is_empty() {
+            self.queues
+                .retain(|_, queue| !(queue.is_gone && queue.consumer.is_done()));
+        }
+        self.outputs.pop_front()
+    }
+
+    /// When to call [`Poller::handle_tick`].
+    pub fn poll_timeout(&self) -> Mono {
+        let queues = self
+            .queues()
+            .filter_map(|queue| queue.consumer.poll_timeout());
+        let list = self.list_at.filter(|_| !self.is_stopping);
+        queues.chain(list).fold(self.look_at, Mono::min)
+    }
+
+    /// Whether everything is finished after [`Poller::handle_stop`].
+    pub fn is_done(&self) -> bool {
+        self.is_stopping && self.queues().all(|queue| queue.consumer.is_done())
+    }
+
+    pub fn settings(&self) -> &Sqs {
+        &self.settings
+    }
+
+    /// The queues that are polled, in the order of their names.
+    pub fn queues(&self) -> impl Iterator<Item = &Queue> {
+        self.queues.values()
+    }
+
+    pub fn queue(&self, name: &str) -> Option<&Queue> {
+        self.queues.get(name)
+    }
+
+    /// How many messages the component may handle at once.
+    pub fn allowed(&self) -> u32 {
+        self.throttle.allowed()
+    }
+
+    fn add(&mut self, found: FoundQueue, attributes: Option<QueueAttributes>) {
+        let (sqs, name) = (&self.settings, found.name.clone());
+        let options = Options {
+            fifo: name.ends_with(".fifo"),
+            batch: sqs.batch.into(),
+            window: sqs.window,
+            visibility: sqs.visibility,
+            long_poll: sqs.wait,
+            backoff: sqs.backoff,
+            dead_letter_rejected: sqs.refused == Refused::DeadLetter,
+            max_receives: attributes
+                .as_ref()
+                .and_then(|known| Some(known.redrive.as_ref()?.max_receives)),
+        };
+        let queue = Queue {
+            found,
+            attributes,
+            consumer: Consumer::new(options, self.rng.child("queue")),
+            deliveries: BTreeMap::new(),
+            looked: 0,
+            is_gone: false,
+        };
+        self.queues.insert(name.clone(), queue);
+        self.outputs.push_back(Output::Added(name));
+    }
+
+    /// Divides the concurrency among the queues, and collects their effects.
+    fn divide(&mut self, now: Mono) {
+        let allowed = self.allowed() as usize;
+        let uses: Vec<QueueUsage> = self.queues().map(Queue::used).collect();
+        let shares = Vec::from_iter(divide(allowed, &uses).into_iter().zip(uses));
+        self.is_short = shares
+            .iter()
+            .any(|(limit, used)| *limit == 0 && used.asked == 0 && !used.is_closed);
+        let mut wait = self.settings.wait;
+        if self.is_short {
+            wait = wait.min(SHARED_WAIT);
+        }
+        for ((name, queue), (limit, used)) in self.queues.iter_mut().zip(shares) {
+            let limit = match queue.is_at_limit() {
+                true => used.held,
+                false => limit,
+            };
+            queue.consumer.set_long_poll(wait);
+            queue.consumer.set_pause(now, self.throttle.paused());
+            queue.consumer.set_limit(now, limit);
+            while let Some(effect) = queue.consumer.poll_effect() {
+                if let Effect::Deliver { delivery, messages } = &effect {
+                    let count = u32::try_from(messages.len()).unwrap_or(u32::MAX);
+                    queue.deliveries.insert(*delivery, (now, count));
+                }
+                self.outputs.push_back(Output::Effect(name.clone(), effect));
+            }
+        }
+    }
+
+    /// The poller of partition 0 asks for one partition more or less.
+    fn count_partitions(&mut self, now: Mono) {
+        let (before, since) = self.wanted;
+        if self.index != 0 || now.since(since) < CHANGE_INTERVAL {
+            return;
+        }
+        let most = (self.settings.concurrency.get() / CONCURRENCY_MIN).clamp(1, POLLERS_MAX);
+        let needs = || self.queues().map(|queue| queue.consumer.need(now));
+        let wanted = if needs().any(|need| need == Need::More) {
+            (self.partitions + 1).min(most)
+        } else if needs().all(|need| need == Need::Fewer) {
+            self.partitions.saturating_sub(1).max(1)
+        } else {
+            self.partitions.min(most)
+        };
+        if wanted != before {
+            self.wanted = (wanted, now);
+            self.outputs.push_back(Output::Partitions(wanted));
+        }
+    }
+}
+
+/// The part of the source's concurrency that one partition has.
+fn share(settings: &Sqs, index: u32, partitions: u32) -> u32 {
+    let (all, partitions) = (settings.concurrency.get(), partitions.max(1));
+    all / partitions + u32::from(index < all % partitions)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::Source;
+    use crate::model::source::Trigger;
+    use crate::source::sqs::consumer::Redrive;
+
+    fn at(seconds: u64) -> Mono {
+        Mono(0).after(Duration::from_secs(seconds))
+    }
+
+    fn poller(index: u32, partitions: u32) -> Poller {
+        let sqs = serde_json::json!({"queue": "q", "prefix": true, "concurrency": 41});
+        let doc = serde_json::json!({"component": "api", "sqs": sqs});
+        let source = Source::parse(&"in".parse().expect("a name"), &doc).expect("a source");
+        let Trigger::Sqs(settings) = source.trigger else {
+            panic!("not a queue");
+        };
+        let mut poller = Poller::new(settings, index, partitions, at(0), Rng::from_seed(1));
+        assert_eq!(outputs(&mut poller, at(0)), [Output::List]);
+        poller
+    }
+
+    fn outputs(poller: &mut Poller, now: Mono) -> Vec<Output> {
+        std::iter::from_fn(|| poller.poll_output(now)).collect()
+    }
+
+    /// Queues that all have `q-dead` as their dead-letter queue.
+    fn listing(names: &[&str], is_incomplete: bool) -> Listing {
+        let found = names.iter().map(|name| FoundQueue {
+            name: (*name).to_owned(),
+            url: String::new(),
+        });
+        let attributes = QueueAttributes {
+            redrive: Some(Redrive {
+                target: "arn:q-dead".to_owned(),
+                max_receives: 3,
+            }),
+            ..QueueAttributes::default()
+        };
+        let new = found.clone().map(|one| (one, Some(attributes.clone())));
+        Listing {
+            found: found.collect(),
+            new: new.collect(),
+            is_incomplete,
+        }
+    }
+
+    fn names(poller: &Poller) -> Vec<&str> {
+        poller.queues().map(|queue| &*queue.found.name).collect()
+    }
+
+    #[test]
+    fn no_queue_is_read_until_it_is_known_which_ones_hold_dead_letters() {
+        let mut poller = poller(0, 1);
+        poller.handle_listed(at(0), listing(&["q-a", "q-dead"], true));
+        assert!(names(&poller).is_empty());
+        poller.handle_tick(at(30));
+        assert_eq!(outputs(&mut poller, at(30)), [Output::List]);
+        poller.handle_listed(at(30), listing(&["q-a", "q-dead"], false));
+        assert_eq!(names(&poller), ["q-a"]);
+    }
+
+    #[test]
+    fn empty_queues_take_turns_if_the_concurrency_is_enough_for_only_one() {
+        let mut poller = poller(0, 41);
+        poller.handle_listed(at(0), listing(&["q-a", "q-b"], false));
+        let mut polled = Vec::new();
+        for second in 1..=4 {
+            for output in outputs(&mut poller, at(second)) {
+                if let Output::Effect(name, Effect::Receive { call, .. }) = output {
+                    poller.handle_received(at(second), &name, call, Ok(Vec::new()));
+                    polled.push(name);
+                }
+            }
+        }
+        assert_eq!(polled, ["q-a", "q-b", "q-a", "q-b"]);
+    }
+
+    #[test]
+    fn the_partitions_share_the_concurrency_of_their_source() {
+        assert_eq!(
+            [0, 1, 2].map(|index| poller(index, 3).allowed()),
+            [14, 14, 13]
+        );
+    }
+
+    #[test]
+    fn only_the_first_poller_of_an_empty_queue_asks_for_one_partition_less() {
+        for (index, seconds, asks) in [(0, 10, true), (0, 9, false), (1, 10, false)] {
+            let mut poller = poller(index, 3);
+            poller.handle_listed(at(0), listing(&["q-a"], false));
+            let Some(Output::Effect(_, Effect::Receive { call, .. })) =
+                outputs(&mut poller, at(0)).pop()
+            else {
+                panic!("no receive");
+            };
+            poller.handle_received(at(seconds), "q-a", call, Ok(Vec::new()));
+            let outputs = outputs(&mut poller, at(seconds));
+            assert_eq!(
+                outputs.contains(&Output::Partitions(2)),
+                asks,
+                "{outputs:?}"
+            );
+        }
+    }
+}

@@ -1,0 +1,240 @@
+//! Decides how many receives run at once, how many messages each requests, and when the next one
+//! starts.
+//!
+//! An idle queue is polled with one long poll. While receives return as many messages as requested,
+//! more of them run at once, and each waits until it can request ten; otherwise a busy queue would
+//! be polled for every single message that finishes.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::{CALL_MAX, ReceiveError};
+use crate::base::rng::Rng;
+use crate::base::time::{Backoff, Mono};
+
+/// The most receives at once. At 10 ms each (the latency of SQS within its region) 8 of them return
+/// 8,000 messages per second, more than one node can deliver.
+const AT_ONCE: usize = 8;
+
+/// How long a receive waits until it can request ten messages, while the queue is known to have
+/// more; the same as for deletes.
+const LINGER: Duration = super::LINGER;
+
+/// The wait of a receive while another one is running: long enough that SQS asks all its servers,
+/// and short enough that an empty queue soon has only one.
+const PARALLEL_WAIT: Duration = Duration::from_secs(1);
+
+/// How long receives must have been full, with concurrency to spare, before another poller is
+/// requested.
+const FULL_FOR: Duration = Duration::from_secs(5);
+
+/// The first and the longest delay after a failed receive. A missing queue is polled twice a
+/// minute.
+const RETRY: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(30));
+
+/// How often a receive is repeated under the same attempt id after its response was lost. SQS
+/// remembers the id for five minutes.
+const REPEATS_MAX: u32 = 5;
+
+/// Whether another poller would help.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Need {
+    /// Yes: receives are full, and there is concurrency to spare.
+    More,
+    /// No change.
+    Same,
+    /// One less would do: the queue was found empty.
+    Fewer,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Poll {
+    max: usize,
+    wait: Duration,
+    /// The attempt id (the number of the first call) and the number of repetitions.
+    again: Option<(u64, u32)>,
+}
+
+#[derive(Debug)]
+pub(super) struct Polls {
+    fifo: bool,
+    pub(super) long_poll: Duration,
+    in_progress: BTreeMap<u64, Poll>,
+    /// Receives to be repeated under the same attempt id.
+    lost: Vec<Poll>,
+    parallel: usize,
+    /// Whether the last receive returned as many messages as requested.
+    pub(super) was_full: bool,
+    /// When the last receive started.
+    pub(super) last: Mono,
+    lingers: Option<Mono>,
+    failures: u32,
+    not_before: Option<Mono>,
+    full_since: Option<Mono>,
+    was_empty: bool,
+    /// Until then each receive requests one message.
+    single_until: Option<Mono>,
+}
+
+impl Polls {
+    pub(super) fn new(fifo: bool, long_poll: Duration) -> Self {
+        Self {
+            fifo,
+            long_poll,
+            in_progress: BTreeMap::new(),
+            lost: Vec::new(),
+            parallel: 1,
+            was_full: false,
+            last: Mono::default(),
+            lingers: None,
+            failures: 0,
+            not_before: None,
+            full_since: None,
+            was_empty: false,
+            single_until: None,
+        }
+    }
+
+    /// Requests single messages until then, because a message of a FIFO queue failed. A larger
+    /// receive would return it together with the messages behind it, which cannot start before it
+    /// succeeds. Each time that would use up one of their receives, until they end as dead letters
+    /// that were never handled. Several receives run at once instead.
+    pub(super) fn request_singly(&mut self, until: Mono) {
+        self.single_until = self.single_until.max(Some(until));
+    }
+
+    /// How many messages the receives in progress may return.
+    pub(super) fn asked(&self) -> usize {
+        self.in_progress
+            .values()
+            .chain(&self.lost)
+            .map(|poll| poll.max)
+            .sum()
+    }
+
+    /// Whether no receive is in progress.
+    pub(super) fn is_quiet(&self) -> bool {
+        self.in_progress.is_empty()
+    }
+
+    /// The next receive, if one may start.
+    pub(super) fn next(&mut self, now: Mono, free: usize, limit: usize) -> Option<Poll> {
+        self.not_before = self.not_before.filter(|at| now < *at);
+        if self.not_before.is_some() || self.in_progress.len() >= self.parallel {
+            self.lingers = None;
+            return None;
+        }
+        if let Some(poll) = self.lost.pop() {
+            return Some(poll);
+        }
+        self.single_until = self.single_until.filter(|until| now < *until);
+        let max = free.min(if self.single_until.is_some() {
+            1
+        } else {
+            CALL_MAX
+        });
+        if max == 0 {
+            self.lingers = None;
+            return None;
+        }
+        if self.was_full
+            && self.single_until.is_none()
+            && max < limit.min(CALL_MAX)
+            && now < self.lingers.get_or_insert(now).after(LINGER)
+        {
+            return None;
+        }
+        self.lingers = None;
+        let wait = if self.in_progress.is_empty() {
+            self.long_poll
+        } else {
+            self.long_poll.min(PARALLEL_WAIT)
+        };
+        Some(Poll {
+            max,
+            wait,
+            again: None,
+        })
+    }
+
+    /// Starts the receive as this call. Returns the number of messages to request, the wait and the
+    /// attempt id.
+    pub(super) fn begin(&mut self, now: Mono, call: u64, poll: Poll) -> (usize, Duration, u64) {
+        self.last = now;
+        let attempt = poll.again.map_or(call, |(attempt, _)| attempt);
+        self.in_progress.insert(
+            call,
+            Poll {
+                again: Some((attempt, poll.again.map_or(0, |(_, tries)| tries))),
+                ..poll
+            },
+        );
+        (poll.max, poll.wait, attempt)
+    }
+
+    /// `free` is how many more messages could have been received when this one returned.
+    pub(super) fn answered(
+        &mut self,
+        now: Mono,
+        call: u64,
+        count: usize,
+        free: usize,
+        limit: usize,
+    ) {
+        let Some(poll) = self.in_progress.remove(&call) else {
+            return;
+        };
+        (self.failures, self.not_before) = (0, None);
+        self.was_full = count >= poll.max;
+        self.was_empty = count == 0;
+        let each = if self.single_until.is_some() {
+            1
+        } else {
+            CALL_MAX
+        };
+        let is_at_most = self.parallel >= AT_ONCE.min(limit.div_ceil(each));
+        if self.was_full {
+            let has_spare = is_at_most && free >= CALL_MAX;
+            self.full_since = if has_spare {
+                self.full_since.or(Some(now))
+            } else {
+                None
+            };
+            self.parallel += usize::from(!is_at_most);
+        } else {
+            self.full_since = None;
+            if count * 2 < poll.max {
+                self.parallel = (self.parallel / 2).max(1);
+            }
+        }
+    }
+
+    pub(super) fn failed(&mut self, now: Mono, call: u64, error: ReceiveError, rng: &mut Rng) {
+        let Some(poll) = self.in_progress.remove(&call) else {
+            return;
+        };
+        self.failures += 1;
+        self.not_before = Some(now.after(RETRY.pause(self.failures, rng.next_u64())));
+        (self.parallel, self.was_full, self.full_since) = (1, false, None);
+        let (attempt, tries) = poll.again.unwrap_or((call, 0));
+        if self.fifo && (error == ReceiveError::Unanswered || tries > 0) && tries < REPEATS_MAX {
+            self.lost.push(Poll {
+                again: Some((attempt, tries + 1)),
+                ..poll
+            });
+        }
+    }
+
+    pub(super) fn timeout(&self) -> Option<Mono> {
+        self.not_before
+            .or_else(|| Some(self.lingers?.after(LINGER)))
+    }
+
+    pub(super) fn need(&self, now: Mono) -> Need {
+        match self.full_since {
+            Some(since) if now.since(since) >= FULL_FOR => Need::More,
+            None if self.was_empty => Need::Fewer,
+            Some(_) | None => Need::Same,
+        }
+    }
+}

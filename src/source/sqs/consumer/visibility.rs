@@ -1,0 +1,152 @@
+//! Visibility timeouts. They are short, so that the messages of a node that dies are soon visible
+//! again, and are extended for as long as a message is held.
+//!
+//! Does not care what happens to a message meanwhile.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::{CALL_MAX, Call, Consumer, Effect, EntryResult, Held, State, backoff};
+use crate::base::time::Mono;
+
+/// A message can be held this long after its receive, however often the timeout is extended: the
+/// limit of SQS (12 h), less a minute for differences between the clocks.
+const HOLD_MAX: Duration = Duration::from_secs(12 * 3600 - 60);
+
+/// When to extend a visibility timeout, in percent of its length. More than half of it is then left
+/// for retries.
+const EXTEND_AT: u32 = 40;
+
+/// Timeouts that are due this much later share the call, in percent of the length.
+const BATCH_WITHIN: u32 = 10;
+
+/// A shorter extension is not worth a call.
+const EXTENSION_MIN: Duration = Duration::from_secs(1);
+
+impl Consumer {
+    /// Sets the end of a message's visibility timeout, and schedules the next extension.
+    pub(super) fn renew(&mut self, key: u64, now: Mono, ends: Mono, state: Option<State>) {
+        let Some(held) = self.held.get_mut(&key) else {
+            return;
+        };
+        self.ends.remove(&(held.ends, key));
+        if let Some(due) = held.due {
+            self.extensions.remove(&(due, key));
+        }
+        held.ends = ends;
+        held.state = state.unwrap_or(held.state);
+        let due = now.after(ends.since(now) * EXTEND_AT / 100);
+        held.due = Some(due);
+        self.ends.insert((ends, key));
+        self.extensions.insert((due, key));
+    }
+
+    /// Gives up messages whose visibility timeout has ended.
+    pub(super) fn expire(&mut self, now: Mono) {
+        while let Some((_, key)) = self.ends.first().copied().filter(|(ends, _)| *ends <= now) {
+            self.give_up(now, key);
+        }
+    }
+
+    /// Gives up a message that is no longer ours. If the component is handling it, the response
+    /// will be ignored. The messages behind it in its group are released, because the queue may
+    /// deliver this one again first.
+    pub(super) fn give_up(&mut self, now: Mono, key: u64) {
+        let Some(held) = self.held.get_mut(&key) else {
+            return;
+        };
+        self.ends.remove(&(held.ends, key));
+        if let Some(due) = held.due.take() {
+            self.extensions.remove(&(due, key));
+        }
+        let (state, message) = (held.state, Arc::clone(&held.message));
+        // A message that is being released was given up anyway.
+        let is_loss = !matches!(state, State::Releasing(_) | State::Expired(_));
+        if let State::Running(delivery) = state {
+            held.state = State::Expired(delivery);
+        } else {
+            self.forget(key);
+        }
+        if is_loss {
+            self.counters.lease_lost += 1;
+            for later in self.lines.take_group(message.group.as_ref()) {
+                self.settle(now, later, State::Releasing(Duration::ZERO));
+            }
+            self.effects.push_back(Effect::Lost(message));
+        }
+    }
+
+    /// Extends the timeouts that are due, together with those that will be soon.
+    pub(super) fn extend(&mut self, now: Mono) {
+        let soon = now.after(self.options.visibility * BATCH_WITHIN / 100);
+        while self.extensions.first().is_some_and(|(due, _)| *due <= now) {
+            let due: Vec<(Mono, u64)> = self
+                .extensions
+                .range(..(soon, u64::MAX))
+                .take(CALL_MAX)
+                .copied()
+                .collect();
+            let (mut keys, mut changes) = (Vec::new(), Vec::new());
+            for entry in due {
+                self.extensions.remove(&entry);
+                let Some(held) = self.held.get_mut(&entry.1) else {
+                    continue;
+                };
+                held.due = None;
+                let length = extension(held, now, self.options.visibility);
+                if let Some(length) = length {
+                    keys.push(entry.1);
+                    changes.push((Arc::clone(&held.receipt), length));
+                }
+            }
+            if !keys.is_empty() {
+                let call = self.call(Call::Extend(keys, now, self.options.visibility));
+                self.effects.push_back(Effect::Change { call, changes });
+            }
+        }
+    }
+
+    pub(super) fn extended(
+        &mut self,
+        now: Mono,
+        key: u64,
+        result: EntryResult,
+        at: Mono,
+        length: Duration,
+    ) {
+        let Some(held) = self.held.get_mut(&key) else {
+            return;
+        };
+        // The timeout expired meanwhile, or the message was received again with a new receipt: this
+        // result no longer applies.
+        if matches!(held.state, State::Releasing(_) | State::Expired(_)) || held.due.is_some() {
+            return;
+        }
+        match result {
+            EntryResult::Done => {
+                let length = length.min(held.since.after(HOLD_MAX).since(at));
+                held.tries = 0;
+                self.counters.extended += 1;
+                self.renew(key, at, at.after(length), None);
+            }
+            // Perhaps because it was just deleted; the result of that call will show it.
+            EntryResult::Gone if held.state == State::Handled => {}
+            EntryResult::Gone => self.give_up(now, key),
+            EntryResult::Failed => {
+                let due = now.after(backoff::call_delay(held.tries, &mut self.rng));
+                held.tries += 1;
+                held.due = Some(due);
+                self.extensions.insert((due, key));
+            }
+        }
+    }
+}
+
+/// The new visibility timeout from now on; `None` if it must not or need not be extended.
+fn extension(held: &Held, now: Mono, visibility: Duration) -> Option<Duration> {
+    if matches!(held.state, State::Releasing(_) | State::Expired(_)) {
+        return None;
+    }
+    let length = visibility.min(held.since.after(HOLD_MAX).since(now));
+    (length >= EXTENSION_MIN && now.after(length) > held.ends).then_some(length)
+}

@@ -1,0 +1,93 @@
+//! The source worker that runs one poller per assigned partition.
+
+use std::future::Future;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio_util::sync::CancellationToken;
+
+use super::inspect::Queues;
+use super::poller;
+use super::status::QueueStatuses;
+use crate::base::time::Wall;
+use crate::model::Source;
+use crate::model::source::Trigger;
+use crate::source::event_sender::EventSender;
+use crate::source::worker::{Partition, SourceWorker};
+
+/// How long a partition is held for work in progress after it must be released. Shorter than the 30
+/// s after which another node takes it over anyway (`placement::assignments::HANDOVER`). Work that
+/// takes longer goes on beside the next poller, with messages that only this one can see.
+const HOLD: Duration = Duration::from_secs(25);
+
+/// The time reserved at the end of a node's grace period to return messages whose requests take too
+/// long: a call and its retry.
+const GIVE_BACK: Duration = Duration::from_secs(3);
+
+/// Polls queues.
+#[derive(Debug)]
+pub struct SqsSource {
+    pub(super) event_sender: EventSender,
+    pub(super) wall: fn() -> Wall,
+    pub(super) queues: Arc<Queues>,
+    pub(super) statuses: Arc<QueueStatuses>,
+    pub(super) stop: CancellationToken,
+    pub(super) grace: Duration,
+}
+
+impl SqsSource {
+    /// `wall` is the wall clock, `stop` is cancelled when the node stops, and `grace` is how long
+    /// requests may go on after that.
+    pub fn new(
+        event_sender: EventSender,
+        wall: fn() -> Wall,
+        statuses: Arc<QueueStatuses>,
+        stop: CancellationToken,
+        grace: Duration,
+    ) -> Self {
+        Self {
+            event_sender,
+            wall,
+            queues: Arc::default(),
+            statuses,
+            stop,
+            grace: grace.saturating_sub(GIVE_BACK),
+        }
+    }
+}
+
+impl SourceWorker for SqsSource {
+    fn takes(&self, source: &Source) -> bool {
+        matches!(source.trigger, Trigger::Sqs(_))
+    }
+
+    fn run(self: Arc<Self>, partition: Partition) -> Pin<Box<dyn Future<Output = ()> + Send>> {
+        // A child, because the poller also cancels it when it stops by itself after a change of its
+        // settings.
+        let (stopping, background) = (partition.stop.child_token(), partition.background.clone());
+        Box::pin(async move {
+            // In its own task, because it goes on when the partition is released with messages in
+            // progress.
+            let work = poller::run(self, partition, stopping.clone());
+            let mut work =
+                crate::base::telemetry::spawn("queue poller", background.track_future(work));
+            let released = async {
+                stopping.cancelled().await;
+                tokio::time::sleep(HOLD).await;
+            };
+            tokio::select! {
+                ended = &mut work => {
+                    if let Err(error) = ended {
+                        tracing::error!(
+                            %error,
+                            "a queue poller failed; its messages become visible again after their \
+                             visibility timeout"
+                        );
+                    }
+                }
+                () = released => {}
+            }
+        })
+    }
+}
