@@ -9,11 +9,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use ring::rand::SecureRandom as _;
 use tokio::sync::{Semaphore, mpsc};
 use tokio_util::task::TaskTracker;
@@ -130,24 +131,19 @@ impl Drop for Asking<'_> {
 
 impl Inner {
     fn table(&self) -> MutexGuard<'_, Table> {
-        self.table.lock().unwrap_or_else(PoisonError::into_inner)
+        self.table.lock()
     }
 
     fn configs(&self) -> MutexGuard<'_, Configs> {
-        self.configs.lock().unwrap_or_else(PoisonError::into_inner)
+        self.configs.lock()
     }
 
     fn data_links(&self) -> MutexGuard<'_, Vec<DataLink>> {
-        self.data_links
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.data_links.lock()
     }
 
     fn hello(&self) -> Hello {
-        self.hello
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
+        self.hello.lock().clone()
     }
 
     /// Logs why there is no connection, each message at most once a minute.
@@ -266,11 +262,7 @@ impl Transport {
 
     /// Changes the address that is advertised on new connections.
     pub fn set_hello_address(&self, address: SocketAddr) {
-        self.0
-            .hello
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .address = address;
+        self.0.hello.lock().address = address;
     }
 
     /// Connects to an address without knowing which node is there. There is no pause after
@@ -458,11 +450,7 @@ impl Transport {
     /// Watches the processes of exactly these nodes, so that the end of one is noticed at once
     /// where the network allows it. Meant for the few nodes that this node has to watch.
     pub fn watch(&self, nodes: &BTreeSet<NodeId>) {
-        let mut watches = self
-            .0
-            .watches
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut watches = self.0.watches.lock();
         watches.retain(|node, task| {
             if !nodes.contains(node) {
                 task.abort();
@@ -587,7 +575,7 @@ impl Transport {
     /// # Errors
     /// It cannot be created. The old one stays in use.
     pub fn renew(&self, wall: Wall) -> Result<(), TrustError> {
-        let mut trust = self.0.trust.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut trust = self.0.trust.lock();
         trust.renew(wall)?;
         self.configure(&trust)
     }
@@ -597,7 +585,7 @@ impl Transport {
     /// # Errors
     /// TLS cannot be set up. The earlier secrets stay in use.
     pub fn set_trust(&self, new: Trust) -> Result<(), TrustError> {
-        let mut trust = self.0.trust.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut trust = self.0.trust.lock();
         self.configure(&new)?;
         *trust = new;
         Ok(())

@@ -8,7 +8,9 @@ mod grace;
 mod permits;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError, atomic};
+use std::sync::{Arc, atomic};
+
+use parking_lot::Mutex;
 
 use crate::base::id::ComponentName;
 pub use grace::Grace;
@@ -26,7 +28,7 @@ pub struct EndpointSets(Mutex<BTreeMap<ComponentName, Arc<EndpointSet>>>);
 impl EndpointSets {
     /// The set of this component.
     pub fn get(&self, component: &ComponentName) -> Arc<EndpointSet> {
-        let mut endpoint_sets = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut endpoint_sets = self.0.lock();
         if let Some(endpoints) = endpoint_sets.get(component) {
             return Arc::clone(endpoints);
         }
@@ -37,13 +39,13 @@ impl EndpointSets {
 
     /// Calls `each` with the set of every component.
     pub fn for_each(&self, each: impl FnMut(&Arc<EndpointSet>)) {
-        let endpoint_sets = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let endpoint_sets = self.0.lock();
         endpoint_sets.values().for_each(each);
     }
 
     /// How many events wait for an instance, over all components.
     pub fn waiting(&self) -> u32 {
-        let endpoint_sets = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let endpoint_sets = self.0.lock();
         endpoint_sets
             .values()
             .fold(0, |sum, endpoints| sum.saturating_add(endpoints.waiting()))

@@ -148,7 +148,9 @@ impl Drop for PanicName {
 #[cfg(test)]
 mod tests {
     use std::io::Write;
-    use std::sync::{Arc, Mutex, PoisonError};
+    use std::sync::Arc;
+
+    use parking_lot::Mutex;
 
     use super::*;
 
@@ -157,10 +159,7 @@ mod tests {
 
     impl Write for Lines {
         fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
-            self.0
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .extend_from_slice(bytes);
+            self.0.lock().extend_from_slice(bytes);
             Ok(bytes.len())
         }
         fn flush(&mut self) -> std::io::Result<()> {
@@ -190,8 +189,7 @@ mod tests {
         let end = spawn("doomed", async { panic!("as planned") }).await;
 
         assert!(end.expect_err("it panicked").is_panic());
-        let text =
-            String::from_utf8(lines.0.lock().expect("no writer panics").clone()).expect("text");
+        let text = String::from_utf8(lines.0.lock().clone()).expect("text");
         assert!(text.contains("task=\"doomed\""), "{text}");
     }
 

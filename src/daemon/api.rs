@@ -6,7 +6,7 @@
 use std::net::SocketAddr;
 use std::ops::Deref;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::State;
@@ -14,6 +14,7 @@ use axum::response::IntoResponse;
 use axum::{Router, middleware};
 use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Uri};
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 use utoipa::OpenApi;

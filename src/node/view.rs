@@ -1,10 +1,11 @@
 //! What the rest of the process reads of the node while it works: the status of all nodes, and the
 //! plan. Only the node changes it.
 
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
+use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use super::status::StatusView;
 use crate::base::id::NodeId;
@@ -46,11 +47,11 @@ impl ClusterView {
     /// The status of all live nodes, including this one. Call nothing else of this type while you
     /// hold it: the node may wait to change it, and would let no second reader in.
     pub fn status(&self) -> RwLockReadGuard<'_, StatusView> {
-        self.status.read().unwrap_or_else(PoisonError::into_inner)
+        self.status.read()
     }
 
     pub(super) fn status_mut(&self) -> RwLockWriteGuard<'_, StatusView> {
-        self.status.write().unwrap_or_else(PoisonError::into_inner)
+        self.status.write()
     }
 
     /// Since when this node knows what the others do. `None` at first, and for some seconds after a
@@ -59,14 +60,14 @@ impl ClusterView {
     /// A worker may wake up before the node does, so this compares the time with the node's last
     /// turn. When there is a time again, the workers of lost partitions have been told to stop.
     pub fn current_since(&self, now: Now) -> Option<Mono> {
-        let current = *self.current.read().unwrap_or_else(PoisonError::into_inner);
+        let current = *self.current.read();
         let (since, last_turn) = current?;
         (now.since(last_turn) <= STANDSTILL).then_some(since)
     }
 
     /// Records a turn of the node.
     pub(super) fn set_current(&self, is_current: bool, now: Now) {
-        let mut current = self.current.write().unwrap_or_else(PoisonError::into_inner);
+        let mut current = self.current.write();
         let since = current.map_or(now.mono, |(since, _)| since);
         *current = is_current.then_some((since, now));
     }

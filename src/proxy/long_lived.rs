@@ -6,9 +6,10 @@
 //! Does not know why an instance stops.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio_util::sync::CancellationToken;
 
 use crate::activation::endpoints::{Endpoint, Grace};
@@ -58,7 +59,7 @@ impl Drop for Registered {
 impl LongLived {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, Open>> {
         // Each change is a single insert or remove, so a panic leaves the map consistent.
-        self.open.lock().unwrap_or_else(PoisonError::into_inner)
+        self.open.lock()
     }
 
     /// Registers a connection that switched its protocol.

@@ -5,13 +5,14 @@
 
 use std::collections::BTreeMap;
 use std::future::Future;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use hyper::client::conn::http2;
 use hyper_util::rt::TokioIo;
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::base::id::InstanceId;
 use crate::base::telemetry;
@@ -170,7 +171,7 @@ fn nanos(time: Duration) -> u64 {
 impl InstancePool {
     fn lock(&self) -> MutexGuard<'_, State> {
         // A push or a pop leaves the list consistent even if a panic came in between.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Takes an idle connection that the instance has probably not closed yet.

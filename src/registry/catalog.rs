@@ -2,9 +2,10 @@
 //! the news of their changes. Only the registry writer changes them.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::Arc;
 
 use arc_swap::ArcSwap;
+use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard};
 use tokio::sync::{Notify, watch};
 
 use super::rows::nodes::NodeModes;
@@ -62,9 +63,7 @@ impl Catalog {
     }
 
     pub(crate) fn read(&self) -> RwLockReadGuard<'_, Definitions> {
-        self.definitions
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.definitions.read()
     }
 
     pub(crate) fn change(&self, change: impl FnOnce(&mut Definitions)) {
@@ -75,17 +74,12 @@ impl Catalog {
     /// Like [`Self::change`] for rows that are not definitions, such as the runs of a schedule:
     /// does not notify those who follow definitions.
     pub(crate) fn note(&self, change: impl FnOnce(&mut Definitions)) {
-        change(
-            &mut self
-                .definitions
-                .write()
-                .unwrap_or_else(PoisonError::into_inner),
-        );
+        change(&mut self.definitions.write());
     }
 
     /// Changes when something new about the runs of this schedule is durable.
     pub(crate) fn run_news(&self, name: &SourceName) -> watch::Receiver<u64> {
-        let mut news = self.run_news.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut news = self.run_news.lock();
         news.entry(name.clone())
             .or_insert_with(|| watch::Sender::new(0))
             .subscribe()
@@ -93,7 +87,7 @@ impl Catalog {
 
     /// Notifies those who follow the runs of a schedule.
     pub(crate) fn tell_runs(&self, name: &SourceName) {
-        let mut news = self.run_news.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut news = self.run_news.lock();
         if let Some(sender) = news.get(name) {
             if sender.receiver_count() == 0 {
                 news.remove(name);
@@ -116,7 +110,7 @@ impl Catalog {
     }
 
     fn changed(&self) -> MutexGuard<'_, BTreeSet<ComponentName>> {
-        self.changed.lock().unwrap_or_else(PoisonError::into_inner)
+        self.changed.lock()
     }
 
     /// The components that were announced since the last call.

@@ -11,8 +11,8 @@ use std::os::unix::fs::{
     DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _,
 };
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::names::Names;
@@ -170,7 +170,7 @@ impl Files {
         let instance_dir = root.join(spec.id.as_str());
         let (named, placed) = (instance_dir.join(NAMED), instance_dir.join("placed"));
         {
-            let _changing = self.changing.lock().unwrap_or_else(PoisonError::into_inner);
+            let _changing = self.changing.lock();
             create_root(root)?;
             if reader != Reader::Us {
                 fs::set_permissions(
@@ -251,7 +251,7 @@ impl Files {
     /// Removes the files of an instance. It is not an error if there are none.
     pub(super) fn remove(&self, id: &InstanceId) {
         let Some(root) = &self.root else { return };
-        let _changing = self.changing.lock().unwrap_or_else(PoisonError::into_inner);
+        let _changing = self.changing.lock();
         match fs::remove_dir_all(root.join(id.as_str())) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return,
             Err(error) => {

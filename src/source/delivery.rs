@@ -79,7 +79,8 @@ pub(super) async fn result(
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Mutex;
+
+    use parking_lot::Mutex;
 
     use super::*;
 
@@ -89,7 +90,7 @@ mod tests {
 
     impl Deliveries for Story {
         fn find<'a>(&'a self, _: &'a ComponentName, _: &'a str) -> BoxFuture<'a, Found> {
-            let next = self.0.lock().expect("no panic").pop();
+            let next = self.0.lock().pop();
             Box::pin(async move { next.unwrap_or(Found::Nowhere) })
         }
 

@@ -6,8 +6,8 @@
 
 use std::future::Future;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use quinn::{Connection, ConnectionError, RecvStream, SendStream, VarInt};
@@ -183,10 +183,7 @@ pub(super) struct Dials {
 }
 
 pub(super) fn dials(inner: &Inner, node: NodeId, kind: Kind) -> Arc<Dials> {
-    let mut all = inner
-        .data_dials
-        .lock()
-        .unwrap_or_else(PoisonError::into_inner);
+    let mut all = inner.data_dials.lock();
     Arc::clone(all.entry((node, kind)).or_default())
 }
 

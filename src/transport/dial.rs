@@ -4,8 +4,8 @@
 //! Knows nothing of what a connection carries.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use quinn::Connection;
@@ -185,7 +185,7 @@ impl Inner {
     }
 
     fn is_ended_for(&self, connection: &Connection) -> bool {
-        let trust = self.trust.lock().unwrap_or_else(PoisonError::into_inner);
+        let trust = self.trust.lock();
         trust.is_ended_for(&hello::chain(connection), (self.clock)())
     }
 

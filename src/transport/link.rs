@@ -3,11 +3,12 @@
 //!
 //! Knows nothing of other connections; the table decides who is told of its end.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use quinn::{Connection, RecvStream, SendStream};
 use tokio::sync::mpsc::Sender;
 use tokio::sync::mpsc::error::TrySendError;
@@ -71,7 +72,7 @@ impl Link {
 
     /// Closes the connection. If called again, the first reason stays.
     pub(super) fn end(&self, code: Code, ending: Ending) {
-        let mut ended = self.ended.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut ended = self.ended.lock();
         let ending = ended.get_or_insert(ending);
         self.connection
             .close(code.number(), ending.to_string().as_bytes());
@@ -79,11 +80,7 @@ impl Link {
 
     /// The reason why the connection ended.
     pub(super) fn ending(&self) -> Ending {
-        let ended = self
-            .ended
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone();
+        let ended = self.ended.lock().clone();
         let reason = || {
             self.connection
                 .close_reason()

@@ -10,9 +10,9 @@
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::net::UdpSocket;
 
 /// How long to wait for the host's answer. On loopback it is there when `send` returns, on a LAN
@@ -36,7 +36,7 @@ impl Rejecting {
     pub(super) async fn learn(&self, open: SocketAddr) {
         let is_rejecting = is_closed(open).await;
         let port = (open.ip().to_canonical(), open.port());
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.0.lock();
         if is_rejecting && all.len() < REJECTING_MAX {
             all.insert(port);
         } else if !is_rejecting {
@@ -48,7 +48,7 @@ impl Rejecting {
     pub(super) async fn is_closed(&self, address: SocketAddr) -> bool {
         let is_rejecting = {
             let (all, ip) = (&self.0, address.ip().to_canonical());
-            let all = all.lock().unwrap_or_else(PoisonError::into_inner);
+            let all = all.lock();
             all.range((ip, 0)..=(ip, u16::MAX)).next().is_some()
         };
         !is_rejecting && is_closed(address).await

@@ -5,9 +5,10 @@
 
 use std::collections::BTreeMap;
 use std::net::UdpSocket;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use quinn::{
     ConnectionId, ConnectionIdGenerator, EndpointConfig, IdleTimeout, TransportConfig, VarInt,
 };
@@ -200,7 +201,7 @@ pub(super) struct Limiter(Mutex<BTreeMap<String, u64>>);
 
 impl Limiter {
     pub(super) fn allows(&self, now: Wall, line: &str) -> bool {
-        let mut lines = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut lines = self.0.lock();
         if lines
             .get(line)
             .is_some_and(|last| last.abs_diff(now.0) < LOG_REPEAT_MS)
@@ -233,6 +234,6 @@ mod tests {
         for line in 0..10_000 {
             limiter.allows(Wall(line), &line.to_string());
         }
-        assert!(limiter.0.lock().expect("no panic").len() <= LOG_LINES_MAX);
+        assert!(limiter.0.lock().len() <= LOG_LINES_MAX);
     }
 }

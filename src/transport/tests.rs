@@ -70,7 +70,7 @@ fn noise(round: usize, length: usize) -> Vec<u8> {
 async fn a_version_that_people_could_not_read_is_refused_on_both_sides() {
     let ((one, _one), (two, mut reports)) = (node(1), node(2));
     for version in ["", "1.0\n\u{1b}[2J", &"9".repeat(65)] {
-        one.0.hello.lock().expect("no panic").version = version.to_owned();
+        one.0.hello.lock().version = version.to_owned();
         let error = one
             .dial(two.local_addr(), SOON)
             .await

@@ -7,7 +7,7 @@
 use std::convert::Infallible;
 use std::net::Ipv4Addr;
 use std::process::Stdio;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use base64::Engine as _;
@@ -22,6 +22,7 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use maelstrom::admin::client::{Client, ClientError};
 use maelstrom::admin::{ApiError, Code};
+use parking_lot::Mutex;
 use percent_encoding::{CONTROLS, utf8_percent_encode};
 use ring::digest::{SHA256, digest};
 use ring::rand::{SecureRandom as _, SystemRandom};
@@ -179,9 +180,7 @@ impl Gate {
     }
 
     fn takes_ticket(&self, key: &str) -> bool {
-        let mut ticket = self.ticket.lock().ok();
-        let ticket = ticket.as_mut();
-        ticket.is_some_and(|ticket| ticket.take_if(|it| is_same(key, it)).is_some())
+        self.ticket.lock().take_if(|it| is_same(key, it)).is_some()
     }
 
     /// The browser keeps the view, which stands after the `#`.

@@ -5,9 +5,10 @@
 //! write of the other. `tests/threads.rs` runs this file with the atomics of loom.
 
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use arc_swap::{ArcSwap, ArcSwapOption};
+use parking_lot::Mutex;
 
 use super::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering, fence};
 use crate::base::id::{ComponentName, InstanceId};
@@ -360,7 +361,7 @@ impl EndpointSet {
 
     /// The meter of the revision with this fingerprint.
     pub fn meter(&self, fingerprint: &str) -> Arc<Meter> {
-        let mut meters = self.meters.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut meters = self.meters.lock();
         if let Some(known) = meters.iter().find(|one| one.fingerprint == fingerprint) {
             return Arc::clone(known);
         }
@@ -371,7 +372,7 @@ impl EndpointSet {
 
     /// Empties all meters, and forgets those that nobody else holds. `each` gets the fingerprint and the sums.
     pub fn take_sums(&self, mut each: impl FnMut(&str, Sums)) {
-        let mut meters = self.meters.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut meters = self.meters.lock();
         meters.retain(|meter| {
             let is_held = Arc::strong_count(meter) > 1;
             each(&meter.fingerprint, meter.take());

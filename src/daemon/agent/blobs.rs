@@ -5,10 +5,11 @@
 //! it closes the stream.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::moves::{STALL, within};
@@ -165,7 +166,7 @@ impl ClusterBlobs {
 
     async fn fetch_one(&self, digest: Digest, arrived: &mut impl FnMut(u64)) -> Result<(), String> {
         let lock = {
-            let mut all = self.fetching.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut all = self.fetching.lock();
             all.retain(|_, lock| lock.strong_count() > 0);
             let lock = all.get(&digest).and_then(Weak::upgrade).unwrap_or_default();
             all.insert(digest, Arc::downgrade(&lock));

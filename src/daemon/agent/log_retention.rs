@@ -1,9 +1,10 @@
 //! Looks after the logs of this node: gives them the lines of event sources, and has old lines removed.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use crate::admin::api::error_line;
@@ -79,7 +80,7 @@ impl LogSink for SourceLogs {
     }
 
     fn failed(&self, component: &ComponentName, reason: String) -> Option<String> {
-        let mut failures = self.failures.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut failures = self.failures.lock();
         let now = self.clock.now();
         if now.mono.since(failures.1) > FAILURE_PERIOD {
             *failures = (BTreeMap::new(), now.mono);
@@ -97,7 +98,7 @@ impl LogSink for SourceLogs {
     }
 
     fn limited(&self, client: Client, what: &'static str) {
-        let mut told = self.limits.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut told = self.limits.lock();
         let now = self.clock.mono();
         if told
             .get(what)

@@ -2,11 +2,12 @@
 //! `rollout::Turns` decides whose turn it is.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use http::HeaderMap;
+use parking_lot::MutexGuard;
 use tokio::sync::OwnedRwLockReadGuard;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
@@ -158,7 +159,7 @@ impl ApiContext {
     }
 
     pub(super) fn turns(&self) -> MutexGuard<'_, Turns> {
-        self.turns.lock().unwrap_or_else(PoisonError::into_inner)
+        self.turns.lock()
     }
 
     /// Returns the deploy that is before the one that asks.

@@ -188,7 +188,7 @@ impl ApiContext {
             format!("event source {winner} has the same host and path, and gets the requests")
         });
         let problems = self.tcp_problems.lock();
-        let closed = problems.ok().and_then(|all| all.get(&source.name).cloned());
+        let closed = problems.get(&source.name).cloned();
         let component = &source.component;
         let is_stopped = definitions.orders.of(component).is_stopped;
         SourceView {

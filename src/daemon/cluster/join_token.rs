@@ -69,7 +69,7 @@ pub(crate) fn replace_secret(
     data_dir: &Path,
     newest: impl FnOnce() -> Secret,
 ) -> Result<(), DaemonError> {
-    static WRITING: std::sync::Mutex<()> = std::sync::Mutex::new(());
+    static WRITING: parking_lot::Mutex<()> = parking_lot::Mutex::new(());
     let _writing = WRITING.lock();
     let token = Token {
         secret: newest(),

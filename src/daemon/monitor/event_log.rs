@@ -5,11 +5,12 @@
 //! Decides nothing: `timeline` says what is kept in memory, and `event_archive` what is kept on disk.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, broadcast};
 
 use super::event_archive::Archive;
@@ -133,7 +134,7 @@ impl EventLog {
     }
 
     fn contents(&self) -> MutexGuard<'_, Contents> {
-        self.contents.lock().unwrap_or_else(PoisonError::into_inner)
+        self.contents.lock()
     }
 
     fn write(&self, entry: Entry) {
@@ -172,7 +173,7 @@ impl EventLog {
     }
 
     fn rows(&self) -> MutexGuard<'_, BTreeMap<Key, Row>> {
-        self.rows.lock().unwrap_or_else(PoisonError::into_inner)
+        self.rows.lock()
     }
 
     /// Waits until there are rows to publish.

@@ -2,8 +2,8 @@
 //! components.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use tokio::net::{TcpListener, TcpStream};
@@ -61,7 +61,7 @@ pub(super) async fn serve(services: Arc<Services>, ports: SourcePorts, stop: Can
         let has_problems = !problems.is_empty();
         {
             let known = services.tcp_problems.lock();
-            let mut known = known.unwrap_or_else(PoisonError::into_inner);
+            let mut known = known;
             for (name, text) in problems
                 .iter()
                 .filter(|(name, _)| !known.contains_key(name))

@@ -4,12 +4,12 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use http::{HeaderMap, header};
+use parking_lot::Mutex;
 use ring::digest::{SHA256, digest};
 
 use super::Server;
@@ -42,7 +42,7 @@ impl Rates {
         rate: Rate,
         now: Mono,
     ) -> Result<(), Duration> {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.0.lock();
         if all.full_at.len() >= all.sweep_at {
             all.full_at.retain(|_, at| *at > now);
             if all.full_at.len() > CLIENTS_MAX / 2 {

@@ -7,14 +7,15 @@ use std::io;
 use std::mem::MaybeUninit;
 use std::net::SocketAddr;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::BufMut as _;
 use futures_util::task::AtomicWaker;
 use http::HeaderMap;
+use parking_lot::Mutex;
 use ppp::{HeaderResult, PartialResult as _, v1, v2};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
 use tokio::time::Sleep;
@@ -166,7 +167,7 @@ impl Hints {
         if !self.is_there.swap(false, Ordering::AcqRel) {
             return Vec::new();
         }
-        std::mem::take(&mut self.bytes.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut self.bytes.lock())
     }
 }
 
@@ -187,7 +188,7 @@ impl Activity {
     pub(super) fn uploads(&self, progress: Option<Arc<Progress>>, length: Option<u64>) {
         let is_short = length.is_some_and(|length| length <= REST_MAX);
         self.is_short.store(is_short, Ordering::Release);
-        *self.upload.lock().unwrap_or_else(PoisonError::into_inner) = progress;
+        *self.upload.lock() = progress;
     }
 
     /// Whether the connection should end after an answer that is given now: the client still sends a
@@ -200,7 +201,6 @@ impl Activity {
     fn has_unread(&self) -> bool {
         self.upload
             .lock()
-            .unwrap_or_else(PoisonError::into_inner)
             .as_ref()
             .is_some_and(|progress| !progress.is_done())
     }
@@ -231,11 +231,7 @@ impl Activity {
 
     /// Sends `103 Early Hints` to the client, unless the final response has begun.
     pub(super) fn hint(&self, headers: &HeaderMap) {
-        let mut bytes = self
-            .hints
-            .bytes
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut bytes = self.hints.bytes.lock();
         if bytes.len() > self.head_max {
             return;
         }
@@ -263,8 +259,8 @@ impl Activity {
         head.extend_from_slice(&bytes[..bytes.len().min(room)]);
     }
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, Vec<u8>> {
-        self.head.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> parking_lot::MutexGuard<'_, Vec<u8>> {
+        self.head.lock()
     }
 }
 

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
@@ -41,7 +41,7 @@ pub struct TcpConnections {
     /// Those with an end on another node.
     remote: TaskTracker,
     local: TaskTracker,
-    turns: std::sync::Mutex<BTreeMap<ComponentName, Arc<Mutex<()>>>>,
+    turns: parking_lot::Mutex<BTreeMap<ComponentName, Arc<Mutex<()>>>>,
 }
 
 impl TcpConnections {
@@ -62,7 +62,7 @@ impl TcpConnections {
 
     /// What the new connections to a component hold while they wait for an instance.
     pub(in crate::proxy) fn turn(&self, component: &ComponentName) -> Arc<Mutex<()>> {
-        let mut all = self.turns.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.turns.lock();
         all.retain(|name, turn| name == component || Arc::strong_count(turn) > 1);
         Arc::clone(all.entry(component.clone()).or_default())
     }

@@ -4,11 +4,11 @@
 //! Knows nothing of running containers.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use bollard::models::ImageInspect;
 use bollard::query_parameters::ListImagesOptions;
+use parking_lot::Mutex;
 
 use super::client::{CallError, Client, QUICK, SLOW};
 use crate::model::component::Image;
@@ -60,9 +60,7 @@ impl Images {
         let known = |cache: &BTreeMap<String, ImageMetadata>| cache.get(&name).cloned();
         // The image behind a tag can change or disappear, so Docker is asked each time.
         let is_fixed = name.contains('@');
-        if is_fixed
-            && let Some(facts) = known(&self.0.lock().unwrap_or_else(PoisonError::into_inner))
-        {
+        if is_fixed && let Some(facts) = known(&self.0.lock()) {
             return Ok(facts);
         }
         let found = client
@@ -72,7 +70,7 @@ impl Images {
             .await?;
         let facts = read(&found);
         if is_fixed {
-            let mut cache = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut cache = self.0.lock();
             if cache.len() >= CACHE_MAX {
                 cache.clear();
             }

@@ -4,9 +4,10 @@
 //! Makes no calls; others act on what is decided here.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio_util::sync::CancellationToken;
 
 use super::super::Exit;
@@ -81,7 +82,7 @@ impl Instance {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     pub(super) fn container(&self) -> Option<&str> {
@@ -172,7 +173,7 @@ pub(super) struct Table(Mutex<BTreeMap<InstanceId, Arc<Instance>>>);
 
 impl Table {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<InstanceId, Arc<Instance>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Adds an entry. `None` if there is already one with this id.

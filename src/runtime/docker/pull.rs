@@ -4,13 +4,14 @@
 //! Knows nothing of containers.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use bollard::errors::Error;
 use bollard::models::CreateImageInfo;
 use bollard::query_parameters::CreateImageOptionsBuilder;
 use futures_util::StreamExt as _;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::super::{Blobs, OnProgress, Progress, RuntimeError};
@@ -81,7 +82,7 @@ impl Pulls {
     }
 
     fn join(&self, client: &Arc<Client>, image: &Image, key: Key) -> watch::Receiver<State> {
-        let mut pulls = self.running.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut pulls = self.running.lock();
         // A pull whose task died without a result is not joined.
         if let Some(state) = pulls.get(&key)
             && state.has_changed().is_ok()
@@ -108,9 +109,7 @@ impl Pulls {
                 _ => fetch(&client, &image, &sender).await,
             };
             // Removed first, so that a caller that comes after the result starts a new pull.
-            all.lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .remove(&key);
+            all.lock().remove(&key);
             sender.send_modify(|state| state.result = Some(result));
         });
         state

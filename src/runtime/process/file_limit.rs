@@ -3,8 +3,9 @@
 
 use std::io;
 use std::process::{Child, Command};
-use std::sync::{Mutex, OnceLock, PoisonError};
+use std::sync::OnceLock;
 
+use parking_lot::Mutex;
 use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit, setrlimit};
 
 /// So many files may be opened by other threads while a program starts.
@@ -47,7 +48,7 @@ pub(super) fn spawn(command: &mut Command, newest: u64) -> io::Result<Child> {
 
 /// Lowers the limit of the daemon for the first program that starts, and raises it after the last.
 fn change(by: i32, old: Option<u64>) {
-    let mut starting = STARTING.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut starting = STARTING.lock();
     let before = *starting;
     *starting = before.saturating_add_signed(by);
     let limit = match (before, *starting) {

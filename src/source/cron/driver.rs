@@ -5,10 +5,11 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::future::Future;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use http::HeaderMap;
 use http::header::{HeaderName, HeaderValue};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinHandle, JoinSet};
 use tokio_util::sync::CancellationToken;
@@ -83,11 +84,7 @@ impl Schedules {
 
     async fn work(self: Arc<Self>, mut partition: Partition) {
         let name = partition.source.borrow().name.clone();
-        let unfinished = || {
-            self.unfinished
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-        };
+        let unfinished = || self.unfinished.lock();
         let before = unfinished().remove(&name);
         let before = match before {
             Some((resume, schedule)) => {

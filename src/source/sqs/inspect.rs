@@ -4,12 +4,12 @@
 //! Uses the credentials of the node that is asked.
 
 use std::collections::BTreeMap;
-use std::sync::Mutex;
 use std::time::Duration;
 
 use aws_sdk_sqs::Client;
 use aws_sdk_sqs::types::{Message, MessageSystemAttributeName, QueueAttributeName};
 use futures_util::stream::{self, StreamExt as _};
+use parking_lot::Mutex;
 use serde::Deserialize;
 
 use super::calls;
@@ -69,12 +69,7 @@ impl Queues {
     /// The clients for a location.
     pub async fn clients(&self, location: &Location) -> Clients {
         let known = |kept: &BTreeMap<Location, Clients>| kept.get(location).cloned();
-        if let Some(clients) = known(
-            &self
-                .clients
-                .lock()
-                .unwrap_or_else(std::sync::PoisonError::into_inner),
-        ) {
+        if let Some(clients) = known(&self.clients.lock()) {
             return clients;
         }
         self.renew(location).await
@@ -85,10 +80,7 @@ impl Queues {
     pub async fn renew(&self, location: &Location) -> Clients {
         // Concurrent callers may both create clients; that is harmless.
         let made = Clients::new(location).await;
-        let mut kept = self
-            .clients
-            .lock()
-            .unwrap_or_else(std::sync::PoisonError::into_inner);
+        let mut kept = self.clients.lock();
         if kept.len() >= LOCATIONS_MAX {
             kept.clear();
         }

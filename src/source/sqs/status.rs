@@ -3,9 +3,10 @@
 //! Only stores it.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use arc_swap::ArcSwap;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use crate::base::id::SourceName;
@@ -41,7 +42,7 @@ type PollerStatus = Arc<ArcSwap<Vec<QueueStatus>>>;
 
 impl QueueStatuses {
     fn pollers(&self) -> MutexGuard<'_, BTreeMap<(SourceName, u32), PollerStatus>> {
-        self.pollers.lock().unwrap_or_else(PoisonError::into_inner)
+        self.pollers.lock()
     }
 
     /// The status of a source's pollers, by partition and queue.

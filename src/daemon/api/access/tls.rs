@@ -3,8 +3,9 @@
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use rustls::server::{ClientHello, NoServerSessionStorage, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 
@@ -31,7 +32,7 @@ impl ResolvesServerCert for Certificates {
     /// A client that names no authority gets the newest one.
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         let keyring = self.catalog.cluster_key.keyring.borrow().clone();
-        let mut made = self.made.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut made = self.made.lock();
         for generation in keyring.all() {
             if let Entry::Vacant(place) = made.entry(generation.secret) {
                 let (authority, pair) =
