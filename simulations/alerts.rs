@@ -224,9 +224,10 @@ impl World {
             }
             doubles += heard.windows(2).filter(|two| two[0] == two[1]).count() as u64;
         }
-        match doubles > 0 && self.faults == Faults::None {
-            true => Err("nothing is told twice without a fault"),
-            false => Ok(doubles),
+        if doubles > 0 && self.faults == Faults::None {
+            Err("nothing is told twice without a fault")
+        } else {
+            Ok(doubles)
         }
     }
 }

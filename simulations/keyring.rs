@@ -158,8 +158,9 @@ pub fn play(seed: u64) -> Result<u64, Violation> {
     }
     let newest = nodes[1].keyring.newest().secret;
     let has_only_it = |node: &Node| matches!(node.keyring.live(), [one] if one.secret == newest);
-    match newest != FIRST_SECRET && nodes.iter().all(has_only_it) {
-        true => Ok(late),
-        false => Err("all nodes end with the same new secret, and with no other live one"),
+    if newest != FIRST_SECRET && nodes.iter().all(has_only_it) {
+        Ok(late)
+    } else {
+        Err("all nodes end with the same new secret, and with no other live one")
     }
 }

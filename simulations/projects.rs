@@ -321,9 +321,10 @@ pub fn play(seed: u64) -> Result<Option<bool>, Violation> {
     };
     while world.tick < TICKS {
         world.tick += 1;
-        match world.tick < FAULTY_TICKS {
-            true => world.fault(),
-            false => world.nodes.iter_mut().for_each(|node| node.side = 0),
+        if world.tick < FAULTY_TICKS {
+            world.fault()
+        } else {
+            world.nodes.iter_mut().for_each(|node| node.side = 0)
         }
         for at in 0..world.nodes.len() {
             if world.nodes[at].down_until <= world.tick {

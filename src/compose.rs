@@ -130,9 +130,10 @@ impl Files {
             .get("COMPOSE_PROFILES")
             .into_iter()
             .flat_map(|all| all.split(','));
-        let profiles = match options.profiles.is_empty() {
-            true => listed.map(|one| one.trim().to_owned()).collect(),
-            false => options.profiles.iter().cloned().collect(),
+        let profiles = if options.profiles.is_empty() {
+            listed.map(|one| one.trim().to_owned()).collect()
+        } else {
+            options.profiles.iter().cloned().collect()
         };
         let variables = variables.with("COMPOSE_PROJECT_NAME", &name);
         (!notes.has_errors()).then_some(Self {

@@ -71,9 +71,10 @@ impl Daemon {
     /// # Errors
     /// Says what cannot be used, and the flag that changes it. Nothing is left running.
     pub(crate) async fn build(config: Config, sockets: &mut Sockets) -> Result<Self, DaemonError> {
-        let mut config = match config.alone {
-            true => lifecycle::standalone::prepare(config)?,
-            false => config,
+        let mut config = if config.alone {
+            lifecycle::standalone::prepare(config)?
+        } else {
+            config
         };
         // Ports first: this finds the most common mistake before anything is changed.
         let http = sockets.reserve(&config).await?;

@@ -161,11 +161,12 @@ impl From<ClientError> for Failure {
     fn from(error: ClientError) -> Self {
         match error {
             ClientError::Unreachable { target: target @ Target::Ssh { .. }, source } => {
-                match source.kind() == std::io::ErrorKind::PermissionDenied {
-                    true => Self::new(Exit::Auth, format!("node {target}: the user there is not in the group maelstrom"))
-                        .hint("run this on the server: `sudo usermod -aG maelstrom $USER`"),
-                    false => Self::new(Exit::Unreachable, format!("node {target} cannot be reached: {source}"))
-                        .hint("`ssh HOST maelctl version` must work from this machine"),
+                if source.kind() == std::io::ErrorKind::PermissionDenied {
+                    Self::new(Exit::Auth, format!("node {target}: the user there is not in the group maelstrom"))
+                        .hint("run this on the server: `sudo usermod -aG maelstrom $USER`")
+                } else {
+                    Self::new(Exit::Unreachable, format!("node {target} cannot be reached: {source}"))
+                        .hint("`ssh HOST maelctl version` must work from this machine")
                 }
             }
             error @ ClientError::Unreachable { .. } if error.is_denied() => {

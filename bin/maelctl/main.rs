@@ -47,12 +47,13 @@ fn main() -> ExitCode {
         }
     };
     let done = runtime.block_on(async {
-        let access = match cli.command.ignores_context() && cli.global.node.is_empty() {
-            true => contexts::Access {
+        let access = if cli.command.ignores_context() && cli.global.node.is_empty() {
+            contexts::Access {
                 nodes: contexts::Contexts::default().nodes(None)?,
                 token: cli.global.token.clone().filter(|token| !token.is_empty()),
-            },
-            false => cli.global.access()?,
+            }
+        } else {
+            cli.global.access()?
         };
         let context = Context::new(&cli.global, access)?;
         commands::run(cli.command, &context).await

@@ -148,12 +148,13 @@ fn join(flags: &cli::Join) -> anyhow::Result<ExitCode> {
     std::io::stdin()
         .read_line(&mut line)
         .context("cannot read the token")?;
-    match daemon::join(&flags.data_dir, &line.parse()?, &flags.seeds)? {
-        true => println!("the node has joined the cluster; `maelctl node ls` shows the others"),
-        false => println!(
+    if daemon::join(&flags.data_dir, &line.parse()?, &flags.seeds)? {
+        println!("the node has joined the cluster; `maelctl node ls` shows the others")
+    } else {
+        println!(
             "the node joins the cluster when it starts: `maelstromd serve --data-dir {}`",
             flags.data_dir.display()
-        ),
+        )
     }
     Ok(ExitCode::SUCCESS)
 }

@@ -95,9 +95,10 @@ impl Queue {
     /// # Errors
     /// Says which bound was reached.
     pub fn push(&mut self, waiter: Waiter, limit: u32) -> Result<(), Full> {
-        let alike = match waiter.is_internal {
-            true => self.internal,
-            false => self.order.len() - self.internal,
+        let alike = if waiter.is_internal {
+            self.internal
+        } else {
+            self.order.len() - self.internal
         };
         if alike >= limit as usize {
             return Err(Full(format!("{limit} requests are waiting")));

@@ -330,9 +330,10 @@ impl Activation {
                 out.push(Effect::Abandon(instance.id.clone()));
             }
             let is_stuck = candidate.unhealthy && is_exclusive && !instance.was_busy(now);
-            let until = match is_stuck {
-                true => until.min(now.after(DRAIN_STUCK)),
-                false => until,
+            let until = if is_stuck {
+                until.min(now.after(DRAIN_STUCK))
+            } else {
+                until
             };
             let until = drains_until.map_or(until, |before| until.min(before));
             let may_be_frozen = match instance.state {

@@ -119,9 +119,10 @@ impl Activation {
             return self.report_stopped(instance, out);
         }
         let last = last_output(log);
-        let (what, when) = match matches!(instance.state, State::Starting(_)) {
-            true => (EventKind::Failed, " before it was ready"),
-            false => (EventKind::Crashed, ""),
+        let (what, when) = if matches!(instance.state, State::Starting(_)) {
+            (EventKind::Failed, " before it was ready")
+        } else {
+            (EventKind::Crashed, "")
         };
         out.push(Effect::Note(
             Some(instance.id.clone()),

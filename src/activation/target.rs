@@ -66,9 +66,10 @@ impl Activation {
         // All events may have come to this node. Then it takes what the plan gives to others.
         let waits_since = self.queue.first_arrival();
         let waits_long = waits_since.is_some_and(|since| self.settled.since(since) >= JOB_WAIT);
-        let planned = match waits_long {
-            true => self.target.placed_total,
-            false => self.target.count,
+        let planned = if waits_long {
+            self.target.placed_total
+        } else {
+            self.target.count
         };
         // The plan may still count events that have ended.
         let needed = busy.saturating_add(self.queue.len());

@@ -147,12 +147,11 @@ impl Client {
         is_stopped: bool,
     ) -> Result<PutAnswer, ClientError> {
         let path = ["components", name, "stop"];
-        match is_stopped {
-            true => self.post(&path, &()).await,
-            false => {
-                self.edit(Method::DELETE, &path, &(), "", &Expect::Any)
-                    .await
-            }
+        if is_stopped {
+            self.post(&path, &()).await
+        } else {
+            self.edit(Method::DELETE, &path, &(), "", &Expect::Any)
+                .await
         }
     }
 

@@ -255,9 +255,10 @@ async fn answer(
     is_public: bool,
 ) -> Response {
     let (method, path) = (request.method().clone(), request.uri().path().to_owned());
-    let checked = match is_public {
-        true => origin_check::check_public(&method, request.headers()),
-        false => origin_check::check(request.headers()),
+    let checked = if is_public {
+        origin_check::check_public(&method, request.headers())
+    } else {
+        origin_check::check(request.headers())
     };
     let mut response = match checked {
         Err(refusal) => refusal.into_response(),

@@ -101,9 +101,10 @@ impl Connections {
 
     /// Serves a connection in a task of its own, also if there is no room.
     pub fn serve(&self, connection: impl Future<Output = ()> + Send + 'static) {
-        let tracker = match self.closing.is_cancelled() {
-            true => &self.late,
-            false => &self.early,
+        let tracker = if self.closing.is_cancelled() {
+            &self.late
+        } else {
+            &self.early
         };
         // Boxed, because it is large and would be copied several times on its way to a task.
         let (kill, connection) = (self.kill.clone(), Box::pin(connection));

@@ -107,13 +107,14 @@ fn run(arguments: &[&str], change: impl FnOnce(&mut Command)) -> Result<Vec<u8>,
         .output()
         .map_err(|error| format!("cannot run docker on this machine: {error}"))?;
     let errors = String::from_utf8_lossy(&output.stderr);
-    match output.status.success() {
-        true => Ok(output.stdout),
-        false => Err(
+    if output.status.success() {
+        Ok(output.stdout)
+    } else {
+        Err(
             format!("`docker {}` has failed\n{}", arguments[0], errors.trim())
                 .trim()
                 .to_owned(),
-        ),
+        )
     }
 }
 
@@ -146,9 +147,10 @@ impl Docker {
             command.args(&build.arguments).envs(&build.variables);
             // With attestations each build has another ID, although nothing has changed.
             command.env("BUILDX_NO_DEFAULT_ATTESTATIONS", "1");
-            match self.is_verbose {
-                true => command.stdout(io::stderr()).stderr(Stdio::inherit()),
-                false => command.arg("--quiet"),
+            if self.is_verbose {
+                command.stdout(io::stderr()).stderr(Stdio::inherit())
+            } else {
+                command.arg("--quiet")
             };
         });
         built.map(drop)

@@ -183,10 +183,11 @@ pub(super) fn data_folders(services: &[Service<'_>], files: &Files) -> BTreeSet<
 fn plain(text: &str) -> String {
     let words = text.split(|c: char| !c.is_ascii_alphanumeric() && !"-.".contains(c));
     let plain = Vec::from_iter(words.filter(|word| !["", ".", ".."].contains(word))).join("_");
-    match text.is_ascii() {
-        true => plain,
+    if text.is_ascii() {
+        plain
+    } else {
         // Other letters are left out, and must still make a difference.
-        false => format!("{plain}{:06x}", hash64(text.as_bytes()) >> 40),
+        format!("{plain}{:06x}", hash64(text.as_bytes()) >> 40)
     }
 }
 
@@ -320,14 +321,15 @@ impl Mounts<'_> {
         match content {
             Content::Sources => {
                 let text = format!("{source} is source code, which the image has, and is left out");
-                match build_context(service, self.files)
+                if build_context(service, self.files)
                     .is_some_and(|context| context.starts_with(path))
                 {
-                    true => notes.note(node, text),
-                    false => notes.warn(
+                    notes.note(node, text)
+                } else {
+                    notes.warn(
                         node,
                         format!("{text}; if the program writes data there, use a named volume"),
-                    ),
+                    )
                 }
             }
             Content::Files => {
@@ -368,9 +370,10 @@ impl Mounts<'_> {
                         format!("{source} becomes the volume {name}, which is filled from it once");
                     let advice =
                         "later changes here are not sent; if it is configuration or code, add :ro";
-                    match mount.is_named_data() {
-                        true => notes.note(node, text),
-                        false => notes.warn(node, format!("{text}; {advice}")),
+                    if mount.is_named_data() {
+                        notes.note(node, text)
+                    } else {
+                        notes.warn(node, format!("{text}; {advice}"))
                     }
                 } else if !path.exists() && is_file && path.extension().is_some() {
                     notes.error(node, format!("there is no file {source}"));

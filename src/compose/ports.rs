@@ -116,11 +116,11 @@ impl Service<'_> {
         let (udp, mut tcp): (Vec<_>, Vec<_>) = all.into_iter().partition(|port| port.is_udp);
         for Published { node, .. } in udp.iter().filter(|_| self.own("network").is_none()) {
             let text = "the nodes pass on no UDP; to listen on the node itself, add `x-maelstrom: {network: host}`";
-            match tcp.is_empty() {
-                true => self.notes.error(node, text),
-                false => self
-                    .notes
-                    .warn(node, format!("this port is left out: {text}")),
+            if tcp.is_empty() {
+                self.notes.error(node, text)
+            } else {
+                self.notes
+                    .warn(node, format!("this port is left out: {text}"))
             }
         }
         let mut seen = BTreeSet::new();

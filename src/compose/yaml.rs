@@ -141,9 +141,10 @@ impl Node {
                 None => (text.to_owned(), item.with(Value::Null)),
             })
         };
-        match self.is_map() {
-            true => self.entries().to_vec(),
-            false => self.items().iter().filter_map(pair).collect(),
+        if self.is_map() {
+            self.entries().to_vec()
+        } else {
+            self.items().iter().filter_map(pair).collect()
         }
     }
 
@@ -257,11 +258,12 @@ pub(super) fn read_text(path: &Path) -> std::io::Result<String> {
     std::fs::File::open(path)?
         .take(FILE_MAX + 1)
         .read_to_string(&mut text)?;
-    match text.len() as u64 > FILE_MAX {
-        true => Err(std::io::Error::other(format!(
+    if text.len() as u64 > FILE_MAX {
+        Err(std::io::Error::other(format!(
             "it has more than {FILE_MAX} bytes"
-        ))),
-        false => Ok(text),
+        )))
+    } else {
+        Ok(text)
     }
 }
 
@@ -318,9 +320,10 @@ impl<'a> Reader<'a> {
                 .get(&id)
                 .ok_or("an alias is inside its own anchor")?;
             self.size += node.size();
-            return match self.size > TREE_MAX || depth + node.depth() > DEPTH_MAX {
-                true => Err("the aliases repeat too much".to_owned()),
-                false => Ok(Some(node.clone())),
+            return if self.size > TREE_MAX || depth + node.depth() > DEPTH_MAX {
+                Err("the aliases repeat too much".to_owned())
+            } else {
+                Ok(Some(node.clone()))
             };
         }
         let tag = event.tag().map(Tag::suffix).unwrap_or_default();

@@ -130,9 +130,12 @@ pub(crate) fn start(
         node: services.me.node,
         name: config.name.clone(),
         address: http.to_string(),
-        api: remote_api.map(|api| match api.ip().is_unspecified() {
-            true => SocketAddr::new(services.me.address.ip(), api.port()).to_string(),
-            false => api.to_string(),
+        api: remote_api.map(|api| {
+            if api.ip().is_unspecified() {
+                SocketAddr::new(services.me.address.ip(), api.port()).to_string()
+            } else {
+                api.to_string()
+            }
         }),
         data_dir: absolute(config.data_dir.clone()),
         socket: absolute(config.socket()),

@@ -524,9 +524,10 @@ fn read_token(path: &str) -> Result<AnyToken, Refusal> {
 /// The variable with the address of Docker: `DOCKER_HOST`, as for other programs, if ours is unset.
 fn docker_variable() -> &'static str {
     let is_set = |name| std::env::var_os(name).is_some();
-    match is_set("DOCKER_HOST") && !is_set("MAEL_DOCKER_HOST") {
-        true => "DOCKER_HOST",
-        false => "MAEL_DOCKER_HOST",
+    if is_set("DOCKER_HOST") && !is_set("MAEL_DOCKER_HOST") {
+        "DOCKER_HOST"
+    } else {
+        "MAEL_DOCKER_HOST"
     }
 }
 

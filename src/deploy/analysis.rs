@@ -52,9 +52,12 @@ impl Evidence {
         if this.all.good == 0 {
             this.counted = this.all.clone();
         }
-        let share = |part: u64, whole: u64, is_telling| match is_telling {
-            true => part as f64 / whole as f64,
-            false => 0.0,
+        let share = |part: u64, whole: u64, is_telling| {
+            if is_telling {
+                part as f64 / whole as f64
+            } else {
+                0.0
+            }
         };
         // The standby says better than the last answers whether an outage still lasts.
         let is_outage = usual.last_failed >= TELLING && this.all.asked < RESCUED;
@@ -187,9 +190,10 @@ mod tests {
             let (old, new) = (Meter::default(), Meter::default());
             let mut answer = |meter: &Meter, percent| {
                 let fails = rng.below(100) < percent;
-                match fails {
-                    true => meter.tally_failure(Sender::Client(rng.below(case.clients))),
-                    false => meter.tally_good(),
+                if fails {
+                    meter.tally_failure(Sender::Client(rng.below(case.clients)))
+                } else {
+                    meter.tally_good()
                 }
                 // Some requests are no GET.
                 if fails && case.has_standby && rng.below(10) < 7 {

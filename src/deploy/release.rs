@@ -179,10 +179,14 @@ impl Release {
     /// Whether the release has no more to do for a component. One that it does not change is not waited
     /// for: the release may be what repairs the project.
     fn is_done(&self, name: &ComponentName, parts: &BTreeMap<ComponentName, Part>) -> bool {
-        parts.get(name).is_none_or(|part| match part.runs {
-            _ if part.differs => false,
-            true => self.ran.contains(name),
-            false => !self.put.contains(name) || part.health == Health::Ready,
+        parts.get(name).is_none_or(|part| {
+            if part.differs {
+                false
+            } else if part.runs {
+                self.ran.contains(name)
+            } else {
+                !self.put.contains(name) || part.health == Health::Ready
+            }
         })
     }
 

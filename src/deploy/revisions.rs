@@ -250,9 +250,10 @@ impl Revisions {
     pub fn conclude(&mut self, fingerprint: &str, why: &ChangeReason, serves: bool) {
         if let ChangeReason::Rollback { of, problem, .. } = why {
             let problem = problem.clone();
-            let outcome = match self.get(*of).is_some_and(Revision::is_healthy) {
-                true => Outcome::Errors { problem },
-                false => Outcome::Failed { problem },
+            let outcome = if self.get(*of).is_some_and(Revision::is_healthy) {
+                Outcome::Errors { problem }
+            } else {
+                Outcome::Failed { problem }
             };
             self.mark(*of, outcome);
         }

@@ -191,12 +191,13 @@ impl FromStr for CfgUse {
         let Some((name, to)) = text.split_once('=') else {
             return Ok(Self::plain(text.parse()?));
         };
-        let to = match to.starts_with(['/', '.']) {
-            true => Delivery::File {
+        let to = if to.starts_with(['/', '.']) {
+            Delivery::File {
                 path: check_path(to)?,
                 variable: None,
-            },
-            false => Delivery::Variable(check_target(to)?),
+            }
+        } else {
+            Delivery::Variable(check_target(to)?)
         };
         Ok(Self {
             name: name.parse()?,

@@ -316,9 +316,10 @@ impl Instances {
 }
 
 fn set_member(set: &mut BTreeSet<ComponentName>, name: &ComponentName, is_member: bool) {
-    match is_member {
-        true => set.insert(name.clone()),
-        false => set.remove(name),
+    if is_member {
+        set.insert(name.clone())
+    } else {
+        set.remove(name)
     };
 }
 

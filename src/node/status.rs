@@ -376,9 +376,10 @@ impl StatusView {
     }
 
     pub fn set_job_targets(&mut self, component: &ComponentName, targets: Targets) {
-        match targets.is_empty() {
-            true => drop(self.job_targets.remove(component)),
-            false => drop(self.job_targets.insert(component.clone(), targets)),
+        if targets.is_empty() {
+            drop(self.job_targets.remove(component))
+        } else {
+            drop(self.job_targets.insert(component.clone(), targets))
         }
     }
 
@@ -441,9 +442,10 @@ impl StatusView {
             return node.to_string();
         };
         let has_name = |(other, info): (&NodeId, &NodeInfo)| *other != node && info.name == *name;
-        match self.nodes.iter().any(has_name) {
-            true => format!("{name} ({node})"),
-            false => name.clone(),
+        if self.nodes.iter().any(has_name) {
+            format!("{name} ({node})")
+        } else {
+            name.clone()
         }
     }
 

@@ -289,11 +289,13 @@ impl Notifier {
 
     fn observe(&mut self, open: Vec<Problem>, now: Now) {
         let marks = &self.ledger.marks;
-        self.sightings
-            .retain(|key, sighting| match sighting.is_marked {
-                true => marks.get(key).is_some_and(Mark::is_open),
-                false => now.mono.since(sighting.last.mono) < HOUR,
-            });
+        self.sightings.retain(|key, sighting| {
+            if sighting.is_marked {
+                marks.get(key).is_some_and(Mark::is_open)
+            } else {
+                now.mono.since(sighting.last.mono) < HOUR
+            }
+        });
         let new = |problem: &Problem| Sighting {
             problem: problem.clone(),
             first: now.mono,

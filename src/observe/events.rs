@@ -103,12 +103,13 @@ impl Entry {
         text: &str,
     ) -> Self {
         let text = text.strip_prefix(&format!("{what}: ")).unwrap_or(text);
-        let text = match text.len() > TEXT_MAX {
-            true => format!(
+        let text = if text.len() > TEXT_MAX {
+            format!(
                 "{}…",
                 &text[..text.floor_char_boundary(TEXT_MAX - '…'.len_utf8())]
-            ),
-            false => text.to_owned(),
+            )
+        } else {
+            text.to_owned()
         };
         Self {
             at,

@@ -125,9 +125,10 @@ impl Keyring {
         let newest = self.newest().id();
         let has_it = |holder: &Option<String>| holder.as_ref() == Some(&newest);
         let first = self.0.len() - self.live().len();
-        let last = match holders.iter().all(has_it) {
-            true => self.0.len() - 1,
-            false => self.0.iter().rposition(|one| one.deadline <= now)?,
+        let last = if holders.iter().all(has_it) {
+            self.0.len() - 1
+        } else {
+            self.0.iter().rposition(|one| one.deadline <= now)?
         };
         (last > first).then(|| {
             let mut completed = self.clone();

@@ -69,9 +69,10 @@ pub enum NotTaken {
 impl NotTaken {
     /// For a failure of a peer after which the request [`may_go_elsewhere`].
     pub fn of(failure: &Failure) -> Self {
-        match matches!(failure, Failure::NotStarted { .. }) && !is_passing(failure) {
-            true => Self::Failing,
-            false => Self::Refused,
+        if matches!(failure, Failure::NotStarted { .. }) && !is_passing(failure) {
+            Self::Failing
+        } else {
+            Self::Refused
         }
     }
 }

@@ -365,13 +365,15 @@ impl SingletonLeases {
             .filter(|one| !one.is_some_and(|one| one.is_newcomer))
             .collect();
         let counted = residents.iter().flatten().filter(|one| one.is_counted);
-        let needed = match self.has_left {
+        let needed = if self.has_left && residents.is_empty() {
             // All nodes had left, so none of them has gone on with a smaller majority.
-            true if residents.is_empty() => 0,
+            0
+        } else if self.has_left && self.is_only_one_away {
             // The nodes that do not count this one yet are at most half, which is no majority, and no
             // other node has left that could join them.
-            true if self.is_only_one_away => residents.len().div_ceil(2),
-            _ => residents.len() / 2 + 1,
+            residents.len().div_ceil(2)
+        } else {
+            residents.len() / 2 + 1
         };
         if counted.count() >= needed {
             self.introductions = None;
@@ -390,9 +392,10 @@ impl SingletonLeases {
                 continue;
             };
             // With another node the majority may be larger. What the last one granted stays valid.
-            let until = match std::mem::take(&mut claim.is_lost) {
-                true => until,
-                false => until.max(claim.reported),
+            let until = if std::mem::take(&mut claim.is_lost) {
+                until
+            } else {
+                until.max(claim.reported)
             };
             if claim.reported != until {
                 claim.reported = until;

@@ -592,9 +592,12 @@ impl Scheduler {
             sum.saturating_add(running.ready + running.starting)
         });
         let is_job = (entry.observed.definition.as_ref()).is_some_and(|one| one.is_job);
-        let permits = |id: &NodeId| match is_job {
-            true => targets.get(id).copied().unwrap_or(0),
-            false => (entry.observed.running.get(id)).map_or(0, |node| node.permits),
+        let permits = |id: &NodeId| {
+            if is_job {
+                targets.get(id).copied().unwrap_or(0)
+            } else {
+                (entry.observed.running.get(id)).map_or(0, |node| node.permits)
+            }
         };
         // Events forwarded from here count as load there, so a node is full only if some events
         // wait.
@@ -666,9 +669,12 @@ impl Scheduler {
             lacks_majority: is_strict && !self.planner.sees_majority(),
             is_awaited: count > 0
                 && here.ready == 0
-                && others().any(|(_, one)| match is_strict {
-                    true => one.events > 0,
-                    false => one.ready > 0 && one.events > one.permits,
+                && others().any(|(_, one)| {
+                    if is_strict {
+                        one.events > 0
+                    } else {
+                        one.ready > 0 && one.events > one.permits
+                    }
                 }),
             draining: mode == NodeMode::Draining && last == 0,
         }

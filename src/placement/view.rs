@@ -118,9 +118,10 @@ impl ComponentNeeds {
     /// can go elsewhere if that node is full.
     pub(super) fn key(&self, name: &ComponentName) -> Key {
         let key = Key::component(name);
-        match self.constraints.iter().any(Constraint::names_node) {
-            true => key.first(),
-            false => key,
+        if self.constraints.iter().any(Constraint::names_node) {
+            key.first()
+        } else {
+            key
         }
     }
 

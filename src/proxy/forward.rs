@@ -273,9 +273,10 @@ impl Forwarder {
         }
         let request = Request::from_parts(parts, payload);
         let limit = limit.unwrap_or(component.request_timeout);
-        let dispatch = &mut match origin.is_call() {
-            true => Dispatch::call(component).returning_to(visitor.instance.clone()),
-            false => Dispatch::new(Scope::Cluster, visitor.instance.clone()),
+        let dispatch = &mut if origin.is_call() {
+            Dispatch::call(component).returning_to(visitor.instance.clone())
+        } else {
+            Dispatch::new(Scope::Cluster, visitor.instance.clone())
         };
         let (mut delivery, mut carrier) =
             self.prepare(live, target.port, limit, &request, dispatch);

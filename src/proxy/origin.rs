@@ -113,9 +113,10 @@ impl FromStr for TrustedProxies {
                 }
             }
         }
-        Ok(match trusted.is_empty() {
-            true => Self::default(),
-            false => Self(trusted),
+        Ok(if trusted.is_empty() {
+            Self::default()
+        } else {
+            Self(trusted)
         })
     }
 }

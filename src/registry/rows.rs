@@ -214,14 +214,15 @@ fn entry<T, E: Display>(
             value: Arc::new(value),
             version: register.version(),
             updated: register.latest().wall(),
-            others: match register.is_conflict() {
-                true => register
+            others: if register.is_conflict() {
+                register
                     .siblings()
                     .iter()
                     .filter(|other| other.row.as_ref() != Some(row))
                     .cloned()
-                    .collect(),
-                false => Vec::new(),
+                    .collect()
+            } else {
+                Vec::new()
             },
         }),
         Err(error) => {

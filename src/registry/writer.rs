@@ -415,9 +415,10 @@ impl Thread {
     /// Replaces definitions in the catalog. Readers are blocked no longer than that takes.
     fn define(&self, read: Vec<Option<Definition>>, keys: &[Key]) {
         let set = |all: &mut Definitions| read.into_iter().flatten().for_each(|one| all.set(one));
-        match are_ledgers(keys) {
-            true => self.catalog.note(set),
-            false => self.catalog.change(set),
+        if are_ledgers(keys) {
+            self.catalog.note(set)
+        } else {
+            self.catalog.change(set)
         }
     }
 

@@ -109,9 +109,10 @@ impl BlobStore {
         let disk = rustix::fs::statvfs(&self.0).map_err(io::Error::from)?;
         let free = disk.f_bavail.saturating_mul(disk.f_frsize);
         let needed = bytes.saturating_add(SPARE);
-        match free < needed {
-            true => Err(BlobError::Full { free, needed }),
-            false => Ok(()),
+        if free < needed {
+            Err(BlobError::Full { free, needed })
+        } else {
+            Ok(())
         }
     }
 
@@ -172,9 +173,10 @@ impl BlobStore {
                 .or_else(|error| folder.exists().then_some(()).ok_or(error))?;
         }
         let content = std::path::absolute(folder.join(CONTENT))?;
-        match content.symlink_metadata()?.is_symlink() {
-            true => Err(io::Error::other("the archive is only a link").into()),
-            false => Ok(content),
+        if content.symlink_metadata()?.is_symlink() {
+            Err(io::Error::other("the archive is only a link").into())
+        } else {
+            Ok(content)
         }
     }
 

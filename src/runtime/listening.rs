@@ -35,9 +35,10 @@ struct Listener {
 impl Listener {
     /// Its address, or 127.0.0.1 if it has every address of the loopback interface only.
     fn reached_at(&self) -> SocketAddr {
-        match self.is_on_loopback && self.address.ip().is_unspecified() {
-            true => (Ipv4Addr::LOCALHOST, self.address.port()).into(),
-            false => self.address,
+        if self.is_on_loopback && self.address.ip().is_unspecified() {
+            (Ipv4Addr::LOCALHOST, self.address.port()).into()
+        } else {
+            self.address
         }
     }
 }

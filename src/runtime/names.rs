@@ -65,12 +65,13 @@ impl Names {
     pub(super) fn of(spec: &InstanceSpec) -> Option<Self> {
         let (component, variables) = (&*spec.component, spec.variables());
         let is_on_host = component.uses_host_network();
-        let address = |number: usize| match is_on_host {
-            false => Ipv4Addr::new(127, 1, 0, u8::try_from(number).unwrap_or(u8::MAX)),
-            true => {
+        let address = |number: usize| {
+            if is_on_host {
                 let hash = hash64(format!("{} {number}", spec.id).as_bytes());
                 let [a, b, c, ..] = hash.to_le_bytes();
                 Ipv4Addr::new(127, 2 + a % 253, b, c)
+            } else {
+                Ipv4Addr::new(127, 1, 0, u8::try_from(number).unwrap_or(u8::MAX))
             }
         };
         let words = match &component.workload {

@@ -193,9 +193,10 @@ pub async fn postgres(address: SocketAddr) -> Result<(), String> {
     };
     let answer = timeout(HTTP_TIMEOUT, asked).await.ok().flatten();
     let answer = answer.unwrap_or_default();
-    match answer.windows(STARTING.len()).any(|part| part == STARTING) {
-        true => Err("PostgreSQL says that it is starting up".to_owned()),
-        false => Ok(()),
+    if answer.windows(STARTING.len()).any(|part| part == STARTING) {
+        Err("PostgreSQL says that it is starting up".to_owned())
+    } else {
+        Ok(())
     }
 }
 

@@ -298,9 +298,10 @@ impl EventSender {
             timeout: None,
             delivery: Some(delivery),
         };
-        let answer = match may_have_begun {
-            true => self.send_again(event, 0).await,
-            false => self.send(event, 0).await,
+        let answer = if may_have_begun {
+            self.send_again(event, 0).await
+        } else {
+            self.send(event, 0).await
         };
         let answer = answer.map_err(|failure| failure.to_string())?;
         answer.problem().map_or(Ok(()), Err)
@@ -336,10 +337,11 @@ impl EventSender {
             failure,
             Failure::NodeLost { .. } | Failure::Upstream { sent: true, .. }
         );
-        match is_lost {
+        if is_lost {
             // The daemon of the node that has the job may be replaced at this moment.
-            true => (self.result(&component, &delivery).await?).map_or(sent, Ok),
-            false => sent,
+            (self.result(&component, &delivery).await?).map_or(sent, Ok)
+        } else {
+            sent
         }
     }
 

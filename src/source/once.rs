@@ -178,9 +178,10 @@ impl OneShot {
             &format!("{}-{}", source.name, once.at.0),
             event_headers,
         );
-        let result = match is_new {
-            true => self.event_sender.send(event, ANSWER_MAX).await,
-            false => self.event_sender.send_again(event, ANSWER_MAX).await,
+        let result = if is_new {
+            self.event_sender.send(event, ANSWER_MAX).await
+        } else {
+            self.event_sender.send_again(event, ANSWER_MAX).await
         };
         let problem = match &result {
             Ok(answer) => answer.problem(),

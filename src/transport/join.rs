@@ -156,9 +156,10 @@ impl JoinToken {
             let connection = connecting.map_err(|error| failed(&error))?.await;
             let connection = connection.map_err(|error| {
                 let error = DialError::of(&error);
-                match error == DialError::OtherSecret {
-                    true => JoinError::Refused(OUTDATED.to_owned()),
-                    false => failed(&error),
+                if error == DialError::OtherSecret {
+                    JoinError::Refused(OUTDATED.to_owned())
+                } else {
+                    failed(&error)
                 }
             })?;
             let (mut send, mut receive) =

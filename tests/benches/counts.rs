@@ -48,9 +48,10 @@ type Client = Box<dyn FnMut() -> anyhow::Result<()>>;
 
 fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
-    let result = match arguments.iter().any(|argument| argument == "--backend") {
-        true => backend::run(),
-        false => run(&arguments),
+    let result = if arguments.iter().any(|argument| argument == "--backend") {
+        backend::run()
+    } else {
+        run(&arguments)
     };
     result.unwrap_or_else(|error| {
         eprintln!("!!!! {error:#}");

@@ -125,9 +125,10 @@ fn compare(arguments: &[String]) -> anyhow::Result<ExitCode> {
             start_ours(&folder.path().join("other"), Path::new(binary)),
         ));
     }
-    let open = match arguments.contains(&"--open".to_owned()) {
-        true => number(arguments, "--open", 1)?,
-        false => 0,
+    let open = if arguments.contains(&"--open".to_owned()) {
+        number(arguments, "--open", 1)?
+    } else {
+        0
     };
     let mut sockets = Vec::new();
     if open > 0 {

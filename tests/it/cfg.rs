@@ -76,9 +76,10 @@ fn files(dir: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for entry in std::fs::read_dir(dir).into_iter().flatten().flatten() {
         let path = entry.path();
-        match entry.file_type().is_ok_and(|kind| kind.is_dir()) {
-            true => found.extend(files(&path)),
-            false => found.push(path),
+        if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
+            found.extend(files(&path))
+        } else {
+            found.push(path)
         }
     }
     found

@@ -85,9 +85,10 @@ impl Drop for Folder {
 
 /// Puts a shop whose database is on this node.
 fn deploy(cluster: &Cluster, shop: &str, home: usize, folder: &Path, is_docker: bool) {
-    let (postgres, redis) = match is_docker {
-        true => (5432, 6379),
-        false => (free_port(), free_port()),
+    let (postgres, redis) = if is_docker {
+        (5432, 6379)
+    } else {
+        (free_port(), free_port())
     };
     let put = |name: &str, script: &str, mut document: Value| {
         document["env"] = json!({

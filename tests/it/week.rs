@@ -101,9 +101,10 @@ impl Database {
         let output = Command::new("sh").args(["-c", &command]).output();
         let output = output.map_err(|error| error.to_string())?;
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-        match output.status.success() {
-            true => Ok(text(&output.stdout).lines().map(str::to_owned).collect()),
-            false => Err(text(&output.stderr)),
+        if output.status.success() {
+            Ok(text(&output.stdout).lines().map(str::to_owned).collect())
+        } else {
+            Err(text(&output.stderr))
         }
     }
 

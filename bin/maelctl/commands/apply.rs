@@ -180,9 +180,10 @@ pub(crate) async fn diff(args: Diff, context: &Context) -> Result<(), Failure> {
     let (_, _, plan) = args.plan(context).await?;
     project::warn(&plan, context);
     context.show(&plan, &plan.name, project::plan_text(&plan))?;
-    match plan.changes.is_empty() {
-        true => Ok(()),
-        false => Err(Failure::silent(Exit::Diff)),
+    if plan.changes.is_empty() {
+        Ok(())
+    } else {
+        Err(Failure::silent(Exit::Diff))
     }
 }
 

@@ -119,11 +119,12 @@ fn nothing(names: &[String], access: bool) -> String {
         [name] => format!(" for component {name}"),
         names => format!(" for components {}", names.join(", ")),
     };
-    match access {
-        true => format!(
+    if access {
+        format!(
             "no log lines{of}; `maelctl comp set NAME --access-log combined` switches an access log on"
-        ),
-        false => format!("no log lines{of}"),
+        )
+    } else {
+        format!("no log lines{of}")
     }
 }
 

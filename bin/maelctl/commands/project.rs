@@ -84,9 +84,10 @@ pub(crate) struct Confirm {
 
 impl Confirm {
     fn ask(self, question: &str, context: &Context) -> Result<(), Failure> {
-        match self.yes || !context.can_ask() || context.ask(&format!("{question} [y/N] "))? {
-            true => Ok(()),
-            false => Err(Failure::new(Exit::Failure, "nothing was changed")),
+        if self.yes || !context.can_ask() || context.ask(&format!("{question} [y/N] "))? {
+            Ok(())
+        } else {
+            Err(Failure::new(Exit::Failure, "nothing was changed"))
         }
     }
 
@@ -144,15 +145,14 @@ pub(crate) async fn run(command: Project, context: &Context) -> Result<(), Failu
         Project::Ls => list(context).await,
         Project::Show { which, wait, time } => {
             let view = context.client.project(&which.name).await?;
-            match wait {
-                true => {
-                    ended(
-                        &follow(&view.name, &view.release, time, context).await?,
-                        context,
-                    )
-                    .await
-                }
-                false => show(&view, context),
+            if wait {
+                ended(
+                    &follow(&view.name, &view.release, time, context).await?,
+                    context,
+                )
+                .await
+            } else {
+                show(&view, context)
             }
         }
         Project::Undo {
@@ -409,11 +409,10 @@ async fn ended(view: &ProjectView, context: &Context) -> Result<(), Failure> {
                 ));
             }
         }
-        hint = match problem(view).contains("exited with code 0") {
-            true => {
-                "if it is meant to end, add `x-maelstrom: {kind: job}` to the service".to_owned()
-            }
-            false => format!("`maelctl logs {component}` shows more of its output"),
+        hint = if problem(view).contains("exited with code 0") {
+            "if it is meant to end, add `x-maelstrom: {kind: job}` to the service".to_owned()
+        } else {
+            format!("`maelctl logs {component}` shows more of its output")
         };
     }
     let text = format!(

@@ -71,9 +71,10 @@ fn confirm(question: &str, yes: bool, context: &Context) -> Result<(), Failure> 
                 .hint("nothing was changed; add --yes to confirm"),
         );
     }
-    match context.ask(&format!("{question} [y/N] "))? {
-        true => Ok(()),
-        false => Err(Failure::new(Exit::Failure, "nothing was changed")),
+    if context.ask(&format!("{question} [y/N] "))? {
+        Ok(())
+    } else {
+        Err(Failure::new(Exit::Failure, "nothing was changed"))
     }
 }
 

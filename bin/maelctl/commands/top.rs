@@ -65,9 +65,10 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
 }
 
 fn columns(context: &Context) -> usize {
-    match context.terminal {
-        true => terminal::size().columns.into(),
-        false => usize::MAX,
+    if context.terminal {
+        terminal::size().columns.into()
+    } else {
+        usize::MAX
     }
 }
 

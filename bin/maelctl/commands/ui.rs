@@ -65,9 +65,10 @@ pub(crate) struct Args {
 
 fn view(path: &str) -> Result<String, &'static str> {
     const ESCAPED: &percent_encoding::AsciiSet = &CONTROLS.add(b' ').add(b'"');
-    match path.starts_with('/') {
-        true => Ok(utf8_percent_encode(path, ESCAPED).to_string()),
-        false => Err("must begin with a slash, such as /c/NAME, /schedules or /logs"),
+    if path.starts_with('/') {
+        Ok(utf8_percent_encode(path, ESCAPED).to_string())
+    } else {
+        Err("must begin with a slash, such as /c/NAME, /schedules or /logs")
     }
 }
 
@@ -86,9 +87,10 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
     let url = |key: &str| format!("http://{address}/{key}/#{}", args.path);
     context.print(url(&key))?;
     let is_opened = !args.no_open && open_browser(&url(&ticket));
-    context.say(match is_opened {
-        true => "opening this address in your browser; Ctrl-C ends the page",
-        false => "open this address in a browser; Ctrl-C ends the page",
+    context.say(if is_opened {
+        "opening this address in your browser; Ctrl-C ends the page"
+    } else {
+        "open this address in a browser; Ctrl-C ends the page"
     });
     let gate = Arc::new(Gate {
         client: context.client.clone(),

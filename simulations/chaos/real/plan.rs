@@ -225,9 +225,10 @@ impl Iterator for Plan {
         if self.rng.below(3) == 0 && !strikes[0].kind.is_alone() {
             let second = self.draw();
             let spared: BTreeSet<usize> =
-                match second.0.is_of_network() || strikes[0].kind.is_of_network() {
-                    true => BTreeSet::new(),
-                    false => strikes[0].nodes.iter().copied().collect(),
+                if second.0.is_of_network() || strikes[0].kind.is_of_network() {
+                    BTreeSet::new()
+                } else {
+                    strikes[0].nodes.iter().copied().collect()
                 };
             let is_free = !(second.0.is_of_network() && strikes[0].kind.is_of_network());
             if is_free && !second.0.is_alone() && second.1.iter().any(|node| !spared.contains(node))

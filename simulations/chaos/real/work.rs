@@ -166,9 +166,10 @@ pub fn http(component: &str) -> Value {
 pub fn schedule(component: &str, seconds: u64, at_most_once: bool) -> Value {
     let mut cron =
         json!({"schedule": format!("*/{seconds} * * * * *"), "path": "/note", "missed": "all"});
-    match at_most_once {
-        true => cron["delivery"] = json!("at-most-once"),
-        false => cron["retries"] = json!(16),
+    if at_most_once {
+        cron["delivery"] = json!("at-most-once")
+    } else {
+        cron["retries"] = json!(16)
     }
     json!({"component": component, "cron": cron})
 }

@@ -53,9 +53,10 @@ struct Draft {
 
 fn draw(stage: &Stage, rng: &mut Rng, mark: String) -> Draft {
     if rng.below(ROLLOUT) == 0 {
-        let (name, document) = match stage.has_docker() && rng.below(3) == 0 {
-            true => (BOX, stage.ledger.container(&mark)),
-            false => (WEB, stage.ledger.web(&mark)),
+        let (name, document) = if stage.has_docker() && rng.below(3) == 0 {
+            (BOX, stage.ledger.container(&mark))
+        } else {
+            (WEB, stage.ledger.web(&mark))
         };
         let put = Some((mark, document.to_string()));
         return Draft {

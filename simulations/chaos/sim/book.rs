@@ -194,9 +194,10 @@ impl Book {
 
     pub fn partition(&mut self, host: Host, source: &SourceName, is_held: bool, now: Mono) {
         let holders = self.holders.entry(source.clone()).or_default();
-        match is_held {
-            true => _ = holders.insert(host, now),
-            false => _ = holders.remove(&host),
+        if is_held {
+            _ = holders.insert(host, now)
+        } else {
+            _ = holders.remove(&host)
         }
         if holders.len() > 1 {
             self.seen.note("partition held twice for a moment");

@@ -569,9 +569,10 @@ impl World {
         for (name, (component, version)) in components.iter() {
             let (count, min) = (
                 count.get(name).copied().unwrap_or(0),
-                match component.orders.is_stopped {
-                    true => 0,
-                    false => component.min_instances,
+                if component.orders.is_stopped {
+                    0
+                } else {
+                    component.min_instances
                 },
             );
             // Event sources keep the first component busy. If memory is scarce, not all minimums

@@ -449,9 +449,10 @@ impl World {
                 format!("host {about} by host {by}"),
             );
         }
-        let heard_after = match are_apart {
-            true => VIEWS_COMPARED,
-            false => Duration::ZERO,
+        let heard_after = if are_apart {
+            VIEWS_COMPARED
+        } else {
+            Duration::ZERO
         };
         let said_goodbye = self
             .farewells

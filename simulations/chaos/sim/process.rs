@@ -216,9 +216,10 @@ impl Process {
         let membership = self.node.membership();
         let (lost, left) = (self.losses.len(), membership.alive_count() + 1);
         // `left` is the count at the end of the turn, so the check allows for one more member.
-        self.shortfall = match lost >= 2 && !membership.is_frozen() {
-            true => (lost * 3).saturating_sub(lost + left + 1),
-            false => 0,
+        self.shortfall = if lost >= 2 && !membership.is_frozen() {
+            (lost * 3).saturating_sub(lost + left + 1)
+        } else {
+            0
         };
     }
 

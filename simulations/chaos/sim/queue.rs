@@ -378,19 +378,25 @@ impl World {
                     let gone = queue.stored.remove(at);
                     queue.deleted.insert(gone.seq);
                 };
-                let results = receipts.iter().map(|receipt| match is_silent {
-                    true => EntryResult::Failed,
-                    false => queue.entry(now, receipt, delete),
+                let results = receipts.iter().map(|receipt| {
+                    if is_silent {
+                        EntryResult::Failed
+                    } else {
+                        queue.entry(now, receipt, delete)
+                    }
                 });
                 let results = results.collect();
                 self.later(host, back, called(call, results));
             }
             Effect::Change { call, changes } => {
-                let results = changes.iter().map(|(receipt, hidden)| match is_silent {
-                    true => EntryResult::Failed,
-                    false => queue.entry(now, receipt, |queue, at| {
-                        queue.stored[at].visible = now.after(*hidden)
-                    }),
+                let results = changes.iter().map(|(receipt, hidden)| {
+                    if is_silent {
+                        EntryResult::Failed
+                    } else {
+                        queue.entry(now, receipt, |queue, at| {
+                            queue.stored[at].visible = now.after(*hidden)
+                        })
+                    }
                 });
                 let results = results.collect();
                 self.later(host, back, called(call, results));

@@ -93,9 +93,10 @@ pub struct Permit {
 
 impl Permit {
     pub fn release(&self, now: Mono) {
-        match self.is_connection {
-            true => self.endpoint.disconnect(now),
-            false => self.endpoint.release(now),
+        if self.is_connection {
+            self.endpoint.disconnect(now)
+        } else {
+            self.endpoint.release(now)
         }
     }
 }

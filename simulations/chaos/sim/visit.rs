@@ -208,9 +208,10 @@ impl World {
             return;
         };
         if cookie == got {
-            return self.seen.note(match host == request.entrance.0 {
-                true => "client returned to its instance",
-                false => "client returned through another node",
+            return self.seen.note(if host == request.entrance.0 {
+                "client returned to its instance"
+            } else {
+                "client returned through another node"
             });
         }
         self.seen.note("client got another instance");
@@ -291,9 +292,10 @@ impl World {
                 .grace
                 .is_over(&websocket.permit.endpoint, None, now);
             self.judge_websocket(host, &mut websocket, is_over);
-            match is_wanted && !is_over {
-                true => self.machines[host].websockets.push(websocket),
-                false => closed.push(websocket),
+            if is_wanted && !is_over {
+                self.machines[host].websockets.push(websocket)
+            } else {
+                closed.push(websocket)
             }
         }
         self.close_websockets(host, closed);
@@ -347,9 +349,10 @@ impl World {
     pub fn check_visits(&self) -> Result<(), String> {
         let is_open = self.browsers.iter().any(|one| self.net.now() < one.until)
             || self.machines.iter().any(|one| !one.websockets.is_empty());
-        match is_open {
-            true => Err("pages are open".to_owned()),
-            false => Ok(()),
+        if is_open {
+            Err("pages are open".to_owned())
+        } else {
+            Ok(())
         }
     }
 }

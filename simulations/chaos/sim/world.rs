@@ -420,10 +420,11 @@ impl World {
             // While the process is paused, its instances and the operating system continue.
             let is_mine = !matches!(message, Message::Todo(None, _));
             if is_mine && until > self.net.now() {
-                return match matches!(message, Message::Todo(..)) {
-                    true => self.net.later(host, until, message),
+                return if matches!(message, Message::Todo(..)) {
+                    self.net.later(host, until, message)
+                } else {
                     // It is in a socket of this process, and the next one never gets it.
-                    false => self.later(host, until, Todo::Held(message.into())),
+                    self.later(host, until, Todo::Held(message.into()))
                 };
             }
         }

@@ -37,9 +37,10 @@ impl Grace {
             *self.since.get_or_insert(now),
             *self.stops_since.get_or_insert(now),
         );
-        match endpoint.disconnects_now() {
-            true => frames.is_none() || now.since(stops_since) >= GRACE,
-            false => now.since(since) >= GRACE,
+        if endpoint.disconnects_now() {
+            frames.is_none() || now.since(stops_since) >= GRACE
+        } else {
+            now.since(since) >= GRACE
         }
     }
 }

@@ -118,9 +118,10 @@ fn a_job_ends_at_once_whatever_revision_it_is_of_and_its_event_is_not_tried_agai
         let endpoints = Arc::clone(world.activation.endpoints());
         let can_be_asked = || endpoints.find(&endpoint.instance).is_some();
         assert!(can_be_asked(), "somebody may wait for its result");
-        world.fact(match removed {
-            true => Fact::Remove,
-            false => Fact::End(id.clone()),
+        world.fact(if removed {
+            Fact::Remove
+        } else {
+            Fact::End(id.clone())
         });
         assert_eq!(world.stops(), std::slice::from_ref(&id));
         assert!(endpoint.is_ended() && can_be_asked(), "until it has ended");

@@ -42,9 +42,10 @@ impl Usage {
             if !std::mem::replace(&mut is_registered, true) {
                 self.waker.register(cx.waker());
             }
-            match self.is_closed.load(Ordering::Acquire) {
-                true => Poll::Ready(None),
-                false => work.as_mut().poll(cx).map(Some),
+            if self.is_closed.load(Ordering::Acquire) {
+                Poll::Ready(None)
+            } else {
+                work.as_mut().poll(cx).map(Some)
             }
         })
         .await

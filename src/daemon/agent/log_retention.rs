@@ -176,9 +176,10 @@ impl Sweeper {
     }
 
     fn tell(&self, pruned: Pruned, has_room: bool) {
-        let why = match has_room {
-            true => "logs take more than a tenth of the disk",
-            false => "the disk is nearly full",
+        let why = if has_room {
+            "logs take more than a tenth of the disk"
+        } else {
+            "the disk is nearly full"
         };
         let text = format!(
             "{why}, so {} of old logs were removed early; the logs of this node are complete since {}",

@@ -529,15 +529,17 @@ impl ApiContext {
             notes.push(format!("no longer set: {} ({text})", gone.join(", ")));
         }
         if is_dry_run {
-            let changed = match changed.is_empty() {
-                true => "nothing".to_owned(),
-                false => changed.join(", "),
+            let changed = if changed.is_empty() {
+                "nothing".to_owned()
+            } else {
+                changed.join(", ")
             };
             notes.push(format!("new or changed: {changed}"));
             let is_replaced = definitions.fingerprint(&old) != definitions.fingerprint(new);
-            let effect = match is_replaced {
-                true => "its instances are replaced",
-                false => "its instances keep running",
+            let effect = if is_replaced {
+                "its instances are replaced"
+            } else {
+                "its instances keep running"
             };
             notes.push(effect.to_owned());
         }
@@ -678,9 +680,10 @@ impl ApiContext {
     }
 
     pub(super) fn name_of(&self, node: NodeId) -> String {
-        match node == self.node {
-            true => self.name.to_string(),
-            false => self.cluster.name(node),
+        if node == self.node {
+            self.name.to_string()
+        } else {
+            self.cluster.name(node)
         }
     }
 }

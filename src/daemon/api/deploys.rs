@@ -180,9 +180,10 @@ fn busy(component: &ComponentName, before: &Deploy) -> ApiError {
         job, node, since, ..
     } = before;
     let since = rfc3339(*since);
-    let what = match before.is_running {
-        true => format!("runs job {job} since {since}"),
-        false => format!("waits for its turn since {since}"),
+    let what = if before.is_running {
+        format!("runs job {job} since {since}")
+    } else {
+        format!("waits for its turn since {since}")
     };
     let message = format!(
         "component {component} is being changed: another deploy, which came to node {node}, {what}"

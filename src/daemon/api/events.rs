@@ -190,9 +190,10 @@ fn view(record: &Arc<EventRecord>, shared: &BTreeSet<String>) -> EventView {
     let (what, subject) = record.entry.subject.parts();
     EventView {
         at: rfc3339(record.entry.at),
-        node: match shared.contains(&record.name) {
-            true => format!("{} ({})", record.name, record.node),
-            false => record.name.clone(),
+        node: if shared.contains(&record.name) {
+            format!("{} ({})", record.name, record.node)
+        } else {
+            record.name.clone()
         },
         kind: record.entry.what.to_string(),
         what: what.to_owned(),

@@ -348,12 +348,13 @@ impl ApiContext {
         let transport = &self.cluster.transport;
         let is_there = state.is_live();
         let question = PeerRequest::Status.encode();
-        let said: Option<NodeView> = match is_there {
-            true => transport
+        let said: Option<NodeView> = if is_there {
+            transport
                 .call(peer.node, peer.address, question, PEER_TIMEOUT)
                 .await
-                .ok(),
-            false => None,
+                .ok()
+        } else {
+            None
         }
         .and_then(|answer| serde_json::from_slice(&answer).ok());
         let info = view.peers.get(&peer.node);
@@ -378,9 +379,12 @@ impl ApiContext {
                 .rtt(peer.node)
                 .filter(|_| is_there)
                 .map(|rtt| rtt.as_secs_f64() * 1e3),
-            registry_lag_ms: lag.filter(|_| is_there).and_then(|lag| match lag.differs {
-                false => lag.equal_at.map(|_| 0),
-                true => lag.equal_at.map(|at| millis(now.since(at))),
+            registry_lag_ms: lag.filter(|_| is_there).and_then(|lag| {
+                if lag.differs {
+                    lag.equal_at.map(|at| millis(now.since(at)))
+                } else {
+                    lag.equal_at.map(|_| 0)
+                }
             }),
             clock_offset_ms: info.map(|info| info.clock_offset_ms),
             answered,

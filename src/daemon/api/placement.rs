@@ -36,9 +36,10 @@ pub(super) async fn get_plan(
     );
     let connections = connections?;
     let counted_by = owner.map(|owner| context.view.status().node_name(owner));
-    let why = match context.catalog.read().orders.of(&component).is_stopped {
-        true => format!("it is stopped; `maelctl start {component}` starts it"),
-        false => explanation.because.to_string(),
+    let why = if context.catalog.read().orders.of(&component).is_stopped {
+        format!("it is stopped; `maelctl start {component}` starts it")
+    } else {
+        explanation.because.to_string()
     };
     let status = context.view.status();
     let loads = status.loads.get(&component);
@@ -49,9 +50,10 @@ pub(super) async fn get_plan(
         let load = loads.and_then(|loads| loads.get(&verdict.node)).cloned();
         let load = load.unwrap_or_default();
         PlanNode {
-            node: match is_shared {
-                true => format!("{} ({})", verdict.name, verdict.node),
-                false => verdict.name.to_string(),
+            node: if is_shared {
+                format!("{} ({})", verdict.name, verdict.node)
+            } else {
+                verdict.name.to_string()
             },
             rank: verdict.rank,
             planned: verdict.instances,

@@ -174,9 +174,10 @@ impl ApiContext {
             let Trigger::Sqs(sqs) = source.trigger else {
                 continue;
             };
-            let is_meant = match sqs.prefix {
-                true => name.starts_with(&sqs.queue),
-                false => last(&sqs.queue) == name,
+            let is_meant = if sqs.prefix {
+                name.starts_with(&sqs.queue)
+            } else {
+                last(&sqs.queue) == name
             };
             if is_meant {
                 meant.push(sqs);
@@ -199,12 +200,13 @@ impl ApiContext {
         }
         let look = async {
             let client = self.queues.clients(&place).await.calls;
-            let found = match sqs.queue.contains("://") {
-                true => FoundQueue {
+            let found = if sqs.queue.contains("://") {
+                FoundQueue {
                     name,
                     url: sqs.queue.clone(),
-                },
-                false => inspect::by_name(&client, &name, None).await?,
+                }
+            } else {
+                inspect::by_name(&client, &name, None).await?
             };
             Queue::look(&client, found).await
         };

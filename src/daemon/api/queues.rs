@@ -47,9 +47,10 @@ pub(super) async fn peek_queue(
     Query(PeekQuery { source, dlq, limit }): Query<PeekQuery>,
 ) -> Answer<Peeked> {
     let queue = context.find_queue(name, source).await?;
-    let (found, redrive) = match dlq {
-        true => (queue.dead()?.clone(), None),
-        false => (queue.found, queue.facts.redrive),
+    let (found, redrive) = if dlq {
+        (queue.dead()?.clone(), None)
+    } else {
+        (queue.found, queue.facts.redrive)
     };
     let limit = limit.unwrap_or(PEEK).max(1) as usize;
     let messages = tokio::time::timeout(RECEIVE, inspect::peek(&queue.client, &found, limit)).await;
@@ -133,9 +134,10 @@ pub(super) async fn purge_queue(
     Query(PurgeQuery { source, dlq }): Query<PurgeQuery>,
 ) -> Answer<Purged> {
     let queue = context.find_queue(name, source).await?;
-    let (found, facts) = match dlq {
-        true => (queue.dead()?, queue.dead_facts.as_ref()),
-        false => (&queue.found, Some(&queue.facts)),
+    let (found, facts) = if dlq {
+        (queue.dead()?, queue.dead_facts.as_ref())
+    } else {
+        (&queue.found, Some(&queue.facts))
     };
     let messages = facts.map_or(0, |facts| facts.visible);
     let purged = maintenance::purge(&queue.client, found).await;

@@ -93,12 +93,13 @@ pub(super) async fn admit(context: Arc<ApiContext>) {
     {
         let secret =
             Secret::from_bytes(context.catalog.cluster_key.keyring.borrow().newest().secret);
-        let answer = match ticket.is_signed(&secret) {
-            true => context
+        let answer = if ticket.is_signed(&secret) {
+            context
                 .try_edit(used_tickets::redeem(ticket))
                 .await
-                .map(|_| secret),
-            false => Err(EditError::Refused(OUTDATED.to_owned())),
+                .map(|_| secret)
+        } else {
+            Err(EditError::Refused(OUTDATED.to_owned()))
         };
         let answer = match answer {
             Ok(secret) => {
@@ -160,13 +161,13 @@ impl ApiContext {
         let listed = members.all.iter().map(|member| member.peer.node);
         let mut all = listed.chain(members.known.others.iter().copied());
         // While one is away, which may last for a day, the answers of the others change nothing.
-        let holders = match all.all(|node| node == self.node || is_live(node)) {
-            true => self
-                .nodes()
+        let holders = if all.all(|node| node == self.node || is_live(node)) {
+            self.nodes()
                 .await
                 .ok()
-                .map(|nodes| nodes.into_iter().map(|node| node.secret).collect()),
-            false => None,
+                .map(|nodes| nodes.into_iter().map(|node| node.secret).collect())
+        } else {
+            None
         };
         let edit = keyring::complete(
             Arc::clone(&self.catalog),

@@ -39,9 +39,10 @@ pub(super) async fn move_volume(
     }
     let request = PeerRequest::MoveVolume(name.clone(), to);
     let is_alive = context.view.status().nodes.contains_key(&from);
-    let answer = match is_alive {
-        true => context.ask_node(from, &request).await,
-        false => None,
+    let answer = if is_alive {
+        context.ask_node(from, &request).await
+    } else {
+        None
     };
     let answer = answer.and_then(|answer| serde_json::from_slice::<Result<_, _>>(&answer).ok());
     answer

@@ -342,9 +342,10 @@ impl ApiContext {
             let request = PeerRequest::RemoveVolume(volume.name.clone());
             let answer = self.ask_node(node, &request).await.ok_or_else(away)?;
             if answer != GRANTED {
-                return Err(refused(match answer.is_empty() {
-                    true => format!("node {} runs an earlier release", volume.node),
-                    false => String::from_utf8_lossy(&answer).into_owned(),
+                return Err(refused(if answer.is_empty() {
+                    format!("node {} runs an earlier release", volume.node)
+                } else {
+                    String::from_utf8_lossy(&answer).into_owned()
                 }));
             }
         }

@@ -106,12 +106,11 @@ pub(crate) async fn own(
     let read = on_disk(move || {
         let clock = Clock::new();
         let go_on = || clock.mono().since(Mono(0)) < SEARCH_MAX;
-        let (found, follow) = match follow {
-            true => {
-                let (found, follow) = logs.search_and_follow(&search, go_on);
-                (found, Some(follow))
-            }
-            false => (logs.search(&search, go_on), None),
+        let (found, follow) = if follow {
+            let (found, follow) = logs.search_and_follow(&search, go_on);
+            (found, Some(follow))
+        } else {
+            (logs.search(&search, go_on), None)
         };
         let mut lines = notes(&found, kind, name.as_str());
         lines.extend(found.lines.iter().map(|line| log_line(line, kind, &name)));

@@ -159,9 +159,10 @@ fn parse(text: &str) -> Result<Use, Refusal> {
 
 impl Written for Use {
     fn written(&self) -> Value {
-        let mut text = match self.name == self.component.as_str() {
-            true => self.name.clone(),
-            false => format!("{}={}", self.name, self.component),
+        let mut text = if self.name == self.component.as_str() {
+            self.name.clone()
+        } else {
+            format!("{}={}", self.name, self.component)
         };
         text.extend(self.ports.iter().map(|port| format!(":{port}")));
         text.into()

@@ -108,10 +108,11 @@ fields! { Component(name: ComponentName, workload: Workload, image_volumes: Vec<
     min_instances: live "instances.min" whole(0..=INSTANCES)
         = u32::from(kind == Kind::Worker || (is_global && kind != Kind::Job)),
     max_instances: live "instances.max" whole(1..=INSTANCES)
-        = at_least_one(match is_global {
-            true => INSTANCES,
-            false => usual_maximum(kind, singleton, writes_to(&volumes, &image_volumes))
-                .max(min_instances),
+        = at_least_one(if is_global {
+            INSTANCES
+        } else {
+            usual_maximum(kind, singleton, writes_to(&volumes, &image_volumes))
+                .max(min_instances)
         }),
     max_per_node: live "instances.per_node" whole(1..=INSTANCES)
         = match fixed_port(&workload, named_port(kind, port, &env), &network) {

@@ -63,10 +63,10 @@ impl Component {
     pub fn left_data(&self, before: &Self) -> Option<String> {
         let mut left = before.kept_volumes();
         left.retain(|name| self.named_volumes().all(|volume| volume.source != *name));
-        let why = match self.max_instances.get() > 1 && before.kept_image_volumes().next().is_some()
-        {
-            true => ", because with max above 1 each gets empty volumes that end with it",
-            false => "",
+        let why = if self.max_instances.get() > 1 && before.kept_image_volumes().next().is_some() {
+            ", because with max above 1 each gets empty volumes that end with it"
+        } else {
+            ""
         };
         let names = Vec::from_iter(left).join(", ");
         (!names.is_empty()).then(|| {

@@ -77,12 +77,13 @@ pub(super) fn parse_queue(text: &str, prefix: bool) -> Result<String, Refusal> {
     };
     let inner = |b: u8| b.is_ascii_alphanumeric() || b == b'_' || b == b'-';
     if name.is_empty() || text.len() > QUEUE_NAME_MAX || !name.bytes().all(inner) {
-        return Err(match prefix {
-            true => Refusal::new(
+        return Err(if prefix {
+            Refusal::new(
                 "is not the start of a queue name",
                 "[A-Za-z0-9_-], at most 80 bytes, and no URL",
-            ),
-            false => Refusal::new("is not a queue name", form),
+            )
+        } else {
+            Refusal::new("is not a queue name", form)
         });
     }
     Ok(text.to_owned())

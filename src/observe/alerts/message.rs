@@ -59,9 +59,10 @@ impl Message {
 
     /// For the root address of an ntfy server.
     pub fn ntfy(&self, topic: &str) -> Value {
-        let (priority, tag) = match self.has_open() {
-            true => (4, "rotating_light"),
-            false => (3, "white_check_mark"),
+        let (priority, tag) = if self.has_open() {
+            (4, "rotating_light")
+        } else {
+            (3, "white_check_mark")
         };
         json!({"topic": topic, "title": self.title(), "message": self.text(), "priority": priority, "tags": [tag]})
     }

@@ -144,8 +144,9 @@ impl Ledger {
 }
 
 fn cut(text: &str, max: usize) -> String {
-    match text.len() > max {
-        true => format!("{}...", &text[..text.floor_char_boundary(max)]),
-        false => text.to_owned(),
+    if text.len() > max {
+        format!("{}...", &text[..text.floor_char_boundary(max)])
+    } else {
+        text.to_owned()
     }
 }

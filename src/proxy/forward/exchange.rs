@@ -41,9 +41,10 @@ impl HttpCarrier<'_> {
         if self.is_grpc {
             return self.over_http2(permit, request).await;
         }
-        let limit = match permit.endpoint().in_flight() > component.concurrency.get() {
-            true => CROWDED,
-            false => self.forwarder.options.connect_timeout,
+        let limit = if permit.endpoint().in_flight() > component.concurrency.get() {
+            CROWDED
+        } else {
+            self.forwarder.options.connect_timeout
         };
         self.over_http1(permit, request, limit).await
     }

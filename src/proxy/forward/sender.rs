@@ -190,9 +190,10 @@ impl Carrier for HttpCarrier<'_> {
                     permit.endpoint().give_back();
                 }
                 let request = self.retries.next(&component.name, error)?;
-                return Ok(match self.retries.is_sent() {
-                    true => Attempt::Failed(request),
-                    false => Attempt::Refused(request),
+                return Ok(if self.retries.is_sent() {
+                    Attempt::Failed(request)
+                } else {
+                    Attempt::Refused(request)
                 });
             }
             Err(_) => return Err(delivery.deadline_passed(Phase::Handler)),

@@ -65,11 +65,10 @@ impl Forwarder {
                 return None;
             }
         };
-        let live = match self.is_leaving.load(Ordering::Relaxed) {
-            true => Err(Failure::Draining),
-            false => {
-                find(&head.component).ok_or_else(|| Failure::NoComponent(head.component.clone()))
-            }
+        let live = if self.is_leaving.load(Ordering::Relaxed) {
+            Err(Failure::Draining)
+        } else {
+            find(&head.component).ok_or_else(|| Failure::NoComponent(head.component.clone()))
         };
         if head.is_tcp {
             // Boxed, or it would enlarge the future of every request.

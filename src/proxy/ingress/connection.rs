@@ -133,17 +133,14 @@ pub(super) async fn serve<S: Stream>(
             Ok::<_, Infallible>(response.map(|body| body.keep(active)))
         }
     });
-    let result = match is_http2 {
-        true => {
-            usage
-                .unless_closed(pin!(serve_http2(server, &activity, io, service)))
-                .await
-        }
-        false => {
-            usage
-                .unless_closed(pin!(serve_http1(server, &activity, io, service)))
-                .await
-        }
+    let result = if is_http2 {
+        usage
+            .unless_closed(pin!(serve_http2(server, &activity, io, service)))
+            .await
+    } else {
+        usage
+            .unless_closed(pin!(serve_http1(server, &activity, io, service)))
+            .await
     };
     if let Some(Err(error)) = result {
         tracing::debug!(%peer, %error, "connection ended");

@@ -119,9 +119,10 @@ impl Connection {
     /// The address of the client, also behind trusted proxies.
     fn client(&self, request: &Request<Payload>) -> IpAddr {
         let (peer, trusted) = (self.ends.client.ip(), &self.server.options.trusted_proxies);
-        match self.is_trusted {
-            true => trusted.client_behind(peer, request.headers()),
-            false => peer,
+        if self.is_trusted {
+            trusted.client_behind(peer, request.headers())
+        } else {
+            peer
         }
     }
 }

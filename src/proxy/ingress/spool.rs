@@ -87,9 +87,10 @@ impl Spool {
     }
 
     fn take_memory(&mut self) -> Bytes {
-        match self.excess.is_empty() {
-            true => std::mem::take(&mut self.memory).freeze(),
-            false => std::mem::take(&mut self.excess),
+        if self.excess.is_empty() {
+            std::mem::take(&mut self.memory).freeze()
+        } else {
+            std::mem::take(&mut self.excess)
         }
     }
 

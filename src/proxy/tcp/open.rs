@@ -83,9 +83,10 @@ impl TcpConnections {
         mut server: impl AsyncRead + AsyncWrite + Unpin,
         is_remote: bool,
     ) -> io::Result<()> {
-        let (_open, closing) = match is_remote {
-            true => (self.remote.token(), Stage::ClosingRemote),
-            false => (self.local.token(), Stage::ClosingAll),
+        let (_open, closing) = if is_remote {
+            (self.remote.token(), Stage::ClosingRemote)
+        } else {
+            (self.local.token(), Stage::ClosingAll)
         };
         let (traffic, mut stage) = (Traffic::default(), self.stage.subscribe());
         let asking = (*stage.borrow() == Stage::Serving).then(|| self.asking.token());

@@ -55,9 +55,10 @@ pub(crate) fn stop(name: ComponentName, is_stopped: bool) -> Edit {
         if orders.is_stopped == is_stopped {
             return Ok(Edited::default());
         }
-        let (what, text) = match is_stopped {
-            true => (EventKind::Disabled, "stopped until it is started again"),
-            false => (EventKind::Enabled, "started"),
+        let (what, text) = if is_stopped {
+            (EventKind::Disabled, "stopped until it is started again")
+        } else {
+            (EventKind::Enabled, "started")
         };
         let write = write(&name, orders.stop(is_stopped))?;
         Ok(Edited::of([write]).logged(AuditEntry::component(what, &name, text)))

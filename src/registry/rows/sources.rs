@@ -155,9 +155,10 @@ pub(crate) fn enable(name: SourceName, enabled: bool) -> Edit {
     Edit::new(move |definitions, now| {
         let mut source = definitions.sources.require(&name)?.clone();
         source.enabled = enabled;
-        let (what, text) = match enabled {
-            true => (EventKind::Enabled, "switched on"),
-            false => (EventKind::Disabled, "switched off"),
+        let (what, text) = if enabled {
+            (EventKind::Enabled, "switched on")
+        } else {
+            (EventKind::Disabled, "switched off")
         };
         Ok(replaced(definitions, &source, Expect::Any, now)?.logged(audit(what, &source, text)))
     })

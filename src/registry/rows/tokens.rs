@@ -110,12 +110,13 @@ pub(crate) fn revoke(name: String) -> Edit {
             return Err(not_found("token", &name, all.keys().map(String::as_str)));
         }
         let others = definitions.tokens.created_with(&name);
-        let text = match others.is_empty() {
-            true => "revoked".to_owned(),
-            false => format!(
+        let text = if others.is_empty() {
+            "revoked".to_owned()
+        } else {
+            format!(
                 "revoked, with the tokens that it has created: {}",
                 others.join(", ")
-            ),
+            )
         };
         let writes = others
             .iter()

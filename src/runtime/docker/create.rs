@@ -352,15 +352,13 @@ pub(super) fn add_settings(body: &mut ContainerCreateBody, placed: &SettingsFile
     mounts.extend(files.chain(dir));
     let env = body.env.get_or_insert_default();
     env.extend(placed.dir.iter().map(|_| format!("{DIRECTORY}={FILES}")));
-    env.extend(
-        placed
-            .variables
-            .iter()
-            .map(|(variable, path)| match path.starts_with('/') {
-                true => format!("{variable}={path}"),
-                false => format!("{variable}={FILES}/{path}"),
-            }),
-    );
+    env.extend(placed.variables.iter().map(|(variable, path)| {
+        if path.starts_with('/') {
+            format!("{variable}={path}")
+        } else {
+            format!("{variable}={FILES}/{path}")
+        }
+    }));
 }
 
 pub(super) fn read_only(source: &Path, target: &str) -> Mount {

@@ -251,12 +251,14 @@ async fn run(
     }
     let is_supervised = supervisor::is_needed(&spec.component) && !spec.is_temporary();
     // The port of the image may need privileges that its user does not have.
-    let usual = match is_supervised {
+    let usual = if is_supervised {
         // Port 8080 may be that of a callee.
-        true => (!spec.component.uses.is_empty()).then_some(CALL_PORT + 1),
+        (!spec.component.uses.is_empty()).then_some(CALL_PORT + 1)
+    } else if spec.component.port_variable {
+        facts.port()
+    } else {
         // It is not told a port, and a server opens one of those that its image exposes.
-        false if !spec.component.port_variable => facts.ports.iter().min().copied(),
-        false => facts.port(),
+        facts.ports.iter().min().copied()
     };
     let port = create::port(&spec.component, usual);
     if let Some(check) = facts.check.clone().filter(|_| !is_supervised) {

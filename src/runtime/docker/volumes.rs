@@ -145,9 +145,10 @@ fn volume_name(cluster: ClusterId, component: &ComponentName, path: &str) -> Str
     let plain = |c: char| if is_plain(c) { c } else { '.' };
     let short: String = path.chars().take(PATH_MAX).map(plain).collect();
     let is_exact = path.len() <= PATH_MAX && path.chars().all(|c| c == '/' || is_plain(c));
-    let mark = match is_exact {
-        true => String::new(),
-        false => format!(".{:016x}", hash64(path.as_bytes())),
+    let mark = if is_exact {
+        String::new()
+    } else {
+        format!(".{:016x}", hash64(path.as_bytes()))
     };
     let cluster = cluster.to_string();
     let cluster: String = cluster.chars().take(6).collect();

@@ -258,11 +258,12 @@ impl LogBook {
     pub fn search(&self, search: &Search, mut go_on: impl FnMut() -> bool) -> Found {
         let (selection, mut found) = (&search.selection, Found::default());
         let kind = selection.kind;
-        let mut logs: Vec<LogName> = match selection.names.is_empty() {
-            true => segments::list(&self.shared.dir).unwrap_or_default(),
-            false => (selection.names.iter().cloned())
+        let mut logs: Vec<LogName> = if selection.names.is_empty() {
+            segments::list(&self.shared.dir).unwrap_or_default()
+        } else {
+            (selection.names.iter().cloned())
                 .map(|name| LogName { kind, name })
-                .collect(),
+                .collect()
         };
         // The first lines of a log may still wait for the disk.
         logs.extend(lock(&self.logs).logs.keys().cloned());

@@ -276,9 +276,10 @@ pub(super) fn instances() -> io::Result<PathBuf> {
 /// The bits of a mode that apply to a user. Access control lists are not read.
 fn rights(account: &Account, found: &fs::Metadata) -> u32 {
     let is_member = found.gid() == account.gid || account.groups.contains(&found.gid());
-    let shift = match found.uid() == account.uid {
-        true => 6,
-        false => 3 * u32::from(is_member),
+    let shift = if found.uid() == account.uid {
+        6
+    } else {
+        3 * u32::from(is_member)
     };
     found.mode() >> shift
 }

@@ -219,9 +219,10 @@ impl Outcome {
 
     /// The status in one word.
     pub fn status(&self) -> String {
-        match self.is_stopped {
-            true => "stopped".to_owned(),
-            false => self.status.to_string(),
+        if self.is_stopped {
+            "stopped".to_owned()
+        } else {
+            self.status.to_string()
         }
     }
 }

@@ -318,10 +318,11 @@ impl Task {
         let key = (origin.queue.clone(), delivery);
         let is_new = messages.iter().all(|message| message.receives <= 1);
         let handle = self.work.spawn(async move {
-            let result = match is_new {
-                true => event_sender.send(event, event::ANSWER_MAX).await,
-                // Whoever received it before may have been replaced while a job works on it.
-                false => event_sender.send_again(event, event::ANSWER_MAX).await,
+            let result = if is_new {
+                event_sender.send(event, event::ANSWER_MAX).await
+            } else {
+                                // Whoever received it before may have been replaced while a job works on it.
+event_sender.send_again(event, event::ANSWER_MAX).await
             };
             let (outcome, pause) = event::outcome(&result, &messages, is_batch);
             if let Err(failure) = &result {

@@ -36,13 +36,14 @@ fn home(component: &str, home: &HomeView) -> String {
         [] => "a constraint names it".to_owned(),
         volumes => format!("it has the volume {}", volumes.join(", ")),
     };
-    let removed = match home.removed {
-        true => format!(
+    let removed = if home.removed {
+        format!(
             "; that node was removed, so the component waits until its machine joins again, or until \
              `maelctl comp set {component} --constraint node=OTHER` starts it on another node with \
              the data that are there"
-        ),
-        false => String::new(),
+        )
+    } else {
+        String::new()
     };
     format!("{node} ({id}): {why}{removed}")
 }
@@ -83,9 +84,12 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
     details.field("events", Vec::from_iter(events).join("\n"));
     if let Some(conflict) = &component.conflict {
         let others = conflict.others.iter().zip(&conflict.definitions);
-        let others = others.map(|(other, definition)| match definition.is_null() {
-            true => format!("\n{other}"),
-            false => format!("\n{other}: {definition}"),
+        let others = others.map(|(other, definition)| {
+            if definition.is_null() {
+                format!("\n{other}")
+            } else {
+                format!("\n{other}: {definition}")
+            }
         });
         let others: String = others.collect();
         details.conflict("definition", &format!("The other one:{others}"));

@@ -45,11 +45,10 @@ pub(crate) async fn hold(args: &Args, is_held: bool, context: &Context) -> Resul
         http["hold"] = is_held.into();
         let expect = Expect::Version(source.version);
         let put = (context.client).put(Kind::Source, name, &source.definition, &expect, false);
-        let text = match is_held {
-            true => {
-                format!("event source {name} holds its requests until `maelctl es resume {name}`")
-            }
-            false => format!("event source {name} passes its requests on"),
+        let text = if is_held {
+            format!("event source {name} holds its requests until `maelctl es resume {name}`")
+        } else {
+            format!("event source {name} passes its requests on")
         };
         context.show(&put.await?, name, text)
     };

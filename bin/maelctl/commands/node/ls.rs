@@ -33,15 +33,19 @@ pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
              node another name"
         ));
     }
-    let name = |node: &NodeView| match shared.contains(node.name.as_str()) {
-        true => format!("{} ({})", node.name, node.id),
-        false => node.name.clone(),
+    let name = |node: &NodeView| {
+        if shared.contains(node.name.as_str()) {
+            format!("{} ({})", node.name, node.id)
+        } else {
+            node.name.clone()
+        }
     };
     let table = context
         .table(&list.items, |node| {
-            match shared.contains(node.name.as_str()) {
-                true => &node.id,
-                false => &node.name,
+            if shared.contains(node.name.as_str()) {
+                &node.id
+            } else {
+                &node.name
             }
         })
         .column("NAME", name)
@@ -82,9 +86,10 @@ fn shared_names(nodes: &[NodeView]) -> BTreeSet<&str> {
 
 /// Whether it is there, and what keeps it from starting instances.
 pub(super) fn state(node: &NodeView) -> String {
-    match node.runtime_lost {
-        true => format!("{}, {} does not answer", node.state, node.runtime),
-        false => node.state.clone(),
+    if node.runtime_lost {
+        format!("{}, {} does not answer", node.state, node.runtime)
+    } else {
+        node.state.clone()
     }
 }
 

@@ -75,13 +75,10 @@ pub(crate) async fn drain(args: &Drain, context: &Context) -> Result<(), Failure
 fn tell_bound(node: &NodeView, force: bool, context: &Context) {
     let name = &node.name;
     for component in &node.bound {
-        let what = match force {
-            true => format!("it stops last, and does not run until `maelctl node uncordon {name}`"),
-            false => {
-                format!(
-                    "it stays there; `maelctl node drain {name} --force` stops it after all others"
-                )
-            }
+        let what = if force {
+            format!("it stops last, and does not run until `maelctl node uncordon {name}`")
+        } else {
+            format!("it stays there; `maelctl node drain {name} --force` stops it after all others")
         };
         context.say(&format!(
             "component {component} can only run on {name}: {what}"

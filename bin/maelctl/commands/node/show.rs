@@ -42,9 +42,10 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
         .field("age", age(node.age_ms))
         .field(
             "runtime",
-            match node.runtime_lost {
-                true => format!("{}, which does not answer", node.runtime),
-                false => node.runtime.clone(),
+            if node.runtime_lost {
+                format!("{}, which does not answer", node.runtime)
+            } else {
+                node.runtime.clone()
             },
         )
         .field("instances", node.instances)

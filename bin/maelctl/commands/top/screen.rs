@@ -214,9 +214,10 @@ impl<'a> Screen<'a> {
     }
 
     fn painted(&self, code: &str, text: &str) -> String {
-        match self.style.colour {
-            true => format!("\u{1b}[{code}m{}\u{1b}[0m", sanitized(text)),
-            false => sanitized(text).into_owned(),
+        if self.style.colour {
+            format!("\u{1b}[{code}m{}\u{1b}[0m", sanitized(text))
+        } else {
+            sanitized(text).into_owned()
         }
     }
 
@@ -230,9 +231,10 @@ fn counted(count: usize, what: &str) -> String {
 }
 
 fn error_share(rates: &Rates) -> String {
-    match rates.errors > 0.0 && rates.requests > 0.0 {
-        true => format!("{:.1}%", rates.errors / rates.requests * 100.0),
-        false => "0%".to_owned(),
+    if rates.errors > 0.0 && rates.requests > 0.0 {
+        format!("{:.1}%", rates.errors / rates.requests * 100.0)
+    } else {
+        "0%".to_owned()
     }
 }
 

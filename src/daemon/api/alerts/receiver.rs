@@ -152,9 +152,10 @@ impl Receiver {
         let request = request.body(Full::new(Bytes::from(body.unwrap_or_default())));
         let request = request.map_err(|error| cause(&error))?;
         let is_https = self.uri.scheme_str() == Some("https");
-        let tls = match is_https {
-            true => on_disk(|| client_tls::config(None)).await,
-            false => Some(client_tls::config(Some(&[]))),
+        let tls = if is_https {
+            on_disk(|| client_tls::config(None)).await
+        } else {
+            Some(client_tls::config(Some(&[])))
         };
         let tls = tls.ok_or_else(|| "this node is stopping".to_owned())?;
         let connector = HttpsConnectorBuilder::new()

@@ -38,9 +38,10 @@ pub(in crate::daemon::api) async fn run(context: Arc<ApiContext>, authority: Opt
         let is_informed = context.view.current_since(context.clock.now()).is_some();
         let orderer = context.orderer();
         // Where nobody orders, each node may change the tickets; the last one wins.
-        let result = match is_informed && orderer.is_none_or(|node| node == context.node) {
-            true => turn(&context, authority.as_ref(), &wanted).await,
-            false => Ok(false),
+        let result = if is_informed && orderer.is_none_or(|node| node == context.node) {
+            turn(&context, authority.as_ref(), &wanted).await
+        } else {
+            Ok(false)
         };
         match result {
             Ok(true) | Err(EditError::Overtaken) => unsaved = 0,

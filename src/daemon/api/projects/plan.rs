@@ -93,20 +93,19 @@ impl ApiContext {
             .keys()
             .filter(|one| !target.components.contains_key(*one))
         {
-            match target.prune {
-                true => {
-                    let effect = "ends its instances; its volumes stay".to_owned();
-                    plan.changes.push(planned(
-                        Action::Remove,
-                        "component",
-                        name.as_str(),
-                        Vec::new(),
-                        effect,
-                    ));
-                }
-                false => plan.warnings.push(format!(
+            if target.prune {
+                let effect = "ends its instances; its volumes stay".to_owned();
+                plan.changes.push(planned(
+                    Action::Remove,
+                    "component",
+                    name.as_str(),
+                    Vec::new(),
+                    effect,
+                ));
+            } else {
+                plan.warnings.push(format!(
                     "component {name} is no longer in the project, and stays; --prune removes it"
-                )),
+                ))
             }
         }
         plan.changes.extend(source_changes);
@@ -399,9 +398,10 @@ fn source_changes(
             conflict(source, future.iter().copied()).or_else(|| Some(&port?.name));
         if let Some(other) = other {
             let message = format!("{} is taken by event source {other}", listens_to(source));
-            let hint = match before.sources.contains_key(other) {
-                true => "--prune removes what is no longer in the project",
-                false => "choose another host name with --host, or publish another port",
+            let hint = if before.sources.contains_key(other) {
+                "--prune removes what is no longer in the project"
+            } else {
+                "choose another host name with --host, or publish another port"
             };
             return Err(ApiError::new(Code::Conflict, message).hint(hint));
         }

@@ -38,8 +38,9 @@ fn run(pid: i32) -> io::Result<()> {
     let failed = |why: &str| io::Error::other(format!("iptables: {}", why.trim()));
     let ended = iptables.output();
     let ended = ended.map_err(|error| failed(&error.to_string()))?;
-    match ended.status.success() {
-        true => Ok(()),
-        false => Err(failed(&String::from_utf8_lossy(&ended.stderr))),
+    if ended.status.success() {
+        Ok(())
+    } else {
+        Err(failed(&String::from_utf8_lossy(&ended.stderr)))
     }
 }

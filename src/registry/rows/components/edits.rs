@@ -178,9 +178,10 @@ pub(crate) fn remove(name: ComponentName, expect: Expect) -> Edit {
             along.push(format!("setting {setting}"));
         }
         writes.push(ComponentRows::write_if(&name, None, expect)?);
-        let text = match along.is_empty() {
-            true => "removed".to_owned(),
-            false => format!("removed, with {}", along.join(", ")),
+        let text = if along.is_empty() {
+            "removed".to_owned()
+        } else {
+            format!("removed, with {}", along.join(", "))
         };
         Ok(edited.logged(AuditEntry::component(EventKind::Removed, &name, text)))
     })

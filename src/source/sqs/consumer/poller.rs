@@ -407,9 +407,10 @@ impl Poller {
             wait = wait.min(SHARED_WAIT);
         }
         for ((name, queue), (limit, used)) in self.queues.iter_mut().zip(shares) {
-            let limit = match queue.is_at_limit() {
-                true => used.held,
-                false => limit,
+            let limit = if queue.is_at_limit() {
+                used.held
+            } else {
+                limit
             };
             queue.consumer.set_long_poll(wait);
             queue.consumer.set_pause(now, self.throttle.paused());
