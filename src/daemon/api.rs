@@ -44,7 +44,7 @@ mod blobs;
 mod calls;
 mod certificates;
 mod change;
-mod client_tls;
+pub(super) mod client_tls;
 mod components;
 mod deploys;
 mod events;

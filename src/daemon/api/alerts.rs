@@ -20,9 +20,8 @@ use crate::registry::rows::alerts::{self, AlertRows};
 use crate::registry::rows::{Entry, Rows as _};
 
 pub(super) mod driver;
-mod receiver;
 
-use receiver::Receiver;
+use crate::daemon::controllers::alerts::receiver::Receiver;
 
 /// What the row of an alert has, when it is decrypted. It has no `Debug`, because of the URL.
 #[derive(PartialEq, Eq, Serialize, Deserialize)]

@@ -21,7 +21,6 @@ use crate::registry::rows::certificates;
 
 mod acme;
 pub(super) mod orderer;
-mod precheck;
 
 /// The longest chain in bytes of PEM. One of three certificates has 6 KiB.
 const CHAIN_MAX: usize = 64 << 10;

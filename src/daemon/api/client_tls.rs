@@ -9,7 +9,7 @@ use rustls::{ClientConfig, RootCertStore};
 
 /// The settings of a client that trusts these root certificates, or else those of the system, which it reads
 /// from files.
-pub(super) fn config(roots: Option<&[CertificateDer<'static>]>) -> Result<ClientConfig, String> {
+pub(crate) fn config(roots: Option<&[CertificateDer<'static>]>) -> Result<ClientConfig, String> {
     let builder =
         ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
     let builder = builder
@@ -28,7 +28,7 @@ pub(super) fn config(roots: Option<&[CertificateDer<'static>]>) -> Result<Client
 }
 
 /// The innermost error, which says the most.
-pub(super) fn cause(mut error: &dyn Error) -> String {
+pub(crate) fn cause(mut error: &dyn Error) -> String {
     while let Some(source) = error.source() {
         error = source;
     }

@@ -19,12 +19,12 @@ use rcgen::{CertificateParams, DistinguishedName, KeyPair};
 use rustls::pki_types::PrivatePkcs8KeyDer;
 use serde::{Deserialize, Serialize};
 
-use super::precheck;
 use crate::base::disk::on_disk;
 use crate::base::time::Backoff;
 use crate::daemon::api::ApiContext;
 use crate::daemon::api::client_tls::{self, cause};
 use crate::daemon::config::Acme;
+use crate::daemon::controllers::acme::precheck;
 use crate::model::terminal::sanitized;
 use crate::pki::certificates::{Fault, Outcome};
 use crate::registry::rows::certificates::{seal, unseal};

@@ -10,9 +10,9 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-use super::task::{InfoChange, Message};
-use super::volume_guard::VolumeGuard;
 use crate::base::id::NodeId;
+use crate::daemon::agent::task::{InfoChange, Message};
+use crate::daemon::agent::volume_guard::VolumeGuard;
 use crate::daemon::cluster::homes::HomeFinder;
 use crate::node::home::formerly;
 use crate::registry::catalog::Catalog;

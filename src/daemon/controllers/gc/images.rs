@@ -10,10 +10,10 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-use super::task::{InfoChange, Message};
 use crate::base::clock::Clock;
 use crate::base::id::ComponentName;
 use crate::base::time::Mono;
+use crate::daemon::agent::task::{InfoChange, Message};
 use crate::model::component::Workload;
 use crate::model::image::ImageRef;
 use crate::node::status::image_mark;

@@ -35,7 +35,7 @@ const COMPLAINT_MAX: u64 = 200;
 const ALERTMANAGER_PATH: &str = "/api/v2/alerts";
 
 /// Where the messages of an alert go. It has no `Debug`.
-pub(super) struct Receiver {
+pub(crate) struct Receiver {
     format: AlertFormat,
     /// Without user and password. For mail it is not used.
     uri: Uri,
@@ -47,7 +47,7 @@ pub(super) struct Receiver {
 impl Receiver {
     /// # Errors
     /// What is wrong with the URL, as the rest of a sentence.
-    pub(super) fn new(url: &str, format: AlertFormat) -> Result<Self, &'static str> {
+    pub(crate) fn new(url: &str, format: AlertFormat) -> Result<Self, &'static str> {
         const NO_URL: &str = "must be https://HOST/PATH, http://HOST/PATH or mailto:ADDRESS";
         if url.len() > URL_MAX || !url.bytes().all(|byte| byte.is_ascii_graphic()) {
             return Err("must have at most 2048 characters of ASCII, and no spaces");
@@ -109,14 +109,14 @@ impl Receiver {
 
     /// # Errors
     /// What this machine lacks for sending.
-    pub(super) async fn check(&self) -> Result<(), String> {
+    pub(crate) async fn check(&self) -> Result<(), String> {
         if self.format == AlertFormat::Mail {
             sendmail().await?;
         }
         Ok(())
     }
 
-    pub(super) async fn send(
+    pub(crate) async fn send(
         &self,
         alert: &AlertName,
         message: &Message,

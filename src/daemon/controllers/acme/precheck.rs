@@ -17,7 +17,7 @@ const ADDRESSES_MAX: usize = 50;
 const ANSWER_MAX: u64 = 16 << 10;
 
 /// The addresses of a name. The error is a sentence for the user.
-pub(super) async fn resolve(name: &str, port: u16) -> Result<Vec<SocketAddr>, String> {
+pub(crate) async fn resolve(name: &str, port: u16) -> Result<Vec<SocketAddr>, String> {
     match timeout(TIMEOUT, lookup_host((name, port))).await {
         Ok(Ok(addresses)) => Ok(addresses.take(ADDRESSES_MAX).collect()),
         Ok(Err(_)) => Err(format!(
@@ -32,7 +32,7 @@ pub(super) async fn resolve(name: &str, port: u16) -> Result<Vec<SocketAddr>, St
 ///
 /// An address that cannot be reached passes, because many routers do not let a machine reach its own public address.
 /// So does a redirect, which the CA follows.
-pub(super) async fn probe(
+pub(crate) async fn probe(
     name: &str,
     addresses: &[SocketAddr],
     thumbprint: &str,

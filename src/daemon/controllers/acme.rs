@@ -1,0 +1,4 @@
+//! Orders and renews certificates.
+
+pub(crate) mod precheck;
+

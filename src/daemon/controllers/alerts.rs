@@ -1,0 +1,4 @@
+//! Delivers alerts.
+
+pub(crate) mod receiver;
+
