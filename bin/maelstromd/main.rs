@@ -113,14 +113,14 @@ fn guard(flags: cli::Guard) -> anyhow::Result<ExitCode> {
         cluster,
         instance,
     } = flags;
-    let post = daemon::guard::GuardConfig {
+    let post = daemon::fencing::GuardConfig {
         data_dir,
         runtime,
         docker_host,
         node,
         cluster,
     };
-    daemon::guard::guard(&post, &instance, std::io::stdin())?;
+    daemon::fencing::guard(&post, &instance, std::io::stdin())?;
     Ok(ExitCode::SUCCESS)
 }
 

@@ -4,7 +4,6 @@
 //!
 //! Does not know what created an event, or what its source does after a failure.
 
-use std::fmt;
 use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,10 +13,8 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, Status
 use http_body_util::BodyExt as _;
 use tokio_util::sync::CancellationToken;
 
-use crate::activation::endpoints::EndpointSet;
 use crate::base::id::{ComponentName, SourceName};
 use crate::base::time::Mono;
-use crate::model::cfg::CfgName;
 use crate::model::component::Kind;
 use crate::model::failure::{Failure, Phase};
 use crate::model::source::Trigger;

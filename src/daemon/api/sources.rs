@@ -187,8 +187,7 @@ impl ApiContext {
         let shadowed = winner.map(|winner| {
             format!("event source {winner} has the same host and path, and gets the requests")
         });
-        let problems = self.tcp_problems.lock();
-        let closed = problems.get(&source.name).cloned();
+        let closed = self.tcp_problems.lock().get(&source.name).cloned();
         let component = &source.component;
         let is_stopped = definitions.orders.of(component).is_stopped;
         SourceView {

@@ -10,7 +10,7 @@ use serde::de::DeserializeOwned;
 use crate::base::clock::Clock;
 use crate::base::id::{ClusterId, NodeId};
 use crate::base::wire;
-use crate::crdt::{Kind, Register};
+use crate::crdt::Kind;
 use crate::pki::keyring::{Generation, Keyring};
 use crate::registry::store::{Loaded, Store, StoreError};
 use crate::transport::join::JoinError;

@@ -7,7 +7,6 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::base::id::{ComponentName, InstanceId, NodeId, SourceName};
-use crate::base::time::Wall;
 use crate::base::wire;
 use crate::deploy::Deploy;
 use crate::model::blob::Digest;

@@ -6,16 +6,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use tokio::sync::watch;
-
 use super::{Definitions, Rows, json_row, values, volume_claims};
 use crate::base::hash::hash64;
 use crate::base::id::{ComponentName, NodeId};
 use crate::crdt::{Kind, Register, Write};
 use crate::model::Component;
 use crate::model::component::Home;
-use crate::node::ClusterView;
-use crate::node::home::Places;
 use crate::registry::audit::AuditEntry;
 use crate::registry::catalog::Catalog;
 use crate::registry::edit::{Edit, EditError, Edited};
