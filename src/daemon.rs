@@ -158,7 +158,7 @@ impl Daemon {
             &config,
             ports,
             &services,
-            (routers.invoke, routers.metrics),
+            routers.metrics,
             &shutdown.servers,
         );
         let api = api.map_or_else(|| "none".to_owned(), |address| address.to_string());

@@ -49,7 +49,6 @@ mod components;
 mod deploys;
 mod events;
 mod exec;
-mod functions;
 mod instances;
 mod invoke;
 mod logs;
@@ -108,8 +107,6 @@ pub(crate) struct Routers {
     pub(crate) admin: Router,
     /// For the TCP port of the admin API, unless that is on loopback.
     pub(crate) admin_tls: Option<Arc<rustls::ServerConfig>>,
-    /// AWS Lambda's Invoke API.
-    pub(crate) invoke: Router,
     /// For Prometheus.
     pub(crate) metrics: Router,
 }
@@ -173,7 +170,6 @@ pub(crate) fn start(
         projects::driver::run(Arc::clone(&context), stop),
     );
     Routers {
-        invoke: functions::invoke_router(Arc::clone(&context)),
         metrics: monitor::prometheus::router(Arc::clone(&context)),
         admin_tls: remote_api.map(|_| access::server_config(Arc::clone(&context.catalog))),
         admin: router(context),

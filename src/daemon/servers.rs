@@ -2,6 +2,7 @@
 //! All of them begin when the node can serve, and end in the same way at a stop or an upgrade. The admin API is not among
 //! them, because it begins earlier and ends later. Calls between components end later too.
 
+mod lambda;
 mod mesh;
 mod tcp;
 mod tls;
@@ -81,12 +82,12 @@ impl Ports {
     }
 }
 
-/// Serves until `stop`. The routers have the handlers of the Invoke API, and of Prometheus.
+/// Serves until `stop`.
 pub(crate) fn start(
     config: &Config,
     ports: Ports,
     services: &Arc<Services>,
-    (invoke, metrics): (Router, Router),
+    metrics: Router,
     stop: &CancellationToken,
 ) -> (Servers, Calls) {
     let forwarder = || Arc::clone(&services.forwarder);
@@ -112,6 +113,7 @@ pub(crate) fn start(
     }
     let table = Arc::clone(&services.catalog.table);
     let http = HttpSource::serve(ports.http, table, forwarder(), options, stop.clone());
+    let invoke = lambda::router(services);
     let options = admin::Options::public("Invoke API", config.drain_timeout);
     let invoke_api = admin::serve(
         ports.invoke_api,

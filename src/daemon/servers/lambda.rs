@@ -17,19 +17,22 @@ use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
 use serde_json::{Value, json};
 
-use super::{ApiContext, Context};
 use crate::admin::api::{ApiError, Code, INVOKE_BODY_MAX};
 use crate::admin::server::{Content, Json};
 use crate::base::clock::Clock;
 use crate::crdt::Expect;
+use crate::daemon::agent::Services;
 use crate::model::Component;
 use crate::model::Source;
 use crate::model::component::{Kind, Workload, function_arn};
 use crate::model::failure::{Failure, Phase};
+use crate::proxy::admission::Admission;
 use crate::proxy::components::Components as _;
 use crate::proxy::{self, EVENT, RUN_ID};
+use crate::registry::catalog::Catalog;
 use crate::registry::rows::sources;
-use crate::source::event_sender::Event;
+use crate::registry::writer::RegistryWriter;
+use crate::source::event_sender::{Event, EventSender};
 use crate::supervisor::NOT_STARTED;
 
 const REQUEST_ID: HeaderName = HeaderName::from_static("x-amzn-requestid");
@@ -46,7 +49,22 @@ const VERSION: HeaderValue = HeaderValue::from_static("$LATEST");
 /// How long AWS tries an asynchronous event again.
 const GIVE_UP_AFTER: &str = "6h";
 
-pub(super) fn invoke_router(context: Arc<ApiContext>) -> Router {
+struct InvokeApi {
+    catalog: Arc<Catalog>,
+    admission: Arc<dyn Admission>,
+    event_sender: EventSender,
+    registry_writer: RegistryWriter,
+}
+
+type Context = State<Arc<InvokeApi>>;
+
+pub(super) fn router(services: &Services) -> Router {
+    let context = Arc::new(InvokeApi {
+        catalog: Arc::clone(&services.catalog),
+        admission: Arc::clone(&services.admission),
+        event_sender: services.event_sender.clone(),
+        registry_writer: services.registry_writer.clone(),
+    });
     Router::new()
         .route("/2015-03-31/functions/{name}/invocations", post(invoke))
         .route("/2015-03-31/functions/{name}", get(get_function))
@@ -244,7 +262,7 @@ fn function_name(text: &str) -> String {
     after.unwrap_or(first).to_ascii_lowercase()
 }
 
-impl ApiContext {
+impl InvokeApi {
     fn function(&self, name: &str) -> Result<Arc<Component>, Refusal> {
         let unknown = |message| {
             let kind = "ResourceNotFoundException";
