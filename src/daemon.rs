@@ -25,6 +25,7 @@ use crate::admin::server as admin;
 use crate::base::connections::Server;
 use crate::base::disk::on_disk;
 use crate::base::rng::Rng;
+use crate::base::telemetry;
 use crate::daemon::config::{Config, OnShutdown};
 use crate::node::status::NodeInfo;
 use crate::registry;
@@ -92,7 +93,7 @@ impl Daemon {
             config.labels.extend(labels);
         }
         // Before anything else is touched: the instances on this machine may be those of the original.
-        let (cluster, joining) = cluster::start(
+        let (cluster, joining, requests) = cluster::start(
             &config,
             &mut saved,
             http,
@@ -116,7 +117,7 @@ impl Daemon {
         let runtime = agent::open_runtime(&config, owner, sockets.has_predecessor()).await?;
         let registry = cluster::replica::start(saved, &cluster, clock, rng.child("replica"));
         let is_newcomer = joining.is_newcomer;
-        let (mut node, peer_calls) = agent::start(
+        let mut node = agent::start(
             &config,
             (cluster, joining),
             &registry,
@@ -127,13 +128,11 @@ impl Daemon {
         );
         let services = Arc::clone(&node.services);
         lifecycle::systemd::start_watchdog(services.messages.clone());
-        let routers = api::start(
-            &config,
-            &services,
-            peer_calls,
-            http,
-            shutdown.sources.clone(),
-        );
+        let monitor = monitor::Monitor::start(&config, &services, &shutdown.sources);
+        let local = rpc::nodes::LocalNode::new(&config, &services, &monitor, http);
+        let rpc = rpc::router(&services, &monitor, local);
+        telemetry::spawn_critical("rpc server", rpc.serve(requests));
+        let routers = api::start(&config, &services, &monitor, shutdown.sources.clone());
         let api = admin_listener
             .as_ref()
             .and_then(|tcp| tcp.local_addr().ok());
@@ -154,13 +153,8 @@ impl Daemon {
         if is_newcomer {
             registry.first_copy(&services.cluster).await;
         }
-        let (servers, calls) = servers::start(
-            &config,
-            ports,
-            &services,
-            routers.metrics,
-            &shutdown.servers,
-        );
+        let (servers, calls) =
+            servers::start(&config, ports, &services, monitor, &shutdown.servers);
         let api = api.map_or_else(|| "none".to_owned(), |address| address.to_string());
         let (me, runtime) = (services.me, services.runtime.name());
         tracing::info!(

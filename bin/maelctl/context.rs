@@ -179,7 +179,7 @@ impl Context {
         self.show(value, table.names.join("\n"), table)
     }
 
-    /// Prints a list, and warns if it is old.
+    /// Prints a list, and warns if it is stale or incomplete.
     pub(crate) fn list<T: Serialize>(
         &self,
         list: &List<T>,
@@ -192,7 +192,18 @@ impl Context {
                 age(list.view_age_ms)
             ));
         }
+        self.warn_missing(&list.missing_nodes);
         self.show_table(list, table, empty)
+    }
+
+    /// Warns that the output lacks the data of these nodes.
+    pub(crate) fn warn_missing(&self, nodes: &[String]) {
+        if !nodes.is_empty() {
+            let nodes = nodes.join(", ");
+            self.say(&format!(
+                "warning: no response from {nodes}; this output may be incomplete"
+            ));
+        }
     }
 
     /// Runs an action for each name, and reports each failure.

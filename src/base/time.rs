@@ -118,6 +118,12 @@ impl Now {
     }
 }
 
+/// A duration in whole milliseconds, saturating.
+#[must_use]
+pub fn millis(time: Duration) -> u64 {
+    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -3,39 +3,33 @@
 //! A new endpoint is a type in `admin::api`, a handler in a module below, a line in [`routes()`], its role
 //! in `access/endpoints.rs` and a method of `admin::client::Client`.
 
-use std::net::SocketAddr;
+use std::collections::BTreeSet;
 use std::ops::Deref;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
 
 use axum::extract::State;
 use axum::response::IntoResponse;
 use axum::{Router, middleware};
 use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Uri};
-use parking_lot::Mutex;
-use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 use utoipa::OpenApi;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use crate::admin::api::{API_VERSION, ApiError, Code, List, ProblemView, VersionView};
+use crate::admin::api::{API_VERSION, ApiError, Code, List, VersionView};
 use crate::admin::server::{Json, Query, deadline};
-use crate::base::clock::Clock;
 use crate::base::id::{ComponentName, NodeId, NodeName};
 use crate::base::telemetry;
-use crate::base::time::Wall;
+use crate::base::time::millis;
 use crate::daemon::agent::Services;
-use crate::daemon::agent::task::{Message, Status};
+use crate::daemon::agent::task::Status;
 use crate::daemon::config::Config;
-use crate::daemon::rpc::request::PeerCall;
-use crate::deploy::Turns;
+use crate::daemon::monitor::Monitor;
 use crate::gossip::State as MemberState;
 use crate::model::suggest::nearest;
 use crate::source::sqs::inspect::Queues;
-use monitor::Monitor;
 
 mod access;
 mod alerts;
@@ -49,12 +43,12 @@ mod components;
 mod deploys;
 mod events;
 mod exec;
+mod history;
 mod instances;
 mod invoke;
 mod logs;
-mod monitor;
 mod nodes;
-mod peer_calls;
+mod overview;
 mod placement;
 mod pollers;
 mod port_forward;
@@ -76,22 +70,14 @@ struct ApiContext {
     services: Arc<Services>,
     node: NodeId,
     name: NodeName,
-    /// The address of the HTTP listener.
-    address: String,
-    /// Where other machines reach the admin API.
-    api: Option<String>,
     /// These three give away the cluster. The last one is that of a container engine, if it is set.
     data_dir: PathBuf,
     socket: PathBuf,
     engine: Option<PathBuf>,
-    started: Wall,
-    turns: Mutex<Turns>,
     /// Where a backup is written before it is sent. Only one is made at a time.
     backup_file: tokio::sync::Mutex<PathBuf>,
     queues: Queues,
-    monitor: Monitor,
-    /// The open problems of the cluster, and those that are over.
-    problems: watch::Sender<Arc<Vec<ProblemView>>>,
+    monitor: Arc<Monitor>,
 }
 
 impl Deref for ApiContext {
@@ -107,49 +93,31 @@ pub(crate) struct Routers {
     pub(crate) admin: Router,
     /// For the TCP port of the admin API, unless that is on loopback.
     pub(crate) admin_tls: Option<Arc<rustls::ServerConfig>>,
-    /// For Prometheus.
-    pub(crate) metrics: Router,
 }
 
-/// Begins to answer the calls of other nodes, and to carry out releases until `stop`. `http` is the address of the HTTP listener.
+/// Starts the background tasks, which run until `stop`.
 pub(crate) fn start(
     config: &Config,
     services: &Arc<Services>,
-    calls: mpsc::Receiver<PeerCall>,
-    http: SocketAddr,
+    monitor: &Arc<Monitor>,
     stop: CancellationToken,
 ) -> Routers {
-    let (monitor, minutes) = Monitor::new(&config.data_dir);
     let remote_api = config.api.filter(|api| !api.ip().is_loopback());
     let absolute = |path: PathBuf| std::path::absolute(&path).unwrap_or(path);
     let context = Arc::new(ApiContext {
         services: Arc::clone(services),
         node: services.me.node,
         name: config.name.clone(),
-        address: http.to_string(),
-        api: remote_api.map(|api| {
-            if api.ip().is_unspecified() {
-                SocketAddr::new(services.me.address.ip(), api.port()).to_string()
-            } else {
-                api.to_string()
-            }
-        }),
         data_dir: absolute(config.data_dir.clone()),
         socket: absolute(config.socket()),
         engine: config
             .docker_host
             .as_ref()
             .map(|host| host.trim_start_matches("unix://").into()),
-        started: Clock::wall(),
-        turns: Mutex::default(),
         backup_file: tokio::sync::Mutex::new(config.data_dir.join("backup.tmp")),
         queues: Queues::default(),
-        monitor,
-        problems: watch::Sender::default(),
+        monitor: Arc::clone(monitor),
     });
-    monitor::start(&context, minutes, &stop);
-    let answer = peer_calls::answer_peers(Arc::clone(&context), calls);
-    telemetry::spawn_critical("peer calls", answer);
     let alerts = alerts::driver::run(Arc::clone(&context), stop.clone());
     telemetry::spawn_critical("alerts", alerts);
     let follow = rotation::follow(Arc::clone(&context));
@@ -170,7 +138,6 @@ pub(crate) fn start(
         projects::driver::run(Arc::clone(&context), stop),
     );
     Routers {
-        metrics: monitor::prometheus::router(Arc::clone(&context)),
         admin_tls: remote_api.map(|_| access::server_config(Arc::clone(&context.catalog))),
         admin: router(context),
     }
@@ -181,10 +148,6 @@ type Context = State<Arc<ApiContext>>;
 
 /// What most handlers return.
 type Answer<T> = Result<Json<T>, ApiError>;
-
-/// How long another node may take to answer a question: many round trips, and still a quick answer
-/// to `node ls`.
-const PEER_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Lines of a log, or events, that wait for a slow client. At 16 KiB for the longest line this is
 /// 4 MiB at most.
@@ -269,10 +232,10 @@ fn routes() -> OpenApiRouter<Arc<ApiContext>> {
         .routes(routes!(logs::get_logs))
         .routes(routes!(logs::get_all_logs))
         .routes(routes!(events::get_events))
-        .routes(routes!(monitor::overview::get_overview))
-        .routes(routes!(monitor::overview::get_rates))
-        .routes(routes!(monitor::live::get_live))
-        .routes(routes!(monitor::history::get_history))
+        .routes(routes!(overview::get_overview))
+        .routes(routes!(overview::get_rates))
+        .routes(routes!(overview::get_live))
+        .routes(routes!(history::get_history))
         .routes(routes!(tokens::list_tokens))
         .routes(routes!(tokens::create_token, tokens::revoke_token))
         .routes(routes!(rotation::get_rotation, rotation::rotate))
@@ -353,10 +316,8 @@ async fn get_openapi(_: Query<()>) -> impl IntoResponse {
 impl ApiContext {
     /// The instances of one component, or of all, on this node.
     async fn statuses(&self, component: Option<ComponentName>) -> Result<Vec<Status>, ApiError> {
-        let (reply, answer) = oneshot::channel();
-        let sent = self.messages.send(Message::Look { component, reply }).await;
-        sent.map_err(|_| stopping())?;
-        answer.await.map_err(|_| stopping())
+        let statuses = Status::query(&self.messages, component).await;
+        statuses.ok_or_else(stopping)
     }
 
     /// A list that says for how long this node has been cut off from nodes that may have written.
@@ -373,6 +334,22 @@ impl ApiContext {
             view_age_ms: since.map_or(0, |since| millis(now.since(since))),
             ..List::new(items)
         })
+    }
+
+    /// A list that was gathered from several nodes, of which `missing` did not respond.
+    fn partial_list<T>(&self, items: Vec<T>, missing: &BTreeSet<NodeId>) -> Json<List<T>> {
+        let mut list = self.list(items);
+        list.0.missing_nodes = self.cluster.names(missing);
+        list
+    }
+
+    /// Qualifies a "not found" error if some nodes could not be searched.
+    fn note_missing(&self, error: ApiError, missing: &BTreeSet<NodeId>) -> ApiError {
+        if missing.is_empty() {
+            return error;
+        }
+        let names = self.cluster.names(missing).join(", ");
+        error.hint(format!("it may be on a node that did not respond: {names}"))
     }
 
     fn unknown_component(&self, name: &ComponentName) -> ApiError {
@@ -393,10 +370,6 @@ impl ApiContext {
             None => error,
         }
     }
-}
-
-fn millis(time: Duration) -> u64 {
-    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
 fn stopping() -> ApiError {

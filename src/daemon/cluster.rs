@@ -1,15 +1,16 @@
 //! The other nodes, as the rest of the daemon sees and reaches them. The node task updates what is
 //! known of them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 
-use crate::base::id::NodeId;
+use crate::base::id::{NodeId, NodeName};
 use crate::base::time::Mono;
+use crate::daemon::rpc::server::RequestQueue;
 use crate::gossip::{Member, Peer};
 use crate::node::KnownNodes;
 use crate::transport::{PeerInfo, Transport};
@@ -72,6 +73,9 @@ pub(crate) struct Members {
 /// Access to the other nodes, for the rest of the daemon.
 #[derive(Debug, Clone)]
 pub(crate) struct Cluster {
+    pub(crate) me: NodeId,
+    own_name: NodeName,
+    pub(crate) rpc_queue: RequestQueue,
     pub(crate) transport: Transport,
     pub(crate) members: Arc<ArcSwap<Members>>,
 }
@@ -85,11 +89,33 @@ impl Cluster {
         member.map(|member| member.peer.address)
     }
 
-    /// The name of another node, or its id if this node never met it.
+    /// The name of a node, or its id if this node never met it.
     pub(crate) fn name(&self, node: NodeId) -> String {
+        if node == self.me {
+            return self.own_name.to_string();
+        }
         let members = self.members.load();
         let name = members.names.get(&node).cloned();
         name.unwrap_or_else(|| node.to_string())
+    }
+
+    /// The sorted names of these nodes.
+    pub(crate) fn names(&self, nodes: &BTreeSet<NodeId>) -> Vec<String> {
+        let mut names = Vec::from_iter(nodes.iter().map(|node| self.name(*node)));
+        names.sort();
+        names
+    }
+
+    /// This node and its live peers.
+    pub(crate) fn live_nodes(&self) -> BTreeSet<NodeId> {
+        let peers = self.live_peers().into_iter().map(|peer| peer.node);
+        peers.chain([self.me]).collect()
+    }
+
+    pub(crate) fn live_peer(&self, node: NodeId) -> Option<Peer> {
+        let members = self.members.load();
+        let member = members.all.iter().find(|member| member.peer.node == node)?;
+        member.state.is_live().then_some(member.peer)
     }
 
     /// The members that can be asked.

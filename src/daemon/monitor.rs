@@ -1,5 +1,300 @@
-//! Metrics collection, problem detection and the event log of this node.
+//! Monitoring: collects the numbers of this node each second, and finds the problems of the cluster.
+//!
+//! Each node keeps only what it has measured. Whoever shows the cluster asks all nodes for a [`Sample`] or for
+//! their history.
 
 pub(crate) mod audit;
 pub(crate) mod event_archive;
 pub(crate) mod event_log;
+pub(crate) mod files;
+mod local;
+pub(crate) mod overview;
+mod problems;
+mod prometheus;
+mod summaries;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::sync::{mpsc, watch};
+use tokio_util::sync::CancellationToken;
+
+use crate::admin::api::{ProblemView, QueueSummary, Usage};
+use crate::base::clock::Clock;
+use crate::base::disk::on_disk;
+use crate::base::id::{ComponentName, NodeName};
+use crate::base::telemetry;
+use crate::base::time::Wall;
+use crate::daemon::agent::Services;
+use crate::daemon::agent::memory::memory;
+use crate::daemon::agent::task::{Message, Status};
+use crate::daemon::cluster::Cluster;
+use crate::daemon::config::Config;
+use crate::node::ClusterView;
+use crate::observe::metrics::blocks::{Block, Range, Step};
+use crate::observe::metrics::{Recorder, Span, Sums};
+use crate::registry::catalog::Catalog;
+use crate::source::sqs::status::QueueStatuses;
+use event_log::EventLog;
+use files::Files;
+use local::LocalProblems;
+use summaries::Summaries;
+
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How often the disk is measured, and the problems are saved if they have changed.
+const DISK_INTERVAL: Duration = Duration::from_secs(5);
+
+/// So many minutes wait for a disk that hangs. Later ones are dropped.
+const MINUTES_WAITING: usize = 16;
+
+#[derive(Debug)]
+pub(crate) struct Monitor {
+    name: NodeName,
+    pub(crate) started: Wall,
+    clock: Clock,
+    cluster: Cluster,
+    catalog: Arc<Catalog>,
+    view: Arc<ClusterView>,
+    event_log: Arc<EventLog>,
+    messages: mpsc::Sender<Message>,
+    queue_statuses: Arc<QueueStatuses>,
+    problems: watch::Sender<Arc<Vec<ProblemView>>>,
+    recorder: Mutex<Recorder>,
+    summaries: Mutex<Summaries>,
+    local: Mutex<LocalProblems>,
+    /// The file system of the data directory, as it was last measured.
+    disk: Mutex<Option<Usage>>,
+    files: Arc<Files>,
+    minutes: mpsc::Sender<Block>,
+    cores: u32,
+}
+
+/// The state of one node at one moment.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Sample {
+    version: String,
+    load: Option<f64>,
+    cores: u32,
+    memory: Option<Usage>,
+    disk: Option<Usage>,
+    recent: Vec<(ComponentName, Sums)>,
+    /// By the id of each instance: its memory in bytes, and the share of its permits that is in use.
+    instances: BTreeMap<String, (u64, f64)>,
+    queues: Vec<(String, QueueSummary)>,
+}
+
+impl Monitor {
+    /// Collects until `stop`. The disk has a task of its own, because it may hang.
+    pub(crate) fn start(
+        config: &Config,
+        services: &Services,
+        stop: &CancellationToken,
+    ) -> Arc<Self> {
+        let (minutes, ended) = mpsc::channel(MINUTES_WAITING);
+        let monitor = Arc::new(Self {
+            name: config.name.clone(),
+            started: Clock::wall(),
+            clock: services.clock,
+            cluster: services.cluster.clone(),
+            catalog: Arc::clone(&services.catalog),
+            view: Arc::clone(&services.view),
+            event_log: Arc::clone(&services.event_log),
+            messages: services.messages.clone(),
+            queue_statuses: Arc::clone(&services.queue_statuses),
+            problems: watch::Sender::default(),
+            recorder: Mutex::default(),
+            summaries: Mutex::default(),
+            local: Mutex::default(),
+            disk: Mutex::default(),
+            files: Arc::new(Files::new(config.data_dir.join("metrics"))),
+            minutes,
+            cores: std::thread::available_parallelism().map_or(1, |cores| cores.get() as u32),
+        });
+        telemetry::spawn_critical("metrics on disk", store(Arc::clone(&monitor), ended));
+        let check_clock = local::check_clock(Arc::clone(&monitor), stop.clone());
+        telemetry::spawn_critical("clock check", check_clock);
+        telemetry::spawn_critical("metrics", collect(Arc::clone(&monitor), stop.clone()));
+        monitor
+    }
+
+    /// Watches the cluster's open and recently resolved problems.
+    pub(crate) fn problems(&self) -> watch::Receiver<Arc<Vec<ProblemView>>> {
+        self.problems.subscribe()
+    }
+
+    pub(crate) fn disk(&self) -> Option<Usage> {
+        *self.disk.lock()
+    }
+}
+
+async fn collect(monitor: Arc<Monitor>, stop: CancellationToken) {
+    while stop
+        .run_until_cancelled(tokio::time::sleep(SAMPLE_INTERVAL))
+        .await
+        .is_some()
+    {
+        monitor.measure().await;
+        monitor.update_problems();
+    }
+    monitor.record(&[]);
+    let last = monitor.recorder.lock().take_minute();
+    let _ = monitor.minutes.try_send(last);
+}
+
+async fn store(monitor: Arc<Monitor>, mut minutes: mpsc::Receiver<Block>) {
+    let files = || Arc::clone(&monitor.files);
+    let reader = files();
+    let saved = on_disk(move || reader.problems()).await.unwrap_or_default();
+    monitor.restore_problems(saved);
+    let mut news = monitor.problems.subscribe();
+    let mut tick = tokio::time::interval(DISK_INTERVAL);
+    tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    loop {
+        let files = files();
+        let stored = tokio::select! {
+            Some(minute) = minutes.recv() => on_disk(move || files.append(&minute)).await,
+            _ = tick.tick() => {
+                let is_new = news.has_changed().unwrap_or(false);
+                let problems = is_new.then(|| Arc::clone(&news.borrow_and_update()));
+                let work = move || (files.usage(), problems.map_or(Ok(()), |all| files.save_problems(&all)));
+                let (usage, saved) = on_disk(work).await.unzip();
+                *monitor.disk.lock() = usage.flatten();
+                saved
+            }
+        };
+        if let Some(Err(error)) = stored {
+            tracing::info!(%error, "cannot store the numbers of components; counting goes on");
+        }
+    }
+}
+
+impl Monitor {
+    /// Empties all meters into the recorder, and tells the other nodes of the problems that show here.
+    async fn measure(&self) -> Vec<Status> {
+        let statuses = Status::query(&self.messages, None)
+            .await
+            .unwrap_or_default();
+        self.record(&statuses);
+        self.report_local_problems();
+        statuses
+    }
+
+    fn record(&self, statuses: &[Status]) {
+        let mut samples: BTreeMap<(ComponentName, String), Sums> = BTreeMap::new();
+        self.catalog.endpoint_sets.for_each(|endpoints| {
+            endpoints.take_sums(|fingerprint, sums| {
+                if !sums.is_empty() {
+                    samples.insert((endpoints.component.clone(), fingerprint.to_owned()), sums);
+                }
+            });
+        });
+        for status in statuses {
+            let key = |fingerprint: &str| (status.component.clone(), fingerprint.to_owned());
+            for instance in &status.instances {
+                let levels = &mut samples.entry(key(&instance.fingerprint)).or_default().peak;
+                levels.instances += 1;
+                levels.in_flight += u64::from(instance.in_flight);
+                levels.memory += instance.memory;
+            }
+            if status.waiting > 0 {
+                samples.entry(key("")).or_default().peak.waiting = status.waiting.into();
+            }
+        }
+        let mut by_revision: BTreeMap<(ComponentName, u32), Sums> = BTreeMap::new();
+        let mut summaries = self.summaries.lock();
+        let definitions = self.catalog.read();
+        for ((name, fingerprint), sums) in samples {
+            let revisions = summaries.revisions(&definitions, &name);
+            let number = revisions.map_or(0, |known| known.number_of(&fingerprint));
+            by_revision.entry((name, number)).or_default().add(&sums);
+        }
+        summaries.forget_removed(&definitions);
+        let mut recorder = self.recorder.lock();
+        if let Some(minute) = recorder.record(by_revision, self.clock.now()) {
+            let _ = self.minutes.try_send(minute);
+        }
+        recorder.retain(|name| definitions.versions(name).is_some());
+    }
+
+    /// The state of this node now.
+    pub(crate) async fn sample(&self, span: Span) -> Sample {
+        if span == Span::TenSeconds {
+            self.queue_statuses.ask_for_backlogs();
+        }
+        let statuses = self.measure().await;
+        let instances = statuses
+            .iter()
+            .flat_map(|status| &status.instances)
+            .map(|one| {
+                let busy =
+                    f64::from(one.in_flight) / f64::from(one.permits.max(one.in_flight).max(1));
+                (one.id.to_string(), (one.memory, busy))
+            });
+        let recent = self.recorder.lock().recent(span);
+        Sample {
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            load: load(),
+            cores: self.cores,
+            memory: memory(0).map(|memory| Usage {
+                used: memory.total.saturating_sub(memory.available),
+                total: memory.total,
+            }),
+            disk: self.disk(),
+            recent,
+            instances: instances.collect(),
+            queues: self.own_queues(),
+        }
+    }
+
+    /// The queues that this node reads, by their names. A queue may have several pollers here.
+    fn own_queues(&self) -> Vec<(String, QueueSummary)> {
+        let definitions = self.catalog.read();
+        let queues = self
+            .queue_statuses
+            .all()
+            .into_iter()
+            .filter_map(|(source, status)| {
+                let summary = QueueSummary {
+                    component: definitions
+                        .sources
+                        .get(&source)?
+                        .value
+                        .component
+                        .to_string(),
+                    source: source.to_string(),
+                    waiting: status.backlog.unwrap_or_default(),
+                    in_flight: status.in_flight,
+                    oldest_ms: status.oldest_ms.unwrap_or_default(),
+                    done: status.counters.deleted,
+                    dead: status.counters.buried + status.counters.exhausted,
+                    problem: status.problem,
+                };
+                Some((status.queue, summary))
+            });
+        queues.collect()
+    }
+
+    /// The steps of a range in which anything ran on this node.
+    pub(crate) async fn own_history(&self, range: Range) -> Vec<(Wall, Step)> {
+        let (files, asked) = (Arc::clone(&self.files), range.clone());
+        let mut steps = on_disk(move || files.steps(&asked))
+            .await
+            .unwrap_or_default();
+        range.add(&mut steps, &self.recorder.lock().minute());
+        steps.into_iter().collect()
+    }
+}
+
+/// The load of the last minute.
+pub(crate) fn load() -> Option<f64> {
+    std::fs::read_to_string("/proc/loadavg")
+        .ok()?
+        .split(' ')
+        .next()?
+        .parse()
+        .ok()
+}

@@ -1,5 +1,116 @@
-//! Requests and streams between nodes.
+//! Typed remote procedure calls and streams between nodes.
+//!
+//! To add an RPC, implement [`Rpc`] for a request type in a file below, and register it in [`router`].
+//! Send it with `Cluster::call`, `Cluster::broadcast` or `Cluster::gather`, which can address the local
+//! node like any other.
 
+pub(crate) mod blobs;
+pub(crate) mod client;
+pub(crate) mod codec;
+pub(crate) mod cron;
+pub(crate) mod deploy_lock;
+pub(crate) mod instances;
 pub(crate) mod logs;
-pub(crate) mod request;
+pub(crate) mod monitor;
+pub(crate) mod nodes;
+pub(crate) mod pollers;
+pub(crate) mod server;
 pub(crate) mod stream;
+pub(crate) mod volume_moves;
+pub(crate) mod volumes;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use crate::daemon::agent::Services;
+use crate::daemon::monitor::Monitor;
+use crate::transport::CallError;
+use nodes::LocalNode;
+use server::Router;
+
+/// A request type, with its response and its handler.
+pub(crate) trait Rpc: Serialize + DeserializeOwned + Send + Sync + 'static {
+    /// Identifies the request on the wire. Must be unique.
+    const METHOD: &'static str;
+    /// The default suits a handler that only reads memory: many round trips, and still a quick listing.
+    const TIMEOUT: Duration = Duration::from_millis(500);
+    type Response: Serialize + DeserializeOwned + Send;
+    /// The handle that the handler needs.
+    type State: Send + Sync + 'static;
+
+    /// Runs on the target node in its own task, and completes even if the caller gives up.
+    fn handle(self, state: Arc<Self::State>) -> impl Future<Output = RpcResult<Self>> + Send;
+}
+
+pub(crate) type RpcResult<R> = Result<<R as Rpc>::Response, RpcError>;
+
+/// A failed call. The handler may have run, except after `UnknownMethod` and `Overloaded`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub(crate) enum RpcError {
+    /// The node is down, or the connection failed.
+    #[error("{0}")]
+    Unreachable(String),
+    #[error("no answer before the deadline")]
+    Timeout,
+    #[error("the node does not support the request {0}")]
+    UnknownMethod(String),
+    #[error("the node is overloaded")]
+    Overloaded,
+    #[error("the node is stopping")]
+    Stopping,
+    #[error("invalid message: {0}")]
+    Codec(String),
+    /// The handler failed.
+    #[error("{0}")]
+    Remote(String),
+}
+
+impl RpcError {
+    fn remote(error: impl ToString) -> Self {
+        Self::Remote(error.to_string())
+    }
+
+    fn codec(error: impl ToString) -> Self {
+        Self::Codec(error.to_string())
+    }
+}
+
+impl From<CallError> for RpcError {
+    fn from(error: CallError) -> Self {
+        match error {
+            CallError::Deadline => Self::Timeout,
+            CallError::TooLong(_) => Self::codec(error),
+            CallError::Dial(_) | CallError::NoAnswer(_) => Self::Unreachable(error.to_string()),
+        }
+    }
+}
+
+/// Every RPC that this node serves.
+pub(crate) fn router(services: &Arc<Services>, monitor: &Arc<Monitor>, node: LocalNode) -> Router {
+    Router::default()
+        .route::<blobs::FindBlobs>(&services.blobs)
+        .route::<cron::GetRuns>(&services.catalog)
+        .route::<cron::GrantRun>(&services.cron_store)
+        .route::<cron::WarmUp>(&services.cron_store)
+        .route::<deploy_lock::DeployCall>(services)
+        .route::<instances::FindJob>(&services.jobs)
+        .route::<instances::GetCounters>(&services.view)
+        .route::<instances::ListInstances>(services)
+        .route::<instances::PurgeAssets>(&services.files)
+        .route::<instances::StopInstance>(services)
+        .route::<monitor::GetHistory>(monitor)
+        .route::<monitor::GetPastEvents>(&services.event_log)
+        .route::<monitor::GetSample>(monitor)
+        .route::<monitor::GetTime>(&Arc::new(()))
+        .route::<nodes::DescribeNode>(&Arc::new(node))
+        .route::<pollers::ListPollers>(services)
+        .route::<pollers::ListQueueErrors>(&services.queue_statuses)
+        .route::<volume_moves::GetMove>(services)
+        .route::<volume_moves::StartMove>(services)
+        .route::<volumes::FindConflict>(&services.volume_guard)
+        .route::<volumes::ListVolumes>(services)
+        .route::<volumes::RemoveVolume>(services)
+}

@@ -4,13 +4,13 @@
 
 mod lambda;
 mod mesh;
+mod metrics;
 mod tcp;
 mod tls;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use axum::Router;
 use futures_util::future::join_all;
 use tokio::io::Interest;
 use tokio::net::{TcpListener, TcpStream};
@@ -21,6 +21,7 @@ use super::DaemonError;
 use super::agent::Services;
 use super::agent::log_retention::SourceLogs;
 use super::lifecycle::listeners::{self, Sockets, SourcePorts};
+use super::monitor::Monitor;
 use crate::activation::endpoints::EndpointSet;
 use crate::admin::server as admin;
 use crate::base::connections::{ACCEPT_PAUSE, Server};
@@ -87,7 +88,7 @@ pub(crate) fn start(
     config: &Config,
     ports: Ports,
     services: &Arc<Services>,
-    metrics: Router,
+    monitor: Arc<Monitor>,
     stop: &CancellationToken,
 ) -> (Servers, Calls) {
     let forwarder = || Arc::clone(&services.forwarder);
@@ -123,6 +124,7 @@ pub(crate) fn start(
         stop.clone(),
     );
     let options = admin::Options::public("metrics", config.drain_timeout);
+    let metrics = metrics::router(monitor);
     let metrics = admin::serve(ports.metrics, None, metrics, options, stop.clone());
     let sources = tcp::serve(Arc::clone(services), ports.sources, stop.clone());
     telemetry::spawn_critical("tcp sources", sources);

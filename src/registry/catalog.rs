@@ -18,6 +18,7 @@ use crate::crdt::Key;
 use crate::model::Component;
 use crate::model::blob::Artifact;
 use crate::model::cfg::{CfgKey, CfgName, SettingValue};
+use crate::model::node_mode::NodeMode;
 use crate::node::ComponentDefinitions;
 use crate::proxy::components::Components;
 use crate::proxy::router::Table;
@@ -42,6 +43,11 @@ pub(crate) struct Catalog {
 }
 
 impl Catalog {
+    pub(crate) fn node_mode(&self, node: NodeId) -> NodeMode {
+        let modes = self.modes.borrow();
+        modes.get(&node).map(|set| set.mode).unwrap_or_default()
+    }
+
     pub(crate) fn new(definitions: Definitions, cluster_key: ClusterKey) -> Self {
         cluster_key
             .keyring

@@ -8,6 +8,7 @@ use serde_json::json;
 
 use crate::support::cluster::{Cluster, component, count, dir, put, states};
 use crate::support::daemon::{Daemon, Ports, get};
+use crate::support::maelctl::maelctl;
 use crate::support::sample;
 
 #[test]
@@ -386,4 +387,35 @@ fn a_token_of_another_cluster_is_refused_with_an_explanation() {
         "{log}"
     );
     let _ = std::fs::remove_dir_all(home);
+}
+
+#[test]
+fn listings_name_the_nodes_that_did_not_respond() {
+    let mut cluster = Cluster::start("missing-nodes", 2);
+    let missing = |node: &Daemon, path: &str| node.get_json(path).get("missing_nodes").cloned();
+    cluster.until("the list is complete", || {
+        missing(&cluster.nodes[0], "/v1/volumes").is_none()
+    });
+
+    cluster.kill_9(1);
+
+    // The call fails whether or not the failure detector has noticed yet.
+    let node = &cluster.nodes[0];
+    assert_eq!(missing(node, "/v1/volumes"), Some(json!(["n1"])));
+    cluster.until("n1 is down", || count(node, "down") == 1);
+    assert_eq!(missing(node, "/v1/instances"), Some(json!(["n1"])));
+    for words in [&["ps"][..], &["volume", "ls"]] {
+        let (code, _, errors) = maelctl(node, words);
+        assert!(
+            code == 0 && errors.contains("warning: no response from n1"),
+            "{words:?}: {errors}"
+        );
+    }
+    // Without a queue source, this list comes from the registry alone.
+    assert_eq!(missing(node, "/v1/sources"), None);
+
+    assert_eq!(node.api("DELETE", "/v1/nodes/n1", "").0, 200);
+    cluster.until("a removed node is not missing", || {
+        missing(node, "/v1/volumes").is_none()
+    });
 }

@@ -236,6 +236,13 @@ fn a_missing_volume_blocks_its_component_until_the_operator_accepts_the_loss() {
 
     let remove_old_copy = ["volume", "rm", "data", "--on", &format!("n{home}")];
     check(node, &remove_old_copy, 6, "the only one left");
+    cluster.kill_9(other);
+    check(
+        &cluster.nodes[0],
+        &remove_old_copy,
+        6,
+        "the state of its copy is unknown",
+    );
     assert!(folder(&machines, home, "data").exists());
 }
 

@@ -255,7 +255,9 @@ pub(super) async fn remove(name: &str, confirm: Confirm, context: &Context) -> R
         &format!("Remove project {name} with {}?", components.join(", ")),
         context,
     )?;
-    let volumes = context.client.volumes().await?.items.into_iter();
+    let volumes = context.client.volumes().await?;
+    context.warn_missing(&volumes.missing_nodes);
+    let volumes = volumes.items.into_iter();
     let volumes =
         volumes.filter(|volume| volume.components.iter().any(|one| components.contains(one)));
     let volumes = Vec::from_iter(volumes.map(|volume| volume.name)).join(" ");

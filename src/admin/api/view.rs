@@ -23,6 +23,9 @@ pub struct List<T> {
     /// How long the node that answers has been missing news from other nodes; 0 if it is up to
     /// date.
     pub view_age_ms: u64,
+    /// The nodes that are down or did not respond, so that their part of the list is missing.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub missing_nodes: Vec<String>,
 }
 
 impl<T> List<T> {
@@ -32,6 +35,7 @@ impl<T> List<T> {
             api_version: API_VERSION.to_owned(),
             items,
             view_age_ms: 0,
+            missing_nodes: Vec::new(),
         }
     }
 }
@@ -245,6 +249,9 @@ pub struct SourceView {
     /// The nodes that read the queues of the source. Missing in a list.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub pollers: Vec<PollerView>,
+    /// The nodes that are down or did not respond, so that their pollers are missing.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub missing_nodes: Vec<String>,
 }
 
 /// One queue and the node that reads it. The counters start when the node begins to read.

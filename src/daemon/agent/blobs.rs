@@ -6,9 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
-use std::time::Duration;
 
-use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
 
@@ -17,9 +15,8 @@ use crate::base::clock::Clock;
 use crate::base::disk::on_disk;
 use crate::base::id::NodeId;
 use crate::daemon::cluster::Cluster;
-use crate::daemon::rpc::request::PeerRequest;
+use crate::daemon::rpc::blobs::FindBlobs;
 use crate::daemon::rpc::stream::StreamRequest;
-use crate::gossip::Peer;
 use crate::model::blob::{Artifact, Digest};
 use crate::model::failure::Phase;
 use crate::node::ClusterView;
@@ -33,9 +30,6 @@ pub(crate) mod repair;
 
 /// How many bytes are written to the disk at once.
 const CHUNK: u64 = 1 << 20;
-
-/// How long another node may take to look for blobs on its disk.
-const ASK_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// It has no handle of the registry writer. Errors are sentences.
 #[derive(Debug)]
@@ -103,16 +97,9 @@ impl ClusterBlobs {
 
     /// Which of these blobs each live node has, this one included. A node that does not answer is left out.
     pub(crate) async fn locate(&self, digests: &[Digest]) -> BTreeMap<NodeId, BTreeSet<Digest>> {
-        let question = PeerRequest::Blobs(digests.to_vec()).encode();
-        let ask = async |peer: Peer| {
-            let transport = &self.cluster.transport;
-            let answer = transport.call(peer.node, peer.address, question.clone(), ASK_TIMEOUT);
-            Some((peer.node, serde_json::from_slice(&answer.await.ok()?).ok()?))
-        };
-        let others = join_all(self.cluster.live_peers().into_iter().map(ask)).await;
-        let own = BTreeSet::from_iter(self.here(digests.to_vec()).await);
-        let all = others.into_iter().flatten();
-        all.chain([(self.view.me(), own)]).collect()
+        // Ignoring a missing node is safe: it can only cause a redundant upload or replica.
+        let request = FindBlobs(digests.to_vec());
+        self.cluster.gather_all(&request).await.responses
     }
 
     /// Makes sure that the disk has room for this many bytes. What nothing names may go for it.

@@ -6,17 +6,17 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use serde_json::json;
 use tokio::sync::{oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::base::clock::Clock;
 use crate::base::hash::hash64;
-use crate::base::id::{ComponentName, NodeId, SourceName};
+use crate::base::id::{ComponentName, SourceName};
 use crate::crdt::Expect;
 use crate::daemon::cluster::Cluster;
-use crate::daemon::rpc::request::{GRANTED, PeerRequest};
+use crate::daemon::rpc::RpcError;
+use crate::daemon::rpc::cron::{GetRuns, GrantRun, WarmUp};
 use crate::model::Source;
 use crate::model::component::Kind;
 use crate::model::source::Request;
@@ -31,10 +31,6 @@ use crate::source::cron::driver::{BoxFuture, CronRecords};
 use crate::source::cron::history::RunId;
 use crate::source::cron::worker::{Call, Facts, Input};
 use crate::source::event_sender::EventSender;
-
-/// How long a peer may take to grant a planned time or to send its recorded runs: a write to its
-/// disk and many round trips.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long an instance that is started ahead of a run may take to become ready.
 pub(crate) const WARM: Duration = Duration::from_secs(60);
@@ -52,21 +48,6 @@ pub(crate) struct CronStore {
 }
 
 impl CronStore {
-    /// The answer of another node, if it can be reached and answers in time.
-    async fn ask(
-        &self,
-        node: NodeId,
-        request: PeerRequest,
-        limit: Duration,
-    ) -> Result<Bytes, String> {
-        let mut peers = self.cluster.live_peers().into_iter();
-        let peer = peers.find(|peer| peer.node == node);
-        let peer = peer.ok_or_else(|| format!("node {node} cannot be reached"))?;
-        let transport = &self.cluster.transport;
-        let answer = transport.call(peer.node, peer.address, request.encode(), limit);
-        answer.await.map_err(|error| error.to_string())
-    }
-
     /// Grants a planned time, if this node may and has not granted it before.
     pub(crate) async fn grant(&self, claim: RunClaim) -> bool {
         let members = self.cluster.members.load();
@@ -107,20 +88,17 @@ impl CronStore {
                 ready.map_err(|failure| failure.to_string())
             }
             Destination::Node(node) | Destination::First(node) => {
-                let deadline = self.clock.mono().after(limit);
-                let ask = || {
-                    let left = deadline.since(self.clock.mono());
-                    self.ask(node, PeerRequest::Warm(component.clone()), left)
+                let request = WarmUp(component.clone());
+                let call = async {
+                    // Two nodes that dial each other close one of the connections, and the request with it.
+                    match self.cluster.call(node, &request).await {
+                        Err(RpcError::Unreachable(_)) => self.cluster.call(node, &request).await,
+                        result => result,
+                    }
                 };
-                // Two nodes that dial each other close one of the connections, and the request with it.
-                let answer = match ask().await {
-                    Err(_) if self.clock.mono() < deadline => ask().await,
-                    answer => answer,
-                };
-                match answer? {
-                    answer if answer == GRANTED => Ok(()),
-                    problem => Err(String::from_utf8_lossy(&problem).into_owned()),
-                }
+                let result = tokio::time::timeout(limit, call).await;
+                let result = result.unwrap_or(Err(RpcError::Timeout));
+                result.map_err(|error| error.to_string())
             }
         }
     }
@@ -196,16 +174,16 @@ impl CronRecords for CronStore {
             };
             match call {
                 Call::FetchRuns(node) => {
-                    let request = PeerRequest::Runs(source.name.clone());
-                    let answer = self.ask(node, request, ANSWER_TIMEOUT).await;
-                    Input::Fetched(answer.ok().and_then(|row| Ledger::parse(&row)))
+                    let runs = self.cluster.call(node, &GetRuns(source.name.clone())).await;
+                    // Merging restores the invariants of a peer's data.
+                    Input::Fetched(runs.ok().flatten().map(|runs| Ledger::merge([runs])))
                 }
                 Call::Record { old, new } => self.record(&source.name, old, new).await,
                 Call::Grant(id) => Input::Vote(id, self.grant(claim(id)).await),
                 Call::RequestGrant(node, id) => {
-                    let request = PeerRequest::Grant(claim(id));
-                    let answer = self.ask(node, request, ANSWER_TIMEOUT).await;
-                    Input::Vote(id, answer.is_ok_and(|answer| answer == GRANTED))
+                    // A node that does not respond does not count towards the majority.
+                    let vote = self.cluster.call(node, &GrantRun(claim(id))).await;
+                    Input::Vote(id, vote == Ok(true))
                 }
                 Call::StartInstance => {
                     let result = self.warm(&source.component, WARM).await;

@@ -1,18 +1,19 @@
 //! Finds the job that has an event, on this node and on the others.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::{BoxFuture, join_all};
+use futures_util::future::BoxFuture;
 use futures_util::stream::{self, StreamExt as _};
 use http::{HeaderMap, StatusCode};
 use serde::{Deserialize, Serialize};
 
 use crate::base::clock::Clock;
-use crate::base::id::{ComponentName, InstanceId, NodeId};
+use crate::base::id::{ComponentName, InstanceId};
 use crate::base::time::Mono;
 use crate::daemon::cluster::Cluster;
-use crate::daemon::rpc::request::{DeliveryCall, PeerRequest};
+use crate::daemon::rpc::instances::FindJob;
 use crate::model::component::Kind;
 use crate::proxy::Timing;
 use crate::proxy::components::Components as _;
@@ -20,9 +21,6 @@ use crate::registry::catalog::Catalog;
 use crate::runtime::delivery::{self, EndSignal, JobState};
 use crate::source::delivery::{Deliveries, Found, SEARCH};
 use crate::source::event_sender::Answer;
-
-/// How long another node may take to ask its jobs.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How many jobs of a node are asked at the same time. Each needs a connection, and answers within a
 /// millisecond.
@@ -47,7 +45,6 @@ impl FoundJob {
 /// Asks jobs for their events.
 #[derive(Debug)]
 pub(crate) struct JobSearch {
-    pub(crate) node: NodeId,
     pub(crate) clock: Clock,
     pub(crate) catalog: Arc<Catalog>,
     pub(crate) cluster: Cluster,
@@ -55,7 +52,7 @@ pub(crate) struct JobSearch {
 
 impl JobSearch {
     /// Asks the jobs of this node.
-    pub(crate) async fn find_here(&self, call: &DeliveryCall) -> Option<FoundJob> {
+    pub(crate) async fn find_here(&self, call: &FindJob) -> Option<FoundJob> {
         let names: Vec<ComponentName> = match &call.component {
             Some(name) => vec![name.clone()],
             None => {
@@ -85,37 +82,26 @@ impl JobSearch {
     }
 
     /// Asks all nodes. Returns also whether one that may have the job did not answer.
-    pub(crate) async fn find(&self, call: &DeliveryCall) -> (Option<FoundJob>, bool) {
+    pub(crate) async fn find(&self, call: &FindJob) -> (Option<FoundJob>, bool) {
         let here = self.find_here(call).await;
         if here.is_some() {
             return (here, false);
         }
-        let members = self.cluster.members.load_full();
-        let question = PeerRequest::Delivery(call.clone()).encode();
-        let now = self.clock.mono();
-        let question = &question;
-        let asked = members.all.iter().map(|member| async move {
-            if !member.state.is_live() {
-                return Err(now.since(member.since) < SEARCH);
-            }
-            let (peer, question) = (member.peer, question.clone());
-            let transport = &self.cluster.transport;
-            let answer = transport.call(peer.node, peer.address, question, ANSWER_TIMEOUT);
-            match answer.await {
-                Ok(answer) => serde_json::from_slice::<FoundJob>(&answer).map_err(|_| false),
-                Err(_) => Err(true),
-            }
-        });
-        let answers = join_all(asked).await;
+        let (members, now) = (self.cluster.members.load_full(), self.clock.mono());
+        let peers = BTreeSet::from_iter(members.all.iter().map(|member| member.peer.node));
         // After our own start, others that we know may not have been met yet.
-        let is_met = |node: &NodeId| members.all.iter().any(|member| member.peer.node == *node);
-        let mut known = members.known.others.iter();
-        let is_any_unmet = known.any(|node| *node != self.node && !is_met(node));
-        let mut is_unclear = is_any_unmet && now.since(Mono(0)) < SEARCH;
-        for answer in answers {
-            match answer {
-                Ok(found) => return (Some(found), false),
-                Err(may_have_it) => is_unclear |= may_have_it,
+        let mut is_unclear = now.since(Mono(0)) < SEARCH
+            && members
+                .known
+                .others
+                .difference(&peers)
+                .any(|node| *node != self.cluster.me);
+        let mut results = self.cluster.broadcast(peers, call).await;
+        for member in &members.all {
+            match results.remove(&member.peer.node) {
+                Some(Ok(Some(found))) => return (Some(found), false),
+                Some(Ok(None)) => {}
+                _ => is_unclear |= member.state.is_live() || now.since(member.since) < SEARCH,
             }
         }
         (None, is_unclear)
@@ -124,7 +110,7 @@ impl JobSearch {
 
 impl Deliveries for JobSearch {
     fn find<'a>(&'a self, component: &'a ComponentName, id: &'a str) -> BoxFuture<'a, Found> {
-        let call = DeliveryCall {
+        let call = FindJob {
             component: Some(component.clone()),
             id: id.to_owned(),
             end: None,
@@ -146,7 +132,7 @@ impl Deliveries for JobSearch {
     }
 
     fn end<'a>(&'a self, component: &'a ComponentName, id: &'a str) -> BoxFuture<'a, ()> {
-        let call = DeliveryCall {
+        let call = FindJob {
             component: Some(component.clone()),
             id: id.to_owned(),
             end: Some(EndSignal::Terminate),

@@ -40,7 +40,7 @@ use crate::daemon::controllers::rollout;
 use crate::daemon::controllers::volumes;
 use crate::daemon::lifecycle::shutdown::Shutdown;
 use crate::daemon::monitor::event_log::EventLog;
-use crate::daemon::rpc::request::PeerCall;
+use crate::deploy::Turns;
 use crate::gossip::Peer;
 use crate::model::event_kind::EventKind;
 use crate::node::status::NodeInfo;
@@ -61,9 +61,6 @@ use crate::source::once::OneShot;
 use crate::source::sqs::status::QueueStatuses;
 use crate::source::sqs::worker::SqsSource;
 use crate::source::worker::SourceWorker;
-
-/// How many requests of other nodes can wait until a task answers them. That takes microseconds.
-const PEER_CALLS: usize = 256;
 
 /// The fraction of the machine's memory that can be allocated to instances unless the operator sets
 /// a limit. The rest is for the system, the container engine and the page cache: some 800 MiB of 4
@@ -100,6 +97,7 @@ pub(crate) struct Services {
     pub(crate) tcp_problems: Mutex<BTreeMap<SourceName, String>>,
     /// Deploys that run a job share this lock, and an upgrade takes it alone.
     pub(crate) deploys: Arc<RwLock<()>>,
+    pub(crate) turns: Mutex<Turns>,
 }
 
 /// The running node.
@@ -116,7 +114,6 @@ pub(crate) struct Running {
     pub(crate) source_workers: Leaving,
 }
 
-/// Returns also the calls of other nodes, which the admin API answers.
 pub(crate) fn start(
     config: &Config,
     (cluster, joining): (Cluster, Joining),
@@ -125,7 +122,7 @@ pub(crate) fn start(
     shutdown: &Shutdown,
     clock: Clock,
     mut rng: Rng,
-) -> (Running, mpsc::Receiver<PeerCall>) {
+) -> Running {
     let catalog = &registry.catalog;
     let mut node = new_node(
         config,
@@ -162,7 +159,6 @@ pub(crate) fn start(
     let forwarder = Forwarder::new(Arc::clone(&admission), peers, options);
     let forwarder = Arc::new(forwarder.with_files(Arc::clone(&files)));
     let jobs = Arc::new(JobSearch {
-        node: me.node,
         clock,
         catalog: Arc::clone(catalog),
         cluster: cluster.clone(),
@@ -208,6 +204,7 @@ pub(crate) fn start(
         logs: runtime.logs,
         queue_statuses: Arc::default(),
         deploys: Arc::default(),
+        turns: Mutex::default(),
         host_ports: Arc::default(),
         tcp_problems: Mutex::default(),
         me,
@@ -290,9 +287,8 @@ impl Services {
         inbox: Inbox,
         worker_context: Arc<WorkerContext>,
         shutdown: &Shutdown,
-    ) -> (Running, mpsc::Receiver<PeerCall>) {
+    ) -> Running {
         let (source_workers, leaving) = self.source_workers(config, shutdown);
-        let (peer_calls, calls) = mpsc::channel(PEER_CALLS);
         let (planned, is_planned) = oneshot::channel();
         let fatal = joining.fatal.subscribe();
         let context = NodeContext {
@@ -309,7 +305,6 @@ impl Services {
             event_log: Arc::clone(&self.event_log),
             cluster: self.cluster.clone(),
             incoming: joining.incoming,
-            peer_calls,
             discovery: joining.discovery,
             names: self.cluster.members.load().names.clone(),
             guards: Arc::clone(&worker_context.guards),
@@ -352,7 +347,7 @@ impl Services {
             "global jobs",
             global_jobs::run(services, file, shutdown.sources.clone()),
         );
-        (running, calls)
+        running
     }
 
     /// Every kind of event source that is divided into partitions has an entry here.

@@ -26,7 +26,6 @@ use crate::base::time::Mono;
 use crate::crdt::PeerChange;
 use crate::daemon::cluster::{Cluster, Discovery};
 use crate::daemon::monitor::event_log::EventLog;
-use crate::daemon::rpc::request::PeerCall;
 use crate::model::event_kind::EventKind;
 use crate::node::instances::Totals;
 use crate::node::status::NodeInfo;
@@ -132,6 +131,17 @@ pub(crate) struct Status {
 }
 
 impl Status {
+    /// Queries the node task for one component, or for all. `None` once the task has exited.
+    pub(crate) async fn query(
+        messages: &mpsc::Sender<Message>,
+        component: Option<ComponentName>,
+    ) -> Option<Vec<Self>> {
+        let (reply, response) = oneshot::channel();
+        let query = Message::Look { component, reply };
+        messages.send(query).await.ok()?;
+        response.await.ok()
+    }
+
     fn of(activation: &Activation) -> Self {
         Self {
             component: activation.component().name.clone(),
@@ -173,7 +183,6 @@ pub(crate) struct NodeContext {
     pub(crate) event_log: Arc<EventLog>,
     pub(crate) cluster: Cluster,
     pub(crate) incoming: mpsc::Receiver<Incoming>,
-    pub(crate) peer_calls: mpsc::Sender<PeerCall>,
     pub(crate) discovery: Discovery,
     /// The names of the nodes that belong to the cluster.
     pub(crate) names: BTreeMap<NodeId, String>,

@@ -153,7 +153,7 @@ impl VolumeGuard {
     /// been started by a daemon that crashed before the claim, or by an older version.
     ///
     /// Also marks accepted volumes, whose components may be scaled to zero for a long time.
-    pub(super) async fn reconcile(&self, volumes: &BTreeSet<String>, registry: &RegistryWriter) {
+    pub(crate) async fn reconcile(&self, volumes: &BTreeSet<String>, registry: &RegistryWriter) {
         let accepted = volumes
             .iter()
             .filter(|volume| self.is_bound(volume) && self.expected(volume) == VolumeState::Absent)

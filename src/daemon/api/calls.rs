@@ -9,7 +9,7 @@ use crate::admin::api::{ApiError, CALL, CallView, Code};
 use crate::admin::server::{Json, Name, Query};
 use crate::base::id::CallId;
 use crate::daemon::api::deploys::delivery_before;
-use crate::daemon::rpc::request::DeliveryCall;
+use crate::daemon::rpc::instances::FindJob;
 use crate::runtime::delivery::{EndSignal, JobState};
 
 /// The id that the client has chosen for a call, if there is one.
@@ -53,7 +53,7 @@ pub(super) async fn end_call(
 impl ApiContext {
     async fn job_of(&self, id: &CallId, end: Option<EndSignal>) -> Answer<CallView> {
         let deploy = {
-            let turns = self.turns();
+            let turns = self.turns.lock();
             let running = turns.running(id.as_str());
             running.map(|(component, deploy)| (deploy.job.clone(), delivery_before(component)))
         };
@@ -61,7 +61,7 @@ impl ApiContext {
             Some((job, id)) => (Some(job), id),
             None => (None, delivery(id)),
         };
-        let call = DeliveryCall {
+        let call = FindJob {
             component,
             id: id_of_job,
             end,

@@ -1,6 +1,6 @@
 //! Components: listed, shown, changed and removed.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use axum::extract::State;
@@ -21,7 +21,7 @@ use crate::base::id::{ComponentName, NodeId};
 use crate::base::time::Wall;
 use crate::crdt::Sibling;
 use crate::daemon::agent::task::Status;
-use crate::daemon::rpc::request::PeerRequest;
+use crate::daemon::rpc::instances::PurgeAssets;
 use crate::deploy::ChangeReason;
 use crate::model::Component;
 use crate::model::component::{Home, Kind, Use};
@@ -134,8 +134,8 @@ pub(super) async fn forget_files(
     Name(name): Name<ComponentName>,
     _: Query<()>,
 ) -> Answer<List<String>> {
-    let names = context.forget_files(name).await;
-    Ok(context.list(names))
+    let purged = context.cluster.gather_all(&PurgeAssets(name)).await;
+    Ok(context.list(context.cluster.names(&purged.missing)))
 }
 
 /// Stops a component: its instances end, and nothing starts one until it is started again. Its
@@ -183,7 +183,7 @@ pub(super) async fn delete_component(
     let edit = components::remove(name.clone(), change::expected(expect)?);
     let edited = context.edit(edit).await?;
     // Another component may get the same name.
-    context.forget_files(name.clone()).await;
+    context.cluster.gather_all(&PurgeAssets(name.clone())).await;
     Ok(Json(Removed {
         component: Some(name.to_string()),
         sources: edited.sources.iter().map(ToString::to_string).collect(),
@@ -623,27 +623,6 @@ impl ApiContext {
             events: Vec::new(),
             problem,
         }
-    }
-
-    /// Removes the kept files of a component. Returns the names of the nodes that did not answer.
-    async fn forget_files(&self, name: ComponentName) -> Vec<String> {
-        self.files.forget(&name);
-        let (nodes, mut names): (BTreeSet<_>, Vec<_>) = {
-            let status = self.view.status();
-            let others = status.nodes.iter().filter(|(node, _)| **node != self.node);
-            others
-                .map(|(node, info)| (*node, info.name.clone()))
-                .unzip()
-        };
-        let request = PeerRequest::ForgetFiles(name);
-        for done in self.ask_nodes::<String>(&nodes, &request).await {
-            // Several nodes may have this name.
-            if let Some(place) = names.iter().position(|name| *name == done) {
-                names.remove(place);
-            }
-        }
-        names.sort();
-        names
     }
 
     /// The siblings that are not in force. `show` removes the secrets of a definition; one that it

@@ -1,24 +1,21 @@
 //! Deploys that run a job first: one at a time for each component, whichever nodes they come to.
 //! `rollout::Turns` decides whose turn it is.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use http::HeaderMap;
-use parking_lot::MutexGuard;
 use tokio::sync::OwnedRwLockReadGuard;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::{ApiContext, PEER_TIMEOUT, calls};
+use super::{ApiContext, calls};
 use crate::admin::api::{ApiError, Code, rfc3339};
 use crate::base::clock::Clock;
-use crate::base::id::{ComponentName, NodeId};
+use crate::base::id::ComponentName;
 use crate::base::telemetry;
-use crate::daemon::rpc::request::{DeliveryCall, DeployCall, PeerRequest};
+use crate::daemon::rpc::deploy_lock::DeployCall;
+use crate::daemon::rpc::instances::FindJob;
 use crate::deploy::{Deploy, Turns};
-use crate::gossip::Peer;
 
 /// How often a deploy says that it is still there: some times before it would lose its turn.
 const KEEP: Duration = Duration::from_secs(3);
@@ -93,7 +90,7 @@ impl ApiContext {
         }
         let job = &deploy.job;
         // The node that began the last deploy may have been replaced since.
-        let earlier = DeliveryCall {
+        let earlier = FindJob {
             component: Some(job.clone()),
             id: delivery_before(component),
             end: None,
@@ -121,14 +118,10 @@ impl ApiContext {
             deploy: deploy.clone(),
             has_ended: false,
         };
-        let peers = self.cluster.live_peers().into_iter();
-        let peers: BTreeMap<NodeId, Peer> = peers.map(|peer| (peer.node, peer)).collect();
-        let nodes = peers.keys().copied().chain([self.node]);
-        for nodes in Turns::rounds(nodes.collect()) {
-            let asked = nodes
-                .iter()
-                .map(|node| self.ask_one(peers.get(node).copied(), &call));
-            let before = join_all(asked).await.into_iter().flatten().next();
+        for nodes in Turns::rounds(self.cluster.live_nodes()) {
+            // Missing nodes are skipped for availability. `begin` also searches for a running job.
+            let queue = self.cluster.gather(nodes, &call).await;
+            let before = queue.responses.into_values().flatten().next();
             if before.is_some() {
                 return before;
             }
@@ -142,34 +135,7 @@ impl ApiContext {
             deploy: deploy.clone(),
             has_ended: true,
         };
-        let peers = self.cluster.live_peers().into_iter().map(Some);
-        let told = peers.chain([None]).map(|peer| self.ask_one(peer, &call));
-        join_all(told).await;
-    }
-
-    /// Asks a node, or this one. One that does not answer knows of no other deploy.
-    async fn ask_one(&self, peer: Option<Peer>, call: &DeployCall) -> Option<Deploy> {
-        let Some(peer) = peer else {
-            return self.answer_deploy(call);
-        };
-        let question = PeerRequest::Deploy(call.clone()).encode();
-        let transport = &self.cluster.transport;
-        let answer = transport.call(peer.node, peer.address, question, PEER_TIMEOUT);
-        serde_json::from_slice(&answer.await.ok()?).ok()?
-    }
-
-    pub(super) fn turns(&self) -> MutexGuard<'_, Turns> {
-        self.turns.lock()
-    }
-
-    /// Returns the deploy that is before the one that asks.
-    pub(super) fn answer_deploy(&self, call: &DeployCall) -> Option<Deploy> {
-        let (mut turns, component) = (self.turns(), &call.component);
-        if call.has_ended {
-            turns.end(component, &call.deploy.id);
-            return None;
-        }
-        turns.ask(component, &call.deploy, self.clock.mono())
+        self.cluster.gather_all(&call).await;
     }
 }
 

@@ -1,16 +1,16 @@
 //! The instances of all nodes.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 
 use axum::extract::State;
 
-use super::{Answer, ApiContext, Context, millis, stopping};
-use crate::activation::{self, Fact};
-use crate::admin::api::{ApiError, Code, ComponentQuery, InstanceView, List, rfc3339};
+use super::{Answer, ApiContext, Context};
+use crate::admin::api::{ApiError, Code, ComponentQuery, InstanceView, List};
 use crate::admin::server::{Json, Name, Query};
 use crate::base::id::{ComponentName, InstanceId, NodeId};
-use crate::daemon::agent::task::{Message, Status};
-use crate::daemon::rpc::request::PeerRequest;
+use crate::daemon::rpc::client::Partial;
+use crate::daemon::rpc::instances::{GetCounters, ListInstances, StopInstance};
+use crate::node::status::Counters;
 
 /// Lists the instances of one component, or of all.
 #[utoipa::path(
@@ -28,9 +28,9 @@ pub(super) async fn list_instances(
     {
         return Err(context.unknown_component(name));
     }
-    let mut views = context.all_instances(component).await?;
+    let (mut views, missing) = gather(&context, component).await.flatten();
     views.sort_by(|a, b| (&a.component, &a.node, &a.id).cmp(&(&b.component, &b.node, &b.id)));
-    Ok(context.list(views))
+    Ok(context.partial_list(views, &missing))
 }
 
 /// Ends an instance. If it is a job, its event is not tried again.
@@ -44,87 +44,59 @@ pub(super) async fn stop_instance(
     Name(instance): Name<InstanceId>,
     _: Query<()>,
 ) -> Answer<InstanceView> {
-    let instances = context.all_instances(None).await?;
-    let found = instances.iter().find(|one| one.id == instance.as_str());
-    let found = found.cloned().ok_or_else(|| {
-        let known = instances.iter().map(|one| one.id.as_str());
-        ApiError::not_found("instance", instance.as_str(), known)
-    })?;
-    let host = context.view.status().host_of(&instance);
-    match host.filter(|host| *host != context.node) {
-        None => context.end_instance(instance).await?,
-        Some(node) => {
-            let request = PeerRequest::EndInstance(instance);
-            if !context.is_granted(node, &request).await {
-                let message = format!("node {} did not answer", found.node);
-                let error = ApiError::new(Code::Unavailable, message);
-                return Err(error.hint("`maelctl node ls` shows its state and version"));
-            }
-        }
+    let Partial { responses, missing } = gather(&context, None).await;
+    let found = responses.iter().find_map(|(node, views)| {
+        Some((*node, views.iter().find(|one| one.id == instance.as_str())?))
+    });
+    let Some((node, found)) = found else {
+        let known = responses.values().flatten().map(|one| one.id.as_str());
+        let error = ApiError::not_found("instance", instance.as_str(), known);
+        return Err(context.note_missing(error, &missing));
+    };
+    if context
+        .cluster
+        .call(node, &StopInstance(instance))
+        .await
+        .is_err()
+    {
+        let message = format!("node {} did not answer", found.node);
+        let error = ApiError::new(Code::Unavailable, message);
+        return Err(error.hint("`maelctl node ls` shows its state and version"));
     }
-    Ok(Json(found))
+    Ok(Json(found.clone()))
 }
 
-impl ApiContext {
-    /// Ends an instance of this node.
-    pub(super) async fn end_instance(&self, instance: InstanceId) -> Result<(), ApiError> {
-        let message = Message::Fact(instance.component(), Fact::End(instance));
-        self.messages.send(message).await.map_err(|_| stopping())
-    }
+/// Collects the instances of one component, or of all, from the nodes that host any.
+pub(super) async fn gather(
+    context: &ApiContext,
+    component: Option<ComponentName>,
+) -> Partial<Vec<InstanceView>> {
+    let nodes = {
+        let status = context.view.status();
+        let is_wanted = |name: &ComponentName| component.as_ref().is_none_or(|one| one == name);
+        let loads = status.loads.iter().filter(|(name, _)| is_wanted(name));
+        let hosts = loads.flat_map(|(_, loads)| loads.keys().copied());
+        hosts.chain([context.node]).collect()
+    };
+    context
+        .cluster
+        .gather(nodes, &ListInstances(component))
+        .await
+}
 
-    pub(super) async fn all_instances(
-        &self,
-        component: Option<ComponentName>,
-    ) -> Result<Vec<InstanceView>, ApiError> {
-        let remote = self.remote_instances(component.clone());
-        let (statuses, remote) = tokio::join!(self.statuses(component), remote);
-        let mut views = self.instance_views(&statuses?);
-        views.extend(remote);
-        Ok(views)
-    }
-
-    /// How many WebSockets and event streams the instances of a component have open.
-    pub(super) async fn connections(&self, component: &ComponentName) -> Result<u32, ApiError> {
-        let instances = self.all_instances(Some(component.clone())).await?;
-        let connections = instances.iter().map(|instance| instance.connections);
-        Ok(connections.fold(0, u32::saturating_add))
-    }
-
-    pub(super) fn instance_views(&self, statuses: &[Status]) -> Vec<InstanceView> {
-        let now = self.clock.mono();
-        let node = self.view.status().node_name(self.node);
-        let instances = statuses.iter().flat_map(|status| {
-            let component = &status.component;
-            status.instances.iter().map(move |shown| (component, shown))
-        });
-        let view = |(component, shown): (&ComponentName, &activation::InstanceView)| InstanceView {
-            id: shown.id.to_string(),
-            component: component.to_string(),
-            version: shown.fingerprint.clone(),
-            state: shown.state,
-            node: node.clone(),
-            address: shown.address.map(|address| address.to_string()),
-            handle: (!shown.handle.is_empty()).then(|| shown.handle.clone()),
-            runtime: self.runtime.name().to_owned(),
-            started_at: rfc3339(shown.started_at),
-            in_flight: shown.in_flight,
-            connections: shown.connections,
-            memory: Some(shown.memory).filter(|bytes| *bytes > 0),
-            served: shown.served,
-            last_used_ms_ago: (shown.served > 0).then(|| millis(now.since(shown.last_used))),
-        };
-        instances.map(view).collect()
-    }
-
-    /// Asks the nodes that have instances for them. A node that does not answer is left out.
-    async fn remote_instances(&self, component: Option<ComponentName>) -> Vec<InstanceView> {
-        let nodes: BTreeSet<NodeId> = {
-            let status = self.view.status();
-            let is_wanted = |name: &ComponentName| component.as_ref().is_none_or(|one| one == name);
-            let loads = status.loads.iter().filter(|(name, _)| is_wanted(name));
-            loads.flat_map(|(_, loads)| loads.keys().copied()).collect()
-        };
-        self.ask_nodes(&nodes, &PeerRequest::Instances(component))
-            .await
-    }
+/// Fetches a component's counters from its hosts, because only its owner receives updates. Falls back to
+/// the last known values of a host that does not respond.
+pub(super) async fn counters(
+    context: &ApiContext,
+    component: &ComponentName,
+) -> BTreeMap<NodeId, Counters> {
+    let hosts = context.view.status().hosts(component).collect();
+    let request = GetCounters(component.clone());
+    let results = context.cluster.broadcast(hosts, &request).await;
+    let status = context.view.status();
+    let last_known = |node| status.counters(component, node);
+    results
+        .into_iter()
+        .map(|(node, result)| (node, result.unwrap_or_else(|_| last_known(node))))
+        .collect()
 }

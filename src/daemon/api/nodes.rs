@@ -3,19 +3,16 @@
 use std::sync::Arc;
 
 use axum::extract::State;
-use tokio::sync::oneshot;
 
-use super::{Answer, ApiContext, Context, PEER_TIMEOUT, millis, stopping};
+use super::{Answer, ApiContext, Context, millis, stopping};
 use crate::admin::api::{ApiError, Code, List, ModeQuery, NodeChange, NodeView};
 use crate::admin::server::{Document, Json, Name, Query};
-use crate::base::clock::Clock;
 use crate::base::id::{NodeId, NodeName};
 use crate::crdt::replica::Lag;
-use crate::daemon::agent::memory::memory;
 use crate::daemon::agent::task::InfoChange;
 use crate::daemon::agent::task::Message;
 use crate::daemon::cluster::Members;
-use crate::daemon::rpc::request::PeerRequest;
+use crate::daemon::rpc::nodes::DescribeNode;
 use crate::gossip::{Member, State as MemberState};
 use crate::model::node_mode::NodeMode;
 use crate::placement::scheduler::needs;
@@ -174,12 +171,13 @@ impl ApiContext {
             .registry_writer
             .lags(members.clone().map(|member| member.peer.node).collect())
             .await;
-        let own = self.own_view().await?;
+        let mut views = self.cluster.gather_all(&DescribeNode).await.responses;
+        let mut nodes = vec![views.remove(&self.node).ok_or_else(stopping)?];
         let mut lags = lags.into_iter();
-        let asked = members.map(|member| self.peer_view(member, &view, lags.next()));
-        let asked: Vec<_> = asked.collect();
-        let mut nodes = futures_util::future::join_all(asked).await;
-        nodes.push(own);
+        for member in members {
+            let said = views.remove(&member.peer.node);
+            nodes.push(self.peer_view(member, said, &view, lags.next()));
+        }
         // Known from before the last start, and not found since.
         let is_met = |node: &NodeId| view.all.iter().any(|member| member.peer.node == *node);
         let known = view.known.others.iter();
@@ -188,7 +186,7 @@ impl ApiContext {
             nodes.push(NodeView {
                 id: node.to_string(),
                 state: MemberState::Down.to_string(),
-                mode: self.mode(*node),
+                mode: self.catalog.node_mode(*node),
                 ..silent(name.unwrap_or_else(|| node.to_string()))
             });
         }
@@ -275,88 +273,17 @@ impl ApiContext {
         bound.map(|one| one.name.to_string()).collect()
     }
 
-    /// The components that this node keeps while it is drained, and how many instances of others it
-    /// has.
-    async fn left(&self) -> Result<(Vec<String>, Option<u32>), ApiError> {
-        let is_drained = {
-            let status = self.view.status();
-            let info = status.nodes.get(&self.node);
-            info.is_some_and(|info| info.mode == NodeMode::Draining)
-        };
-        if !is_drained {
-            return Ok(Default::default());
-        }
-        // The node has planned with its mode before it answers this.
-        let statuses = self.statuses(None).await?;
-        let (kept, others): (Vec<_>, Vec<_>) = statuses.iter().partition(|status| status.is_kept);
-        let leaving: usize = others.iter().map(|status| status.instances.len()).sum();
-        let kept = kept.into_iter().map(|status| status.component.to_string());
-        Ok((kept.collect(), u32::try_from(leaving).ok()))
-    }
-
-    /// This node, as it describes itself.
-    pub(super) async fn own_view(&self) -> Result<NodeView, ApiError> {
-        let (reply, answer) = oneshot::channel();
-        self.messages
-            .send(Message::Total { reply })
-            .await
-            .map_err(|_| stopping())?;
-        let totals = answer.await.map_err(|_| stopping())?;
-        let components = self.catalog.read().names().len();
-        let age_ms = Clock::wall().0.saturating_sub(self.started.0);
-        let (bound, leaving) = self.left().await?;
-        Ok(NodeView {
-            id: self.node.to_string(),
-            name: self.name.to_string(),
-            address: self.address.clone(),
-            state: "alive".to_owned(),
-            version: env!("CARGO_PKG_VERSION").to_owned(),
-            age_ms,
-            runtime: self.runtime.name().to_owned(),
-            processor: self.runtime.processor().to_owned(),
-            instances: u32::try_from(totals.instances).unwrap_or(u32::MAX),
-            components: u32::try_from(components).unwrap_or(u32::MAX),
-            load: load(),
-            memory: memory(totals.reserved),
-            disk: self.monitor.disk(),
-            peer: self.me.address.to_string(),
-            own: true,
-            since_ms: age_ms,
-            rtt_ms: None,
-            registry_lag_ms: None,
-            clock_offset_ms: None,
-            answered: true,
-            mode: self.mode(self.node),
-            bound,
-            leaving,
-            runtime_lost: self.is_runtime_lost(self.node),
-            labels: self
-                .view
-                .status()
-                .nodes
-                .get(&self.node)
-                .map(|info| info.labels.clone())
-                .unwrap_or_default(),
-            api: self.api.clone(),
-            secret: Some(self.catalog.cluster_key.keyring.borrow().newest().id()),
-        })
-    }
-
     /// Another node, as it describes itself and as this one sees it.
-    async fn peer_view(&self, member: &Member, view: &Members, lag: Option<Lag>) -> NodeView {
+    fn peer_view(
+        &self,
+        member: &Member,
+        said: Option<NodeView>,
+        view: &Members,
+        lag: Option<Lag>,
+    ) -> NodeView {
         let Member { peer, state, since } = *member;
         let transport = &self.cluster.transport;
         let is_there = state.is_live();
-        let question = PeerRequest::Status.encode();
-        let said: Option<NodeView> = if is_there {
-            transport
-                .call(peer.node, peer.address, question, PEER_TIMEOUT)
-                .await
-                .ok()
-        } else {
-            None
-        }
-        .and_then(|answer| serde_json::from_slice(&answer).ok());
         let info = view.peers.get(&peer.node);
         let now = self.clock.mono();
         let answered = said.is_some();
@@ -388,7 +315,7 @@ impl ApiContext {
             }),
             clock_offset_ms: info.map(|info| info.clock_offset_ms),
             answered,
-            mode: self.mode(peer.node),
+            mode: self.catalog.node_mode(peer.node),
             runtime_lost: self.is_runtime_lost(peer.node),
             ..said
         }
@@ -409,11 +336,6 @@ impl ApiContext {
         let status = self.view.status();
         let info = status.nodes.get(&node);
         info.is_some_and(|info| info.is_runtime_lost)
-    }
-
-    pub(super) fn mode(&self, node: NodeId) -> NodeMode {
-        let modes = self.catalog.modes.borrow();
-        modes.get(&node).map(|set| set.mode).unwrap_or_default()
     }
 }
 
@@ -460,14 +382,4 @@ pub(super) fn ambiguous(name: &str, ids: impl IntoIterator<Item = impl Into<Stri
 fn id(node: &NodeView) -> Result<NodeId, ApiError> {
     let id = node.id.parse::<NodeId>();
     id.map_err(|error| ApiError::new(Code::Internal, error.to_string()))
-}
-
-/// The load of the last minute.
-pub(super) fn load() -> Option<f64> {
-    std::fs::read_to_string("/proc/loadavg")
-        .ok()?
-        .split(' ')
-        .next()?
-        .parse()
-        .ok()
 }

@@ -3,7 +3,7 @@
 use axum::extract::State;
 use tokio::sync::oneshot;
 
-use super::{Answer, Context, stopping};
+use super::{Answer, Context, instances, stopping};
 use crate::admin::api::{PlanNode, PlanView};
 use crate::admin::server::{Json, Name, Query};
 use crate::base::id::{ComponentName, NodeName};
@@ -30,11 +30,16 @@ pub(super) async fn get_plan(
     sent.map_err(|_| stopping())?;
     let plan = answer.await.map_err(|_| stopping())?;
     let Plan { explanation, owner } = plan.ok_or_else(|| context.unknown_component(&component))?;
-    let (connections, counters) = tokio::join!(
-        context.connections(&component),
-        context.counters(&component)
+    let (instances, counters) = tokio::join!(
+        instances::gather(&context, Some(component.clone())),
+        instances::counters(&context, &component)
     );
-    let connections = connections?;
+    let connections = instances
+        .responses
+        .values()
+        .flatten()
+        .map(|instance| instance.connections)
+        .fold(0, u32::saturating_add);
     let counted_by = owner.map(|owner| context.view.status().node_name(owner));
     let why = if context.catalog.read().orders.of(&component).is_stopped {
         format!("it is stopped; `maelctl start {component}` starts it")

@@ -1,12 +1,14 @@
 //! Finds the queues of event sources at their service and asks about them. This node asks, with its
 //! own credentials.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use aws_sdk_sqs::Client;
 
 use super::ApiContext;
 use crate::admin::api::{ApiError, Code, QueueView};
+use crate::base::id::NodeId;
 use crate::base::id::SourceName;
 use crate::model::Source;
 use crate::model::source::{Refused, Sqs, Trigger};
@@ -109,10 +111,11 @@ impl ApiContext {
             .collect()
     }
 
-    /// The queues of an event source. What could not be found out is said in them.
-    pub(super) async fn queues_of(&self, source: &Source) -> Vec<QueueView> {
+    /// The queues of an event source. What could not be found out is said in them. Also returns the
+    /// nodes whose pollers are missing.
+    pub(super) async fn queues_of(&self, source: &Source) -> (Vec<QueueView>, BTreeSet<NodeId>) {
         let Trigger::Sqs(sqs) = &source.trigger else {
-            return Vec::new();
+            return Default::default();
         };
         let base = || QueueView {
             source: source.name.to_string(),
@@ -139,9 +142,9 @@ impl ApiContext {
             Ok(views.collect::<Vec<_>>())
         };
         // The service does not tell the age of waiting messages; the pollers know that of those they hold.
-        let (looked, pollers) = tokio::join!(
+        let (looked, (pollers, missing)) = tokio::join!(
             tokio::time::timeout(LOOK, look),
-            self.all_pollers(&source.name)
+            super::pollers::list(self, &source.name)
         );
         let name = last(&sqs.queue);
         let mut views = looked
@@ -151,7 +154,7 @@ impl ApiContext {
             let pollers = pollers.iter().filter(|poller| poller.queue == view.name);
             view.oldest_ms = pollers.filter_map(|poller| poller.oldest_ms).max();
         }
-        views
+        (views, missing)
     }
 
     /// The queue of this name among those that event sources read.

@@ -28,10 +28,11 @@ const RECEIVE: Duration = Duration::from_secs(15);
 pub(super) async fn list_queues(State(context): Context, _: Query<()>) -> Answer<List<QueueView>> {
     let (context, sources) = (&context, context.queue_sources().into_iter());
     let looks = sources.map(|source| async move { context.queues_of(&source).await });
-    let views = inspect::look_at_all(looks).await;
+    let results = inspect::look_at_all(looks).await;
+    let (views, missing): (Vec<_>, Vec<_>) = results.into_iter().unzip();
     let mut views: Vec<QueueView> = views.into_iter().flatten().collect();
     views.sort_by(|a, b| (&a.name, &a.source).cmp(&(&b.name, &b.source)));
-    Ok(context.list(views))
+    Ok(context.partial_list(views, &missing.into_iter().flatten().collect()))
 }
 
 /// Shows messages of a queue and gives them back to it. Each time counts as a receive.

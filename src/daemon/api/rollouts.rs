@@ -88,7 +88,7 @@ pub(super) async fn undo_component(
 
 impl ApiContext {
     async fn rollout(&self, name: &ComponentName) -> Answer<RolloutView> {
-        let counters = self.counters(name).await;
+        let counters = super::instances::counters(self, name).await;
         let view = rollout_view::status(&self.catalog, &self.view, name, &counters);
         view.map(Json).ok_or_else(|| self.unknown_component(name))
     }

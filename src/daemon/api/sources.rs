@@ -3,7 +3,7 @@
 use axum::extract::State;
 use axum::response::IntoResponse;
 
-use super::{Answer, ApiContext, Context, change, schedules};
+use super::{Answer, ApiContext, Context, change, pollers, schedules};
 use crate::admin::api::{
     ApiError, Expect, List, PutAnswer, PutQuery, Removed, SourceView, rfc3339,
 };
@@ -20,7 +20,7 @@ pub(super) async fn list_sources(
     State(context): Context,
     _: Query<()>,
 ) -> Answer<List<SourceView>> {
-    let mut unreadable = context.unreadable_queues().await;
+    let (mut unreadable, missing) = pollers::errors(&context).await;
     let (definitions, caller) = (context.catalog.read(), super::access::Caller::current()?);
     let visible = definitions
         .sources
@@ -31,7 +31,7 @@ pub(super) async fn list_sources(
         let problem = unreadable.remove(&entry.value.name).or(view.problem);
         SourceView { problem, ..view }
     });
-    Ok(context.list(views.collect()))
+    Ok(context.partial_list(views.collect(), &missing))
 }
 
 /// Shows an event source.
@@ -49,7 +49,9 @@ pub(super) async fn get_source(
             ..context.source_view(&definitions, entry)
         }
     };
-    view.pollers = context.all_pollers(&name).await;
+    let (pollers, missing) = pollers::list(&context, &name).await;
+    view.pollers = pollers;
+    view.missing_nodes = context.cluster.names(&missing);
     let problem = view
         .pollers
         .iter()
@@ -215,6 +217,7 @@ impl ApiContext {
                 .as_ref()
                 .and_then(|ledger| self.last_run(&source.name, ledger)),
             pollers: Vec::new(),
+            missing_nodes: Vec::new(),
         }
     }
 }

@@ -16,6 +16,7 @@ use crate::base::rng::Rng;
 use crate::base::time::Wall;
 use crate::daemon::DaemonError;
 use crate::daemon::config::Config;
+use crate::daemon::rpc::server::{RequestQueue, Requests};
 use crate::gossip::Peer;
 use crate::pki::keyring;
 use crate::transport::token::{Secret, Token};
@@ -54,7 +55,7 @@ pub(crate) async fn start(
     http: SocketAddr,
     socket: UdpSocket,
     rng: Rng,
-) -> Result<(Cluster, Joining), DaemonError> {
+) -> Result<(Cluster, Joining, Requests), DaemonError> {
     let (transport, incoming, me) = start_transport(config, saved, http, socket)?;
     check_with_peers(config, saved, &transport, me.address).await?;
     // A host name is kept as it is, because the address behind it can change.
@@ -81,7 +82,15 @@ pub(crate) async fn start(
         discovery: Discovery::new(seeds, last_peers, me.address, rng, fatal.clone()),
         fatal,
     };
-    Ok((Cluster { transport, members }, joining))
+    let (rpc_queue, requests) = RequestQueue::new();
+    let cluster = Cluster {
+        me: me.node,
+        own_name: config.name.clone(),
+        rpc_queue,
+        transport,
+        members,
+    };
+    Ok((cluster, joining, requests))
 }
 
 /// Writes the token with which a node joins through `seed`.

@@ -9,7 +9,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, broadcast};
 
@@ -19,13 +18,13 @@ use crate::base::id::{ComponentName, InstanceId, NodeId};
 use crate::base::telemetry;
 use crate::base::time::Wall;
 use crate::crdt::{Key, Kind, Row};
-use crate::daemon::rpc::request::PeerRequest;
+use crate::daemon::cluster::Cluster;
+use crate::daemon::rpc::monitor::GetPastEvents;
 use crate::gossip::Peer;
 use crate::model::event_kind::EventKind;
 use crate::node::status::FORMAT;
 use crate::observe::events::{Block, Entry, EventRecord, Filter, Ring, Subject, Timeline};
 use crate::runtime::logs::LogBook;
-use crate::transport::Transport;
 
 tokio::task_local! {
     /// Who has sent the request that a task serves, and from where. Each entry that the task writes has it.
@@ -45,12 +44,9 @@ const TAKEOVER_TIME: Duration = Duration::from_secs(10);
 /// unless it has just started as well.
 const PEERS_ASKED_MAX: u32 = 3;
 
-/// How long such a peer may take: many round trips for some hundred kilobytes.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
-
 /// The maximum length of its answer in bytes. Sixteen nodes that are gone have 150 KiB each, which
 /// is below the longest message.
-pub(crate) const PAST_MAX: usize = 4 << 20;
+const PAST_MAX: usize = 4 << 20;
 
 /// How many nodes publish a membership event at once. One would do, unless it fails too.
 const REPORTERS: usize = 2;
@@ -250,20 +246,15 @@ impl EventLog {
         (contents.timeline.read(filter), self.new_records.subscribe())
     }
 
-    /// The answer to [`PeerRequest::Past`].
-    pub(crate) fn past(&self, asker: NodeId) -> Bytes {
+    /// The answer to [`GetPastEvents`].
+    pub(crate) fn past(&self, asker: NodeId) -> Vec<(NodeId, Block)> {
         let blocks = self.contents().timeline.past(asker);
         let mut bytes = 0;
-        let fit = blocks
-            .into_iter()
-            .map(|(node, block)| (node.0, block.encode()))
-            .take_while(|(_, block)| {
-                bytes += block.len() + 16;
-                bytes < PAST_MAX / 2
-            });
-        crate::base::wire::encode(&fit.collect::<Vec<(u64, Vec<u8>)>>())
-            .unwrap_or_default()
-            .into()
+        let fit = blocks.into_iter().take_while(|(_, block)| {
+            bytes += block.encode().len() + 16;
+            bytes < PAST_MAX / 2
+        });
+        fit.collect()
     }
 
     /// Records an event on this node.
@@ -323,27 +314,17 @@ impl EventLog {
 
     /// Asks a peer for the entries of nodes that are gone, unless enough peers were asked since the
     /// start.
-    pub(crate) fn ask_for_past(self: &Arc<Self>, transport: &Transport, peer: Peer) {
+    pub(crate) fn ask_for_past(self: &Arc<Self>, cluster: &Cluster, peer: Peer) {
         if self.peers_asked.fetch_add(1, Ordering::Relaxed) >= PEERS_ASKED_MAX {
             return;
         }
-        let (log, transport) = (Arc::clone(self), transport.clone());
+        let (log, cluster) = (Arc::clone(self), cluster.clone());
         telemetry::spawn("timeline", async move {
-            let answer = transport
-                .call(
-                    peer.node,
-                    peer.address,
-                    PeerRequest::Past.encode(),
-                    ANSWER_TIMEOUT,
-                )
-                .await;
-            let blocks = answer.ok().and_then(|answer| {
-                crate::base::wire::decode::<Vec<(u64, Vec<u8>)>, PAST_MAX>(&answer).ok()
-            });
+            let blocks = cluster.call_peer(peer, &GetPastEvents(log.me)).await;
             let mut contents = log.contents();
             for (node, block) in blocks.unwrap_or_default() {
-                if let Some(block) = Block::parse(&block) {
-                    contents.timeline.add_remembered(NodeId(node), block);
+                if block.is_valid() {
+                    contents.timeline.add_remembered(node, block);
                 }
             }
         });

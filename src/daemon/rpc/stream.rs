@@ -1,5 +1,5 @@
-//! Streams to other nodes that carry no event: what they can ask for, and how they are opened. Unlike a
-//! [`PeerRequest`](super::request::PeerRequest), such a stream may be of any length.
+//! Streams to other nodes that carry no event: what they can ask for, and how they are opened. Unlike an
+//! [`Rpc`](super::Rpc), such a stream may be of any length.
 //!
 //! Knows nothing of what follows the request. `daemon/agent/streams.rs` serves them.
 

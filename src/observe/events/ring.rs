@@ -52,10 +52,13 @@ impl Block {
     /// Decodes the value of a row; `None` if it is not a block.
     #[must_use]
     pub fn parse(bytes: &[u8]) -> Option<Self> {
-        // No node writes that many entries. The limit prevents an overflow where numbers are added.
-        serde_json::from_slice(bytes)
-            .ok()
-            .filter(|block: &Self| block.first < u64::MAX / 2)
+        serde_json::from_slice(bytes).ok().filter(Self::is_valid)
+    }
+
+    /// Rejects sequence numbers that no node reaches, and that could overflow.
+    #[must_use]
+    pub fn is_valid(&self) -> bool {
+        self.first < u64::MAX / 2
     }
 }
 

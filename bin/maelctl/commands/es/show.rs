@@ -34,6 +34,7 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
         let others = conflict.others.join(", ");
         details.conflict("definition", &format!("Other versions: {others}"));
     }
+    context.warn_missing(&source.missing_nodes);
     for poller in &source.pollers {
         let mut line = format!(
             "{} read by {} (partition {}): {} of at most {} in flight, {} received, {} deleted, {} failed",

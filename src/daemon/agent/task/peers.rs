@@ -4,8 +4,6 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
-
 use super::{Message, NodeContext, NodeTask};
 use crate::base::clock::Clock;
 use crate::base::id::NodeId;
@@ -15,10 +13,11 @@ use crate::crdt::PeerChange;
 use crate::daemon::DaemonError;
 use crate::daemon::cluster::{Members, REMOVED};
 use crate::daemon::monitor::event_log::Publish;
-use crate::daemon::rpc::request::{PeerCall, PeerRequest};
+use crate::daemon::rpc::codec::{self, Envelope};
+use crate::daemon::rpc::server::Responder;
 use crate::gossip::{Event, Evidence, Member, Peer, State};
 use crate::model::event_kind::EventKind;
-use crate::node::{Answer, Output, Request};
+use crate::node::{Output, Request};
 use crate::pki::keyring::LockoutVerdict;
 use crate::transport::{Ending, Incoming};
 
@@ -43,9 +42,6 @@ const SEARCH_TIME: Duration = Duration::from_secs(12);
 /// How long a new node looks for its cluster before it reports that it finds none: several attempts
 /// at each address.
 const NEWCOMER_TIMEOUT: Duration = Duration::from_secs(15);
-
-/// The maximum length of an answer in bytes: votes for ten thousand components.
-const ANSWER_MAX: usize = 2 << 20;
 
 /// How long after a standstill a reset may only mean that the other node has dropped the connection.
 const RESETS_AFTER_STANDSTILL: Duration = Duration::from_secs(3);
@@ -149,23 +145,17 @@ impl NodeTask {
                 let evidence = evidence(&how, awake);
                 self.node.handle_closed(node, evidence, now);
             }
-            Incoming::Call { from, bytes, reply } => match PeerRequest::decode(&bytes) {
-                Some(PeerRequest::Node(request)) => {
+            Incoming::Call { from, bytes, reply } => match Envelope::decode(&bytes) {
+                Ok(Envelope::Node(request)) => {
                     let answer = self.node.answer(from, request, now);
-                    let answer = answer.and_then(|answer| wire::encode(&answer).ok());
-                    reply.send(answer.unwrap_or_default().into());
+                    reply.send(wire::encode(&answer).unwrap_or_default().into());
                 }
-                Some(request) => {
-                    let call = PeerCall {
-                        from,
-                        request,
-                        reply,
-                    };
-                    // If too many wait, the other node gets no answer, as from a busy one.
-                    let _ = self.context.peer_calls.try_send(call);
+                Ok(Envelope::Rpc(request)) => {
+                    let queue = &self.context.cluster.rpc_queue;
+                    queue.submit(request, Responder::Peer(reply));
                 }
-                // A newer release may ask what this one does not know.
-                None => reply.send(Bytes::new()),
+                // The transport's duplicate ID probe is an empty call, and needs a response too.
+                Err(error) => reply.send(codec::encode_error(error)),
             },
         }
     }
@@ -219,15 +209,11 @@ impl NodeTask {
     }
 
     fn call(&self, to: Peer, number: u64, request: Request, timeout: Duration) {
-        let (transport, messages) = (
-            self.context.cluster.transport.clone(),
-            self.context.worker_context.messages.clone(),
-        );
-        let request = PeerRequest::Node(request).encode();
+        let cluster = self.context.cluster.clone();
+        let messages = self.context.worker_context.messages.clone();
         telemetry::spawn("request to a node", async move {
-            let answer = transport.call(to.node, to.address, request, timeout).await;
-            let answer = answer.ok();
-            let answer = answer.and_then(|answer| wire::decode::<Answer, ANSWER_MAX>(&answer).ok());
+            let answer = cluster.call_state_machine(to, request, timeout).await;
+            let answer = answer.ok().flatten();
             let _ = messages.send(Message::Answer(number, answer)).await;
         });
     }
@@ -256,7 +242,7 @@ impl NodeTask {
                     let text = "back, after it was considered down";
                     note(EventKind::Up, peer, text);
                 }
-                log.ask_for_past(&cluster.transport, peer);
+                log.ask_for_past(cluster, peer);
             }
             Event::Suspect(peer) => {
                 tracing::info!(node = name(&peer), "node is suspected to be down")

@@ -65,7 +65,7 @@ async fn notify(context: Arc<ApiContext>, name: AlertName) {
     };
     let receiver = &receiver;
     let mut notifier = Notifier::new(alert, Rng::from_seed(fastrand::u64(..)));
-    let mut problems = context.problems.subscribe();
+    let mut problems = context.monitor.problems();
     let mut under_way: FuturesUnordered<BoxFuture<'_, Done>> = FuturesUnordered::new();
     loop {
         let now = context.clock.now();

@@ -1,21 +1,18 @@
 //! The numbers of the last month, from the files of all nodes.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::State;
 
-use super::files::HOURS_BY_MINUTES;
-use super::lock;
-use crate::admin::api::{ApiError, History, HistoryPoint, HistoryQuery, Rates};
+use super::{Answer, Context};
+use crate::admin::api::{ApiError, History, HistoryPoint, HistoryQuery};
 use crate::admin::server::{Json, Query};
 use crate::base::clock::Clock;
-use crate::base::disk::on_disk;
 use crate::base::time::Wall;
-use crate::daemon::api::{Answer, ApiContext, Context};
-use crate::daemon::rpc::request::PeerRequest;
-use crate::observe::metrics::Sums;
+use crate::daemon::monitor::files::HOURS_BY_MINUTES;
+use crate::daemon::monitor::overview::{rates, short};
+use crate::daemon::rpc::monitor::GetHistory;
 use crate::observe::metrics::blocks::{HOUR_MS, MINUTE_MS, Range, Step};
 
 /// The most steps in one answer: two days by minutes.
@@ -23,20 +20,15 @@ const STEPS_MAX: u64 = 3000;
 
 /// Shows the requests, errors and times of a component, or of all together, in steps of time.
 #[utoipa::path(get, path = "/v1/history", params(HistoryQuery), responses((status = 200, body = History)))]
-pub(in crate::daemon::api) async fn get_history(
+pub(super) async fn get_history(
     State(context): Context,
     Query(query): Query<HistoryQuery>,
 ) -> Answer<History> {
     let now = Clock::wall();
     let range = range(query, now)?;
-    let request = PeerRequest::History(range.clone());
-    let (own, mut answers) = tokio::join!(
-        context.own_history(range.clone()),
-        context.ask_all(&request)
-    );
-    answers.insert(context.node, own);
+    let history = context.cluster.gather_all(&GetHistory(range.clone())).await;
     let mut steps: BTreeMap<Wall, Step> = BTreeMap::new();
-    for (at, step) in answers.values().flatten() {
+    for (at, step) in history.responses.values().flatten() {
         let sum = steps.entry(*at).or_default();
         sum.sums.add(&step.sums);
         sum.revisions.extend(&step.revisions);
@@ -52,7 +44,7 @@ pub(in crate::daemon::api) async fn get_history(
     Ok(Json(History {
         step_ms: range.step_ms,
         points: steps.into_iter().map(point).collect(),
-        missing: context.missing(&answers),
+        missing: context.cluster.names(&history.missing),
     }))
 }
 
@@ -89,36 +81,6 @@ fn range(query: HistoryQuery, now: Wall) -> Result<Range, ApiError> {
         until: Wall((until + 1).next_multiple_of(step_ms)),
         step_ms,
     })
-}
-
-impl ApiContext {
-    /// The steps of a range in which anything ran on this node.
-    pub(in crate::daemon::api) async fn own_history(&self, range: Range) -> Vec<(Wall, Step)> {
-        let (files, asked) = (Arc::clone(&self.monitor.files), range.clone());
-        let mut steps = on_disk(move || files.steps(&asked))
-            .await
-            .unwrap_or_default();
-        range.add(&mut steps, &lock(&self.monitor.recorder).minute());
-        steps.into_iter().collect()
-    }
-}
-
-/// A number with four decimal places, which keeps the JSON short.
-fn short(number: f64) -> f64 {
-    (number * 1e4).round() / 1e4
-}
-
-pub(super) fn rates(sums: &Sums, length: Duration) -> Rates {
-    let quantile_ms = |share| short(sums.times.quantile(share).as_secs_f64() * 1e3);
-    Rates {
-        requests: sums.requests() as f64 / length.as_secs_f64(),
-        errors: sums.errors() as f64 / length.as_secs_f64(),
-        p50_ms: quantile_ms(0.5),
-        p95_ms: quantile_ms(0.95),
-        cold_starts: sums.cold_starts,
-        in_flight: sums.peak.in_flight,
-        waiting: sums.peak.waiting,
-    }
 }
 
 fn point(at: Wall, Step { revisions, sums }: Step, length: Duration) -> HistoryPoint {

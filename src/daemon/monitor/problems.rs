@@ -7,12 +7,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::lock;
+use super::Monitor;
 use super::overview::event_summary;
 use crate::admin::api::{EventSummary, ProblemView};
 use crate::base::clock::Clock;
 use crate::base::time::Wall;
-use crate::daemon::api::ApiContext;
 use crate::gossip::State;
 use crate::model::alert::{LocalProblem, ProblemKind};
 use crate::model::event_kind::EventKind;
@@ -41,7 +40,7 @@ fn problem(kind: ProblemKind, subject: &str, since: Wall, text: String) -> Local
     }
 }
 
-impl ApiContext {
+impl Monitor {
     /// Finds the problems that last now, and marks the others as over.
     pub(super) fn update_problems(&self) {
         let now = Clock::wall();
@@ -161,7 +160,7 @@ impl ApiContext {
     }
 
     fn schedule_problems(&self, now: Wall) -> Vec<LocalProblem> {
-        let mut summaries = lock(&self.monitor.summaries);
+        let mut summaries = self.summaries.lock();
         let schedules = summaries.schedules(&self.catalog.read(), now).iter();
         let problems = schedules.filter_map(|(name, schedule)| {
             let (kind, since, text) = schedule.problem.as_ref()?;

@@ -1,4 +1,4 @@
-//! The overview as a stream of changes, for the page.
+//! The cluster overview, as a snapshot or as a stream of changes for the dashboard.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,22 +8,41 @@ use axum::response::Response;
 use serde_json::{Map, Value};
 use tokio::sync::{mpsc, watch};
 
-use crate::admin::api::Overview;
-use crate::admin::server::{Lasting, Query};
+use super::{ApiContext, Context};
+use crate::admin::api::{Overview, RecentRates};
+use crate::admin::server::{Json, Lasting, Query};
 use crate::base::telemetry;
-use crate::daemon::api::{ApiContext, Context};
+use crate::base::time::millis;
+use crate::daemon::monitor::overview::recent_rates;
+use crate::daemon::rpc::monitor::GetSample;
 use crate::observe::metrics::Span;
 
 /// The pause between two messages, and between two samples of all nodes.
 const PAUSE: Duration = Duration::from_millis(250);
 
+/// Shows the state of the whole cluster. The rates are those of the last ten seconds.
+#[utoipa::path(get, path = "/v1/overview", responses((status = 200, body = Overview)))]
+pub(super) async fn get_overview(State(context): Context, _: Query<()>) -> Json<Overview> {
+    let request = GetSample(Span::TenSeconds);
+    let samples = context.cluster.gather_all(&request).await;
+    Json(context.monitor.overview(&samples.responses))
+}
+
+/// Shows the requests of all components in the last five minutes.
+#[utoipa::path(get, path = "/v1/rates", responses((status = 200, body = RecentRates)))]
+pub(super) async fn get_rates(State(context): Context, _: Query<()>) -> Json<RecentRates> {
+    let request = GetSample(Span::FiveMinutes);
+    let samples = context.cluster.gather_all(&request).await;
+    Json(RecentRates {
+        span_ms: millis(Span::FiveMinutes.length()),
+        rates: recent_rates(&samples.responses, Span::FiveMinutes),
+        missing: context.cluster.names(&samples.missing),
+    })
+}
+
 /// Sends the overview, and then its changes as merge patches (RFC 7396), up to four times a second.
 #[utoipa::path(get, path = "/v1/live", responses((status = 200, body = Overview, content_type = "text/event-stream")))]
-pub(in crate::daemon::api) async fn get_live(
-    State(context): Context,
-    lasting: Lasting,
-    _: Query<()>,
-) -> Response {
+pub(super) async fn get_live(State(context): Context, lasting: Lasting, _: Query<()>) -> Response {
     // A slow client gets fewer and larger patches.
     let (sender, receiver) = mpsc::channel(1);
     telemetry::spawn("live overview", async move { send(&context, sender).await });
@@ -31,19 +50,21 @@ pub(in crate::daemon::api) async fn get_live(
 }
 
 async fn send(context: &ApiContext, client: mpsc::Sender<Value>) {
-    let samples = watch::Sender::new(Arc::new(context.samples(Span::TenSeconds).await));
+    let request = GetSample(Span::TenSeconds);
+    let samples = watch::Sender::new(Arc::new(context.cluster.gather_all(&request).await));
     // A node that does not answer delays the numbers, but not the news of its death.
     let ask = async {
         loop {
             tokio::time::sleep(PAUSE).await;
-            samples.send_replace(Arc::new(context.samples(Span::TenSeconds).await));
+            samples.send_replace(Arc::new(context.cluster.gather_all(&request).await));
         }
     };
     let tell = async {
         let mut known = Value::Null;
         while let Ok(place) = client.reserve().await {
             let latest = Arc::clone(&samples.borrow());
-            let now = serde_json::to_value(context.overview(&latest)).unwrap_or_default();
+            let now = serde_json::to_value(context.monitor.overview(&latest.responses))
+                .unwrap_or_default();
             place.send(patch(&known, &now).unwrap_or_else(|| Map::new().into()));
             known = now;
             tokio::time::sleep(PAUSE).await;

@@ -8,16 +8,10 @@ use std::fmt::{Display, Write as _};
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::Router;
-use axum::extract::State;
-use axum::response::IntoResponse;
-use http::header::CONTENT_TYPE;
-
-use super::lock;
+use super::Monitor;
 use crate::admin::api::QueueSummary;
 use crate::base::clock::Clock;
 use crate::base::id::ComponentName;
-use crate::daemon::api::{ApiContext, Context};
 use crate::model::alert::ProblemKind;
 use crate::observe::metrics::{Class, Levels, Sums};
 
@@ -39,25 +33,6 @@ const LIMITS: [u64; 15] = [
     25_000_000,
     100_000_000,
 ];
-
-pub(in crate::daemon::api) fn router(context: Arc<ApiContext>) -> Router {
-    Router::new()
-        .route("/metrics", axum::routing::get(get_metrics))
-        .with_state(context)
-}
-
-async fn get_metrics(State(context): Context) -> impl IntoResponse {
-    context.measure().await;
-    let mut text = Text::default();
-    context.write_components(&mut text);
-    context.write_cluster(&mut text);
-    context.write_queues(&mut text);
-    context.write_node(&mut text);
-    (
-        [(CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")],
-        text.0,
-    )
-}
 
 /// The text so far, and the name of the metric that is being written.
 #[derive(Default)]
@@ -86,15 +61,25 @@ fn seconds(micros: u64) -> f64 {
     micros as f64 / 1e6
 }
 
-impl ApiContext {
+impl Monitor {
+    /// Takes a fresh sample and renders all metrics.
+    pub(crate) async fn render_prometheus(&self) -> String {
+        self.measure().await;
+        let mut text = Text::default();
+        self.write_components(&mut text);
+        self.write_cluster(&mut text);
+        self.write_queues(&mut text);
+        self.write_node(&mut text);
+        text.0
+    }
+
     /// What ran on this node since its start.
     fn write_components(&self, text: &mut Text) {
         type Value = fn(&Sums, Levels) -> f64;
         let own = |(name, sums, levels): (&ComponentName, &Sums, Levels)| {
             (format!("component=\"{name}\""), sums.clone(), levels)
         };
-        let all: Vec<(String, Sums, Levels)> =
-            lock(&self.monitor.recorder).totals().map(own).collect();
+        let all: Vec<(String, Sums, Levels)> = self.recorder.lock().totals().map(own).collect();
         text.metric(
             "maelstrom_http_requests_total",
             "Requests, runs and messages, by the class of their status.",
@@ -204,11 +189,13 @@ impl ApiContext {
             "{state=\"down\"}",
             members.known.others.len().saturating_sub(alive),
         );
-        let names: Vec<ComponentName> = lock(&self.monitor.recorder)
+        let names: Vec<ComponentName> = self
+            .recorder
+            .lock()
             .totals()
             .map(|(name, ..)| name.clone())
             .collect();
-        let mut summaries = lock(&self.monitor.summaries);
+        let mut summaries = self.summaries.lock();
         let definitions = self.catalog.read();
         text.metric("maelstrom_revision", "Number of the revision in force.");
         for name in names {
@@ -270,7 +257,7 @@ impl ApiContext {
         );
         text.metric("maelstrom_build_info", "Name and version of this node.")
             .sample(labels, 1);
-        if let Some(disk) = self.monitor.disk() {
+        if let Some(disk) = self.disk() {
             text.metric(
                 "maelstrom_disk_used_bytes",
                 "Used part of the disk of the data directory.",

@@ -11,13 +11,12 @@ use std::path::PathBuf;
 
 use parking_lot::Mutex;
 
-use super::lock;
 use crate::admin::api::{ProblemView, Usage};
 use crate::base::time::Wall;
 use crate::observe::metrics::blocks::{Block, FORMAT, HOUR_MS, Range, Step};
 
 /// So many hours are kept by minutes: two days, and the two hours at their ends.
-pub(super) const HOURS_BY_MINUTES: usize = 50;
+pub(crate) const HOURS_BY_MINUTES: usize = 50;
 
 /// So many hours before those are kept as a whole.
 const HOURS: usize = 31 * 24;
@@ -106,7 +105,7 @@ impl Files {
         if minute.records.is_empty() {
             return Ok(());
         }
-        let (mut open_hour, hour) = (lock(&self.open_hour), minute.at.0 / HOUR_MS);
+        let (mut open_hour, hour) = (self.open_hour.lock(), minute.at.0 / HOUR_MS);
         let is_open = open_hour.take() == Some(hour);
         if !is_open {
             fs::create_dir_all(&self.dir)?;
@@ -145,7 +144,7 @@ impl Files {
 
     /// The steps of a range in which anything ran. An hour without its minutes is only in steps of hours.
     pub(super) fn steps(&self, range: &Range) -> BTreeMap<Wall, Step> {
-        let (_unchanged, mut steps) = (lock(&self.open_hour), BTreeMap::new());
+        let (_unchanged, mut steps) = (self.open_hour.lock(), BTreeMap::new());
         let hours = range.since.0 / HOUR_MS..=range.until.0 / HOUR_MS;
         for kind in [Kind::Minutes, Kind::Hour] {
             if kind == Kind::Minutes || range.step_ms >= HOUR_MS {

@@ -7,14 +7,13 @@ use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
-use super::lock;
+use super::Monitor;
 use crate::admin::api::{QueueSummary, Usage};
 use crate::base::clock::Clock;
 use crate::base::id::{ComponentName, NodeId};
 use crate::base::time::{Mono, Now};
 use crate::daemon::agent::task::{InfoChange, Message};
-use crate::daemon::api::ApiContext;
-use crate::daemon::rpc::request::PeerRequest;
+use crate::daemon::rpc::monitor::GetTime;
 use crate::model::alert::{LocalProblem, ProblemKind};
 use crate::model::event_kind::EventKind;
 use crate::model::units::round_bytes;
@@ -154,7 +153,7 @@ impl LocalProblems {
     }
 }
 
-impl ApiContext {
+impl Monitor {
     /// Puts the problems of this node into its status, if one has begun or ended.
     pub(super) fn report_local_problems(&self) {
         let wave = |(name, wave): (&ComponentName, &Wave)| LocalProblem {
@@ -163,9 +162,9 @@ impl ApiContext {
             since: wave.since,
             text: wave.text.clone(),
         };
-        let waves: Vec<LocalProblem> = lock(&self.monitor.recorder).waves().map(wave).collect();
-        let (queues, disk) = (self.own_queues(), self.monitor.disk());
-        let mut local = lock(&self.monitor.local);
+        let waves: Vec<LocalProblem> = self.recorder.lock().waves().map(wave).collect();
+        let (queues, disk) = (self.own_queues(), self.disk());
+        let mut local = self.local.lock();
         let mut found = local.find(self.name.as_str(), queues, disk, self.clock.now());
         found.extend(waves);
         found.truncate(PROBLEMS_MAX);
@@ -215,8 +214,7 @@ impl ApiContext {
     /// How far this clock is ahead of that of another node, in milliseconds.
     async fn clock_offset(&self, node: NodeId) -> Option<i64> {
         let asked = Clock::wall().0;
-        let theirs: i64 =
-            serde_json::from_slice(&self.ask_node(node, &PeerRequest::Time).await?).ok()?;
+        let theirs = i64::try_from(self.cluster.call(node, &GetTime).await.ok()?.0).ok()?;
         // This process may have stood still meanwhile.
         let took = Clock::wall()
             .0
@@ -227,7 +225,7 @@ impl ApiContext {
 }
 
 /// Compares the clock of this node with those of some others, again and again. Of two nodes both report it.
-pub(super) async fn check_clock(context: Arc<ApiContext>, stop: CancellationToken) {
+pub(super) async fn check_clock(monitor: Arc<Monitor>, stop: CancellationToken) {
     let mut pause = CLOCK_INTERVAL / 6;
     while stop
         .run_until_cancelled(tokio::time::sleep(pause))
@@ -235,19 +233,19 @@ pub(super) async fn check_clock(context: Arc<ApiContext>, stop: CancellationToke
         .is_some()
     {
         pause = CLOCK_INTERVAL;
-        let members = context.cluster.members.load_full();
+        let members = monitor.cluster.members.load_full();
         let live = members.all.iter().filter(|member| member.state.is_live());
         let met = live
             .map(|member| member.peer.node)
             .filter(|node| members.peers.contains_key(node));
         let offsets = met
             .take(CLOCKS_ASKED)
-            .map(|node| context.clock_offset(node));
+            .map(|node| monitor.clock_offset(node));
         let offsets = futures_util::future::join_all(offsets).await;
         let mut offsets: Vec<i64> = offsets.into_iter().flatten().collect();
         offsets.sort_by_key(|offset| offset.unsigned_abs());
         let middle = offsets.get(offsets.len().saturating_sub(1) / 2).copied();
-        lock(&context.monitor.local).clock_ms =
+        monitor.local.lock().clock_ms =
             middle.filter(|offset| offset.saturating_abs() > CLOCK_TOLERANCE_MS);
     }
 }

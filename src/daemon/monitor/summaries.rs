@@ -6,9 +6,8 @@ use std::time::Duration;
 
 use crate::admin::api::{RunSummary, ScheduleSummary};
 use crate::base::id::{ComponentName, SourceName};
-use crate::base::time::Wall;
+use crate::base::time::{Wall, millis};
 use crate::crdt::Version;
-use crate::daemon::api::millis;
 use crate::model::Source;
 use crate::model::alert::ProblemKind;
 use crate::model::source::{Cron, Trigger};

@@ -1,20 +1,15 @@
 //! The overview: the state of the whole cluster, from what this node knows and from a sample of every node.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
-use axum::extract::State;
-
-use super::history::rates;
-use super::{Sample, lock};
+use super::{Monitor, Sample};
 use crate::admin::api::{
     ComponentSummary, EventSummary, InstanceSummary, NodeSummary, Overview, ProblemView, Rates,
-    RecentRates,
 };
-use crate::admin::server::{Json, Query};
 use crate::base::clock::Clock;
 use crate::base::id::{ComponentName, NodeId};
-use crate::base::time::{Mono, Wall};
-use crate::daemon::api::{ApiContext, Context, millis};
+use crate::base::time::{Mono, Wall, millis};
 use crate::gossip::State as MemberState;
 use crate::model::instance::InstanceState;
 use crate::model::source::Trigger;
@@ -24,31 +19,10 @@ use crate::observe::metrics::{Span, Sums};
 /// So many of the latest events are in the overview.
 const EVENTS: usize = 200;
 
-/// Shows the state of the whole cluster. The rates are those of the last ten seconds.
-#[utoipa::path(get, path = "/v1/overview", responses((status = 200, body = Overview)))]
-pub(in crate::daemon::api) async fn get_overview(
-    State(context): Context,
-    _: Query<()>,
-) -> Json<Overview> {
-    let samples = context.samples(Span::TenSeconds).await;
-    Json(context.overview(&samples))
-}
-
-/// Shows the requests of all components in the last five minutes.
-#[utoipa::path(get, path = "/v1/rates", responses((status = 200, body = RecentRates)))]
-pub(in crate::daemon::api) async fn get_rates(
-    State(context): Context,
-    _: Query<()>,
-) -> Json<RecentRates> {
-    let samples = context.samples(Span::FiveMinutes).await;
-    Json(RecentRates {
-        span_ms: millis(Span::FiveMinutes.length()),
-        rates: recent_rates(&samples, Span::FiveMinutes),
-        missing: context.missing(&samples),
-    })
-}
-
-fn recent_rates(samples: &BTreeMap<NodeId, Sample>, span: Span) -> BTreeMap<String, Rates> {
+pub(crate) fn recent_rates(
+    samples: &BTreeMap<NodeId, Sample>,
+    span: Span,
+) -> BTreeMap<String, Rates> {
     let mut all: BTreeMap<&ComponentName, Sums> = BTreeMap::new();
     for (name, sums) in samples.values().flat_map(|sample| &sample.recent) {
         all.entry(name).or_default().add(sums);
@@ -71,8 +45,8 @@ pub(super) fn event_summary(record: &EventRecord) -> EventSummary {
     }
 }
 
-impl ApiContext {
-    pub(super) fn overview(&self, samples: &BTreeMap<NodeId, Sample>) -> Overview {
+impl Monitor {
+    pub(crate) fn overview(&self, samples: &BTreeMap<NodeId, Sample>) -> Overview {
         self.update_problems();
         let now = Clock::wall();
         let problem = |one: &ProblemView| match one.until {
@@ -92,7 +66,7 @@ impl ApiContext {
         let problems = self.problems.borrow().iter().map(problem).collect();
         let mut overview = Overview {
             at: now.0,
-            node: self.node_name(self.node),
+            node: self.node_name(self.cluster.me),
             nodes: self.node_summaries(samples, now),
             rates: recent_rates(samples, Span::TenSeconds),
             problems,
@@ -143,7 +117,7 @@ impl ApiContext {
             .all
             .iter()
             .map(|one| (one.peer.node, (one.state, self.wall_of(one.since, now))));
-        let me = (self.node, (MemberState::Alive, self.started));
+        let me = (self.cluster.me, (MemberState::Alive, self.started));
         let mut nodes = Vec::from_iter(BTreeMap::from_iter(known.chain(met).chain([me])));
         // Of two nodes with the same name, the later one is shown.
         nodes.sort_by_key(|(_, (state, _))| state.is_live());
@@ -152,7 +126,7 @@ impl ApiContext {
             let rtt = sample.and_then(|_| self.cluster.transport.rtt(node));
             let summary = NodeSummary {
                 state: state.to_string(),
-                mode: self.mode(node),
+                mode: self.catalog.node_mode(node),
                 since: since.0,
                 answered: sample.is_some(),
                 version: sample.map(|sample| sample.version.clone()),
@@ -183,7 +157,7 @@ impl ApiContext {
                 .map(|node| (*node, status.node_name(*node)));
             (status.loads.clone(), BTreeMap::from_iter(names))
         };
-        let mut summaries = lock(&self.monitor.summaries);
+        let mut summaries = self.summaries.lock();
         let definitions = self.catalog.read();
         let schedules = summaries.schedules(&definitions, now).iter();
         overview.schedules = schedules
@@ -254,5 +228,23 @@ fn address(trigger: &Trigger) -> String {
             .next()
             .unwrap_or_default()
             .to_owned(),
+    }
+}
+
+/// A number with four decimal places, which keeps the JSON short.
+pub(crate) fn short(number: f64) -> f64 {
+    (number * 1e4).round() / 1e4
+}
+
+pub(crate) fn rates(sums: &Sums, length: Duration) -> Rates {
+    let quantile_ms = |share| short(sums.times.quantile(share).as_secs_f64() * 1e3);
+    Rates {
+        requests: sums.requests() as f64 / length.as_secs_f64(),
+        errors: sums.errors() as f64 / length.as_secs_f64(),
+        p50_ms: quantile_ms(0.5),
+        p95_ms: quantile_ms(0.95),
+        cold_starts: sums.cold_starts,
+        in_flight: sums.peak.in_flight,
+        waiting: sums.peak.waiting,
     }
 }

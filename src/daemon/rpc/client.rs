@@ -1,0 +1,113 @@
+//! Sends RPCs to one node or to many.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+
+use super::codec::{self, Envelope, MESSAGE_MAX, Request};
+use super::{Rpc, RpcError, RpcResult};
+use crate::base::id::NodeId;
+use crate::base::wire;
+use crate::daemon::cluster::Cluster;
+use crate::gossip::Peer;
+use crate::node;
+
+/// A cluster-wide result that may lack some nodes.
+#[derive(Debug)]
+pub(crate) struct Partial<T> {
+    pub(crate) responses: BTreeMap<NodeId, T>,
+    /// The nodes whose call failed, and the known nodes that are down.
+    pub(crate) missing: BTreeSet<NodeId>,
+}
+
+impl<T> Partial<Vec<T>> {
+    /// The concatenated responses, and the missing nodes.
+    pub(crate) fn flatten(self) -> (Vec<T>, BTreeSet<NodeId>) {
+        (
+            self.responses.into_values().flatten().collect(),
+            self.missing,
+        )
+    }
+}
+
+impl Cluster {
+    /// Calls a node, which may be this one. Fails immediately if it is not a live member.
+    pub(crate) async fn call<R: Rpc>(&self, node: NodeId, request: &R) -> RpcResult<R> {
+        if node == self.me {
+            return codec::decode(&self.rpc_queue.call(Request::new(request)?).await?)?;
+        }
+        let unreachable = || RpcError::Unreachable(format!("node {node} cannot be reached"));
+        let peer = self.live_peer(node).ok_or_else(unreachable)?;
+        self.call_peer(peer, request).await
+    }
+
+    /// Calls a peer that may not be in the membership snapshot yet.
+    pub(crate) async fn call_peer<R: Rpc>(&self, peer: Peer, request: &R) -> RpcResult<R> {
+        let envelope = Envelope::Rpc(Request::new(request)?);
+        codec::decode(&self.exchange(peer, envelope, R::TIMEOUT).await?)?
+    }
+
+    /// Calls the nodes concurrently, and returns a result for each.
+    pub(crate) async fn broadcast<R: Rpc>(
+        &self,
+        nodes: BTreeSet<NodeId>,
+        request: &R,
+    ) -> BTreeMap<NodeId, RpcResult<R>> {
+        let calls = nodes
+            .into_iter()
+            .map(|node| async move { (node, self.call(node, request).await) });
+        join_all(calls).await.into_iter().collect()
+    }
+
+    /// A broadcast for listings. Nodes that are down count as missing even if they are not among `nodes`,
+    /// because nothing says what they hold.
+    pub(crate) async fn gather<R: Rpc>(
+        &self,
+        nodes: BTreeSet<NodeId>,
+        request: &R,
+    ) -> Partial<R::Response> {
+        let mut missing = &self.members.load().known.others - &self.live_nodes();
+        let mut responses = BTreeMap::new();
+        for (node, result) in self.broadcast(nodes, request).await {
+            match result {
+                Ok(response) => drop(responses.insert(node, response)),
+                Err(error) => {
+                    tracing::debug!(%node, method = R::METHOD, %error, "RPC failed");
+                    missing.insert(node);
+                }
+            }
+        }
+        Partial { responses, missing }
+    }
+
+    /// [`Self::gather`] from every node.
+    pub(crate) async fn gather_all<R: Rpc>(&self, request: &R) -> Partial<R::Response> {
+        self.gather(self.live_nodes(), request).await
+    }
+
+    /// Sends a request of the node state machine. `None` if the peer's state machine ignored it.
+    pub(crate) async fn call_state_machine(
+        &self,
+        peer: Peer,
+        request: node::Request,
+        timeout: Duration,
+    ) -> Result<Option<node::Answer>, RpcError> {
+        let response = self
+            .exchange(peer, Envelope::Node(request), timeout)
+            .await?;
+        wire::decode::<_, MESSAGE_MAX>(&response).map_err(RpcError::codec)
+    }
+
+    async fn exchange(
+        &self,
+        peer: Peer,
+        envelope: Envelope,
+        timeout: Duration,
+    ) -> Result<Bytes, RpcError> {
+        let bytes = wire::encode(&envelope).map_err(RpcError::codec)?.into();
+        let response = self.transport.call(peer.node, peer.address, bytes, timeout);
+        Ok(response.await?)
+    }
+}

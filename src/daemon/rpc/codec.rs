@@ -1,0 +1,61 @@
+//! The wire format of calls between nodes.
+//!
+//! Every RPC body is JSON, because responses reuse the admin API's types, whose optional fields need a
+//! self-describing format. Map keys must therefore serialize as strings or integers. The envelope is
+//! binary, so that the node state machine's frequent status deltas and lease votes stay compact.
+
+use bytes::Bytes;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use super::{Rpc, RpcError};
+use crate::base::wire;
+use crate::node;
+
+/// Fits a status delta with the overhead of its rows, or votes for ten thousand components.
+pub(super) const MESSAGE_MAX: usize = 2 << 20;
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum Envelope {
+    /// Served inline by the node task, so that RPC load cannot delay leases. The response is a binary
+    /// `Option<node::Answer>`.
+    Node(node::Request),
+    /// The response is a JSON `Result<Rpc::Response, RpcError>`.
+    Rpc(Request),
+}
+
+impl Envelope {
+    pub(crate) fn decode(bytes: &[u8]) -> Result<Self, RpcError> {
+        wire::decode::<Self, MESSAGE_MAX>(bytes).map_err(RpcError::codec)
+    }
+}
+
+/// An encoded [`Rpc`].
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Request {
+    pub(super) method: String,
+    pub(super) body: Bytes,
+}
+
+impl Request {
+    pub(super) fn new<R: Rpc>(request: &R) -> Result<Self, RpcError> {
+        Ok(Self {
+            method: R::METHOD.to_owned(),
+            body: encode(request)?,
+        })
+    }
+}
+
+pub(super) fn encode(value: &impl Serialize) -> Result<Bytes, RpcError> {
+    Ok(serde_json::to_vec(value).map_err(RpcError::codec)?.into())
+}
+
+pub(super) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, RpcError> {
+    serde_json::from_slice(bytes).map_err(RpcError::codec)
+}
+
+/// An error response, which is valid for every method.
+pub(crate) fn encode_error(error: RpcError) -> Bytes {
+    // An enum of strings always encodes.
+    encode(&Err::<(), _>(error)).unwrap_or_default()
+}

@@ -1,0 +1,62 @@
+//! RPCs of cron workers.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::{Rpc, RpcError, RpcResult};
+use crate::base::id::{ComponentName, SourceName};
+use crate::daemon::agent::cron_store::{CronStore, WARM};
+use crate::registry::catalog::Catalog;
+use crate::registry::rows::runs::RunClaim;
+use crate::source::cron::Ledger;
+
+/// Returns the node's replica of a schedule's run history.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct GetRuns(pub(crate) SourceName);
+
+impl Rpc for GetRuns {
+    const METHOD: &'static str = "get_runs";
+    /// Many round trips.
+    const TIMEOUT: Duration = Duration::from_secs(1);
+    type Response = Option<Ledger>;
+    type State = Catalog;
+
+    async fn handle(self, catalog: Arc<Catalog>) -> RpcResult<Self> {
+        Ok(catalog.read().ledger(&self.0))
+    }
+}
+
+/// Requests the node's vote for a scheduled time. Returns whether it was granted.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct GrantRun(pub(crate) RunClaim);
+
+impl Rpc for GrantRun {
+    const METHOD: &'static str = "grant_run";
+    /// A disk write and many round trips.
+    const TIMEOUT: Duration = Duration::from_secs(1);
+    type Response = bool;
+    type State = CronStore;
+
+    async fn handle(self, store: Arc<CronStore>) -> RpcResult<Self> {
+        Ok(store.grant(self.0).await)
+    }
+}
+
+/// Waits for a ready instance of a component, and starts one if necessary.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct WarmUp(pub(crate) ComponentName);
+
+impl Rpc for WarmUp {
+    const METHOD: &'static str = "warm_up";
+    /// Outlasts the handler's own timeout, whose error is more specific.
+    const TIMEOUT: Duration = Duration::from_secs(WARM.as_secs() + 5);
+    type Response = ();
+    type State = CronStore;
+
+    async fn handle(self, store: Arc<CronStore>) -> RpcResult<Self> {
+        let ready = store.event_sender.warm(&self.0, WARM).await;
+        ready.map_err(RpcError::remote)
+    }
+}

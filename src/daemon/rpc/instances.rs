@@ -1,0 +1,124 @@
+//! RPCs about the instances and components on a node.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::{Rpc, RpcError, RpcResult};
+use crate::activation::{self, Fact};
+use crate::admin::api::{InstanceView, rfc3339};
+use crate::base::id::{ComponentName, InstanceId};
+use crate::base::time::millis;
+use crate::daemon::agent::Services;
+use crate::daemon::agent::deliveries::{FoundJob, JobSearch};
+use crate::daemon::agent::task::{Message, Status};
+use crate::node::ClusterView;
+use crate::node::status::Counters;
+use crate::proxy::KeptFiles;
+use crate::runtime::delivery::EndSignal;
+
+/// Lists the node's instances of one component, or of all.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct ListInstances(pub(crate) Option<ComponentName>);
+
+impl Rpc for ListInstances {
+    const METHOD: &'static str = "list_instances";
+    type Response = Vec<InstanceView>;
+    type State = Services;
+
+    async fn handle(self, services: Arc<Services>) -> RpcResult<Self> {
+        let statuses = Status::query(&services.messages, self.0).await;
+        let statuses = statuses.ok_or(RpcError::Stopping)?;
+        let now = services.clock.mono();
+        let node = services.view.status().node_name(services.me.node);
+        let instances = statuses.iter().flat_map(|status| {
+            let component = &status.component;
+            status.instances.iter().map(move |shown| (component, shown))
+        });
+        let view = |(component, shown): (&ComponentName, &activation::InstanceView)| InstanceView {
+            id: shown.id.to_string(),
+            component: component.to_string(),
+            version: shown.fingerprint.clone(),
+            state: shown.state,
+            node: node.clone(),
+            address: shown.address.map(|address| address.to_string()),
+            handle: (!shown.handle.is_empty()).then(|| shown.handle.clone()),
+            runtime: services.runtime.name().to_owned(),
+            started_at: rfc3339(shown.started_at),
+            in_flight: shown.in_flight,
+            connections: shown.connections,
+            memory: Some(shown.memory).filter(|bytes| *bytes > 0),
+            served: shown.served,
+            last_used_ms_ago: (shown.served > 0).then(|| millis(now.since(shown.last_used))),
+        };
+        Ok(instances.map(view).collect())
+    }
+}
+
+/// Stops an instance, without waiting for it to exit.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct StopInstance(pub(crate) InstanceId);
+
+impl Rpc for StopInstance {
+    const METHOD: &'static str = "stop_instance";
+    type Response = ();
+    type State = Services;
+
+    async fn handle(self, services: Arc<Services>) -> RpcResult<Self> {
+        let message = Message::Fact(self.0.component(), Fact::End(self.0));
+        let sent = services.messages.send(message).await;
+        sent.map_err(|_| RpcError::Stopping)
+    }
+}
+
+/// Finds the job that handles an event, and signals it if `end` is set.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct FindJob {
+    /// `None` searches all jobs.
+    pub(crate) component: Option<ComponentName>,
+    /// The delivery ID of the event.
+    pub(crate) id: String,
+    pub(crate) end: Option<EndSignal>,
+}
+
+impl Rpc for FindJob {
+    const METHOD: &'static str = "find_job";
+    /// The node queries each of its jobs.
+    const TIMEOUT: Duration = Duration::from_secs(3);
+    type Response = Option<FoundJob>;
+    type State = JobSearch;
+
+    async fn handle(self, jobs: Arc<JobSearch>) -> RpcResult<Self> {
+        Ok(jobs.find_here(&self).await)
+    }
+}
+
+/// Returns the node's request counters of a component.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct GetCounters(pub(crate) ComponentName);
+
+impl Rpc for GetCounters {
+    const METHOD: &'static str = "get_counters";
+    type Response = Counters;
+    type State = ClusterView;
+
+    async fn handle(self, view: Arc<ClusterView>) -> RpcResult<Self> {
+        Ok(view.status().counters(&self.0, view.me()))
+    }
+}
+
+/// Removes a component's files from the node's asset cache.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct PurgeAssets(pub(crate) ComponentName);
+
+impl Rpc for PurgeAssets {
+    const METHOD: &'static str = "purge_assets";
+    type Response = ();
+    type State = KeptFiles;
+
+    async fn handle(self, cache: Arc<KeptFiles>) -> RpcResult<Self> {
+        cache.forget(&self.0);
+        Ok(())
+    }
+}

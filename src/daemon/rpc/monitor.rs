@@ -1,0 +1,77 @@
+//! RPCs for metrics, events and clock checks.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::{Rpc, RpcResult};
+use crate::base::clock::Clock;
+use crate::base::id::NodeId;
+use crate::base::time::Wall;
+use crate::daemon::monitor::event_log::EventLog;
+use crate::daemon::monitor::{Monitor, Sample};
+use crate::observe::events::Block;
+use crate::observe::metrics::Span;
+use crate::observe::metrics::blocks::{Range, Step};
+
+/// Returns the node's recent metrics.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct GetSample(pub(crate) Span);
+
+impl Rpc for GetSample {
+    const METHOD: &'static str = "get_sample";
+    type Response = Sample;
+    type State = Monitor;
+
+    async fn handle(self, monitor: Arc<Monitor>) -> RpcResult<Self> {
+        Ok(monitor.sample(self.0).await)
+    }
+}
+
+/// Returns the node's stored metrics.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct GetHistory(pub(crate) Range);
+
+impl Rpc for GetHistory {
+    const METHOD: &'static str = "get_history";
+    /// Includes disk access.
+    const TIMEOUT: Duration = Duration::from_secs(3);
+    type Response = Vec<(Wall, Step)>;
+    type State = Monitor;
+
+    async fn handle(self, monitor: Arc<Monitor>) -> RpcResult<Self> {
+        Ok(monitor.own_history(self.0).await)
+    }
+}
+
+/// Reads the node's wall clock.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct GetTime;
+
+impl Rpc for GetTime {
+    const METHOD: &'static str = "get_time";
+    type Response = Wall;
+    type State = ();
+
+    async fn handle(self, _: Arc<()>) -> RpcResult<Self> {
+        Ok(Clock::wall())
+    }
+}
+
+/// Returns the events that their origin no longer publishes: those of departed nodes, of earlier
+/// incarnations, and of the given node, which is the caller.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct GetPastEvents(pub(crate) NodeId);
+
+impl Rpc for GetPastEvents {
+    const METHOD: &'static str = "get_past_events";
+    /// Many round trips for some hundred kilobytes.
+    const TIMEOUT: Duration = Duration::from_secs(2);
+    type Response = Vec<(NodeId, Block)>;
+    type State = EventLog;
+
+    async fn handle(self, log: Arc<EventLog>) -> RpcResult<Self> {
+        Ok(log.past(self.0))
+    }
+}

@@ -1,0 +1,122 @@
+//! The RPC with which a node describes itself.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use tokio::sync::oneshot;
+
+use super::{Rpc, RpcError, RpcResult};
+use crate::admin::api::NodeView;
+use crate::base::clock::Clock;
+use crate::daemon::agent::Services;
+use crate::daemon::agent::memory::memory;
+use crate::daemon::agent::task::{Message, Status};
+use crate::daemon::config::Config;
+use crate::daemon::monitor::{Monitor, load};
+use crate::model::node_mode::NodeMode;
+
+/// The state behind [`DescribeNode`].
+#[derive(Debug)]
+pub(crate) struct LocalNode {
+    services: Arc<Services>,
+    monitor: Arc<Monitor>,
+    /// The address of the HTTP listener.
+    address: String,
+    /// Where other machines reach the admin API.
+    api: Option<String>,
+}
+
+impl LocalNode {
+    pub(crate) fn new(
+        config: &Config,
+        services: &Arc<Services>,
+        monitor: &Arc<Monitor>,
+        http: SocketAddr,
+    ) -> Self {
+        let mut api = config.api.filter(|api| !api.ip().is_loopback());
+        if let Some(api) = api.as_mut().filter(|api| api.ip().is_unspecified()) {
+            api.set_ip(services.me.address.ip());
+        }
+        Self {
+            services: Arc::clone(services),
+            monitor: Arc::clone(monitor),
+            address: http.to_string(),
+            api: api.map(|api| api.to_string()),
+        }
+    }
+}
+
+/// Returns the node's view of itself.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct DescribeNode;
+
+impl Rpc for DescribeNode {
+    const METHOD: &'static str = "describe_node";
+    type Response = NodeView;
+    type State = LocalNode;
+
+    async fn handle(self, node: Arc<LocalNode>) -> RpcResult<Self> {
+        let services = &node.services;
+        let (reply, answer) = oneshot::channel();
+        services
+            .messages
+            .send(Message::Total { reply })
+            .await
+            .map_err(|_| RpcError::Stopping)?;
+        let totals = answer.await.map_err(|_| RpcError::Stopping)?;
+        let components = services.catalog.read().names().len();
+        let age_ms = Clock::wall().0.saturating_sub(node.monitor.started.0);
+        let (bound, leaving) = left(services).await?;
+        let info = services.view.status().nodes.get(&services.me.node).cloned();
+        Ok(NodeView {
+            id: services.me.node.to_string(),
+            name: services.cluster.name(services.me.node),
+            address: node.address.clone(),
+            state: "alive".to_owned(),
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            age_ms,
+            runtime: services.runtime.name().to_owned(),
+            processor: services.runtime.processor().to_owned(),
+            instances: u32::try_from(totals.instances).unwrap_or(u32::MAX),
+            components: u32::try_from(components).unwrap_or(u32::MAX),
+            load: load(),
+            memory: memory(totals.reserved),
+            disk: node.monitor.disk(),
+            peer: services.me.address.to_string(),
+            own: true,
+            since_ms: age_ms,
+            rtt_ms: None,
+            registry_lag_ms: None,
+            clock_offset_ms: None,
+            answered: true,
+            mode: services.catalog.node_mode(services.me.node),
+            bound,
+            leaving,
+            runtime_lost: info.as_ref().is_some_and(|info| info.is_runtime_lost),
+            labels: info.map(|info| info.labels).unwrap_or_default(),
+            api: node.api.clone(),
+            secret: Some(services.catalog.cluster_key.keyring.borrow().newest().id()),
+        })
+    }
+}
+
+/// The components that this node keeps while it is drained, and how many instances of others it
+/// has.
+async fn left(services: &Services) -> Result<(Vec<String>, Option<u32>), RpcError> {
+    let is_drained = {
+        let status = services.view.status();
+        let info = status.nodes.get(&services.me.node);
+        info.is_some_and(|info| info.mode == NodeMode::Draining)
+    };
+    if !is_drained {
+        return Ok(Default::default());
+    }
+    // The node has planned with its mode before it answers this.
+    let statuses = Status::query(&services.messages, None).await;
+    let statuses = statuses.ok_or(RpcError::Stopping)?;
+    let (kept, others): (Vec<_>, Vec<_>) = statuses.iter().partition(|status| status.is_kept);
+    let leaving: usize = others.iter().map(|status| status.instances.len()).sum();
+    let kept = kept.into_iter().map(|status| status.component.to_string());
+    Ok((kept.collect(), u32::try_from(leaving).ok()))
+}

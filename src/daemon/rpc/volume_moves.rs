@@ -1,0 +1,192 @@
+//! RPCs to the source node of a volume move.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::{Rpc, RpcResult};
+use crate::admin::api::{ApiError, Code, MoveState, MoveView};
+use crate::base::id::NodeId;
+use crate::daemon::agent::Services;
+use crate::daemon::agent::moves::source;
+use crate::daemon::rpc::volumes::volume_users;
+use crate::model::Component;
+use crate::model::component::Home;
+use crate::model::volume_move::Stage;
+use crate::placement::scheduler;
+use crate::registry::rows::homes::Group;
+
+/// Starts moving a volume to another node. A rejection is passed on to the API client.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct StartMove {
+    pub(crate) volume: String,
+    pub(crate) to: NodeId,
+}
+
+impl Rpc for StartMove {
+    const METHOD: &'static str = "start_move";
+    /// The node waits for a lock and for its disk.
+    const TIMEOUT: Duration = Duration::from_secs(8);
+    type Response = Result<MoveView, ApiError>;
+    type State = Services;
+
+    async fn handle(self, services: Arc<Services>) -> RpcResult<Self> {
+        Ok(begin_move(&services, &self.volume, self.to).await)
+    }
+}
+
+/// Returns the last move of a volume.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct GetMove(pub(crate) String);
+
+impl Rpc for GetMove {
+    const METHOD: &'static str = "get_move";
+    type Response = Option<MoveView>;
+    type State = Services;
+
+    async fn handle(self, services: Arc<Services>) -> RpcResult<Self> {
+        Ok(move_view(&services, &self.0))
+    }
+}
+
+/// Begins a move from this node.
+async fn begin_move(
+    services: &Arc<Services>,
+    name: &str,
+    to: NodeId,
+) -> Result<MoveView, ApiError> {
+    let refused = |why: String| {
+        ApiError::new(
+            Code::Conflict,
+            format!("volume {name} was not moved: {why}"),
+        )
+    };
+    let (group, from) = movable(services, name)?;
+    let last = services.catalog.read().volume_moves.get(name).cloned();
+    let target = services.homes.name(to);
+    match last.filter(|last| last.is_under_way()) {
+        Some(last) if last.to == to => {}
+        Some(last) => {
+            let other = services.homes.name(last.to);
+            return Err(refused(format!("it is on its way to node {other}")));
+        }
+        None if from == to => {
+            return Ok(view_of(services, &group, 0, (from, to), MoveState::Done));
+        }
+        None if from != services.me.node => {
+            return Err(refused("it has just moved; try again".to_owned()));
+        }
+        None => {
+            let peer = services.cluster.live_peer(to);
+            let peer = peer.ok_or_else(|| refused(format!("node {target} is not alive")))?;
+            for component in group.components.values() {
+                check_fit(services, component, to, &target).map_err(refused)?;
+            }
+            let begun = source::begin(services, group, peer).await;
+            begun.map_err(refused)?;
+        }
+    }
+    move_view(services, name).ok_or_else(|| refused("the move was not recorded".to_owned()))
+}
+
+/// The last move of a volume, as far as this node knows.
+pub(crate) fn move_view(services: &Services, name: &str) -> Option<MoveView> {
+    let (last, group) = {
+        let definitions = services.catalog.read();
+        let last = definitions.volume_moves.get(name)?.clone();
+        (last, definitions.group([name.to_owned()]))
+    };
+    let bytes = services.moves.sent(name);
+    let is_stalled = !services.view.status().nodes.contains_key(&last.from);
+    let state = match last.stage {
+        Stage::Preparing | Stage::Copying if is_stalled => MoveState::Stalled,
+        Stage::Preparing => MoveState::Preparing,
+        Stage::Copying if bytes == Some(0) => MoveState::Stopping,
+        Stage::Copying => MoveState::Copying,
+        Stage::Failed | Stage::Done if bytes.is_some() => MoveState::Copying,
+        Stage::Failed => MoveState::Failed,
+        Stage::Done => MoveState::Done,
+    };
+    Some(MoveView {
+        bytes: bytes.filter(|bytes| *bytes > 0),
+        problem: last.problem,
+        ..view_of(services, &group, last.number, (last.from, last.to), state)
+    })
+}
+
+fn view_of(
+    services: &Services,
+    group: &Group,
+    number: u64,
+    (from, to): (NodeId, NodeId),
+    state: MoveState,
+) -> MoveView {
+    MoveView {
+        number,
+        state,
+        from: services.homes.name(from),
+        to: services.homes.name(to),
+        volumes: group.volumes.iter().cloned().collect(),
+        components: group.components.keys().map(ToString::to_string).collect(),
+        bytes: None,
+        problem: None,
+    }
+}
+
+/// What moves with a volume, and the node that has it.
+pub(crate) fn movable(services: &Services, name: &str) -> Result<(Group, NodeId), ApiError> {
+    let group = services.catalog.read().group([name.to_owned()]);
+    let nodes = Vec::from_iter(group.nodes());
+    let (message, hint) = match nodes[..] {
+        [node] => return Ok((group, node)),
+        [] if group.components.is_empty() => {
+            let known = volume_users(&services.catalog);
+            let known = known.keys().map(String::as_str);
+            return Err(ApiError::not_found("volume", name, known));
+        }
+        [] => (
+            format!("volume {name} has no home"),
+            "its component has not served yet, or has several instances with a volume each",
+        ),
+        [one, other, ..] => (
+            format!(
+                "components on the nodes {} and {} have different volumes with the same name",
+                services.homes.name(one),
+                services.homes.name(other)
+            ),
+            "`maelctl volume ls` lists them; only a volume with a name of its own can move",
+        ),
+    };
+    Err(ApiError::new(Code::Conflict, message).hint(hint))
+}
+
+/// Whether a component could run on a node if that were its home.
+fn check_fit(
+    services: &Services,
+    component: &Component,
+    node: NodeId,
+    name: &str,
+) -> Result<(), String> {
+    if component.named_node().is_some() && component.writes_to_host() {
+        let name = &component.name;
+        return Err(format!("{name} also keeps data in a folder of its node"));
+    }
+    let mut moved = component.clone();
+    moved.home = Some(Arc::new(Home {
+        node,
+        name: name.to_owned(),
+        named: None,
+        volumes: [].into(),
+    }));
+    let why = services
+        .view
+        .placement()
+        .refusal(node, &scheduler::needs(&moved));
+    why.map_or(Ok(()), |why| {
+        Err(format!(
+            "{} cannot run there: node {name} {why}",
+            component.name
+        ))
+    })
+}

@@ -1,0 +1,144 @@
+//! RPCs about the volumes on a node.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::{Rpc, RpcError, RpcResult};
+use crate::admin::api::VolumeView;
+use crate::base::id::ComponentName;
+use crate::daemon::agent::Services;
+use crate::daemon::agent::volume_guard::{MountError, VolumeGuard};
+use crate::model::component::VolumeKind;
+use crate::model::volume_move::Access;
+use crate::registry::catalog::Catalog;
+use crate::registry::rows::homes;
+
+/// Lists the node's volumes that belong to components. Others are not ours to show or to remove.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct ListVolumes;
+
+impl Rpc for ListVolumes {
+    const METHOD: &'static str = "list_volumes";
+    /// A container engine that was busy with a hundred starts needed 2 s.
+    const TIMEOUT: Duration = Duration::from_secs(3);
+    type Response = Vec<VolumeView>;
+    type State = Services;
+
+    async fn handle(self, services: Arc<Services>) -> RpcResult<Self> {
+        let found = services.runtime.volume_uses().await;
+        let mut volumes = found.map_err(RpcError::remote)?;
+        let mut users = volume_users(&services.catalog);
+        let claimed = if services.runtime.copier().is_some() {
+            services.catalog.read().volume_claims.on(services.me.node)
+        } else {
+            Vec::new()
+        };
+        let (mut absent, mut recreated) = (BTreeSet::new(), BTreeSet::new());
+        for name in claimed {
+            match services.volume_guard.check_not_missing(&name).await {
+                Err(MountError::Missing { volume, .. }) => _ = absent.insert(volume),
+                Err(MountError::Recreated { volume, .. }) => _ = recreated.insert(volume),
+                Ok(()) | Err(MountError::InUse { .. } | MountError::Runtime(_)) => {}
+            }
+            volumes.entry(name).or_default();
+        }
+        let definitions = services.catalog.read();
+        let moves = &definitions.volume_moves;
+        let volumes = volumes.into_iter().map(|(name, in_use)| VolumeView {
+            stale: (moves.get(&name))
+                .is_some_and(|last| last.access(services.me.node) == Access::Stale),
+            moving: moves.get(&name).is_some_and(|last| last.is_under_way()),
+            missing: absent.contains(&name) || recreated.contains(&name),
+            recreated: recreated.contains(&name),
+            components: users
+                .remove(&name)
+                .unwrap_or_default()
+                .into_iter()
+                .collect(),
+            node: services.cluster.name(services.me.node),
+            node_id: services.me.node.to_string(),
+            name,
+            in_use,
+        });
+        Ok(volumes
+            .filter(|volume| !volume.components.is_empty())
+            .collect())
+    }
+}
+
+/// Describes the foreign container, if any, that keeps a component from writing to these volumes.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct FindConflict {
+    pub(crate) component: ComponentName,
+    pub(crate) volumes: Vec<String>,
+}
+
+impl Rpc for FindConflict {
+    const METHOD: &'static str = "find_conflict";
+    /// A container engine that was busy with a hundred starts needed 2 s.
+    const TIMEOUT: Duration = Duration::from_secs(3);
+    type Response = Option<String>;
+    type State = VolumeGuard;
+
+    async fn handle(self, guard: Arc<VolumeGuard>) -> RpcResult<Self> {
+        match guard.check_writers(&self.component, &self.volumes).await {
+            Ok(()) => Ok(None),
+            Err(MountError::Runtime(error)) => Err(RpcError::remote(error)),
+            Err(conflict) => Ok(Some(conflict.to_string())),
+        }
+    }
+}
+
+/// Deletes a volume and its data.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct RemoveVolume(pub(crate) String);
+
+impl Rpc for RemoveVolume {
+    const METHOD: &'static str = "remove_volume";
+    /// The node waits up to a minute for its container engine.
+    const TIMEOUT: Duration = Duration::from_secs(65);
+    type Response = ();
+    type State = Services;
+
+    async fn handle(self, services: Arc<Services>) -> RpcResult<Self> {
+        let removed = services.runtime.remove_volume(&self.0).await;
+        removed.map_err(RpcError::remote)
+    }
+}
+
+/// The components that use each volume, and the removed ones that had it.
+pub(super) fn volume_users(catalog: &Catalog) -> BTreeMap<String, BTreeSet<String>> {
+    let definitions = catalog.read();
+    let mut users: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
+    let mut add = |volume: &str, component: &str| {
+        let users = users.entry(volume.to_owned()).or_default();
+        users.insert(component.to_owned());
+    };
+    for (name, volume) in definitions.image_volumes.iter() {
+        add(&volume.source, name.as_str());
+    }
+    for (name, home) in definitions.homes.iter() {
+        for volume in &home.volumes {
+            add(volume, homes::component_of(name));
+        }
+    }
+    // A release that has failed may have filled a volume for a component that never ran.
+    for content in definitions.releases.all() {
+        for (name, wanted) in &content.components {
+            let mounts = wanted.doc["volumes"].as_array().into_iter().flatten();
+            let volumes = mounts.filter_map(|mount| mount["source"].as_str());
+            let filled = volumes.filter(|volume| content.seeds.contains_key(*volume));
+            filled.for_each(|volume| add(volume, name.as_str()));
+        }
+    }
+    for entry in definitions.components() {
+        let volumes = entry.value.volumes.iter();
+        for volume in volumes.filter(|volume| volume.kind == VolumeKind::Volume) {
+            add(&volume.source, entry.value.name.as_str());
+        }
+    }
+    users
+}
