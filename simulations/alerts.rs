@@ -12,6 +12,7 @@ use maelstrom::base::time::{Mono, Now, Wall};
 use maelstrom::crdt::{Expect, Hlc, Key, Kind, Registry, Row, Write};
 use maelstrom::model::alert::{Alert, AlertFormat, ProblemKind};
 use maelstrom::observe::alerts::{Ledger, Mark, Notifier, Problem, SEND_TIMEOUT, Undelivered};
+use maelstrom::placement::{Candidate, leader, rendezvous};
 
 /// Faults and problems come in the first ticks. The others are enough for the longest pauses.
 const FAULTY_TICKS: u64 = 600;
@@ -77,6 +78,10 @@ fn notifier(rng: &mut Rng) -> Notifier {
         ..Alert::usual(AlertFormat::Webhook)
     };
     Notifier::new(alert, rng.child("notifier"))
+}
+
+fn election_key() -> rendezvous::Key {
+    rendezvous::Key::controller("alerts", "team")
 }
 
 fn key() -> Key {
@@ -168,7 +173,12 @@ impl World {
             other.side == self.nodes[at].side
                 && !(other.down.start + DETECTION..other.down.end).contains(&tick)
         };
-        let is_owner = !self.nodes[..at].iter().any(seems_alive);
+        let live = self.nodes.iter().filter(|node| seems_alive(node));
+        let candidates = live.map(|node| Candidate {
+            lacks_disk: tick < node.full_until,
+            ..Candidate::new(node.registry.node())
+        });
+        let is_owner = leader(&election_key(), candidates) == Some(self.nodes[at].registry.node());
         let node = &mut self.nodes[at];
         for delivery in node.delivery.iter().filter(|one| one.arrives == Some(tick)) {
             for mark in &delivery.marks {
@@ -241,8 +251,10 @@ pub fn play(seed: u64) -> Result<u64, Violation> {
         Faults::Deaths,
         Faults::FullDisks,
     ][rng.below(4) as usize];
-    let nodes = (0..2 + rng.below(3)).map(|index| Node {
-        registry: Registry::restore(NodeId(index), Hlc::default(), []),
+    // In election order, so that the node that never crashes is the last to lead.
+    let ids = rendezvous::ranked(&election_key(), (0..2 + rng.below(3)).map(NodeId));
+    let nodes = ids.into_iter().map(|id| Node {
+        registry: Registry::restore(id, Hlc::default(), []),
         notifier: notifier(&mut rng),
         stored: Ledger::default(),
         delivery: None,

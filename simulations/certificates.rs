@@ -9,9 +9,11 @@ use std::ops::Range;
 
 use maelstrom::base::id::NodeId;
 use maelstrom::base::rng::Rng;
-use maelstrom::base::time::Wall;
+use maelstrom::base::time::{Mono, Wall};
 use maelstrom::crdt::{Expect, Hlc, Key, Kind, Registry, Row, Write};
 use maelstrom::pki::certificates::{self, Certificate, Fault, Outcome, Record, Step};
+use maelstrom::placement::controller::{DEFAULT_BACKOFF, ElectionView, Scope, WorkQueue};
+use maelstrom::placement::{Candidate, rendezvous};
 
 /// Faults come in the first ticks. The others are enough for the longest pause.
 const FAULTY_TICKS: u64 = 1500;
@@ -36,6 +38,7 @@ struct Order {
 
 struct Node {
     registry: Registry,
+    queue: WorkQueue<()>,
     /// What the registry has, as the catalog of a daemon keeps it.
     records: BTreeMap<String, Record>,
     /// The step under way, with the record from which it began.
@@ -58,6 +61,10 @@ struct World {
 
 fn wall(tick: u64) -> Wall {
     Wall(1_790_000_000_000 + tick * 1000)
+}
+
+fn election_key() -> rendezvous::Key {
+    rendezvous::Key::controller("acme", "")
 }
 
 fn key(name: &str) -> Key {
@@ -170,8 +177,17 @@ impl World {
             other.side == self.nodes[at].side
                 && !(other.down.start + DETECTION..other.down.end).contains(&tick)
         };
-        let is_orderer = !self.nodes[..at].iter().any(seems_alive);
+        let live = self.nodes.iter().filter(|node| seems_alive(node));
+        let view = ElectionView {
+            me: self.nodes[at].registry.node(),
+            is_stale: false,
+            candidates: live
+                .map(|node| Candidate::new(node.registry.node()))
+                .collect(),
+        };
         let node = &mut self.nodes[at];
+        let (scope, mono) = (Scope::Leader(election_key()), Mono(tick * 1_000_000_000));
+        let is_orderer = node.queue.poll(&(), &scope, &view, mono).is_some();
         let Some((name, step, before)) = node.work.clone() else {
             let next = certificates::next(wanted, &node.records, now).filter(|_| is_orderer);
             node.work =
@@ -227,9 +243,12 @@ impl World {
 /// Plays one world. Returns how often the orderer has died at each step.
 pub fn play(seed: u64) -> Result<[u64; 4], Violation> {
     let mut rng = Rng::from_seed(seed);
-    let nodes = (0..2 + rng.below(3)).map(|index| Node {
-        registry: Registry::restore(NodeId(index), Hlc::default(), []),
+    // In election order, so that the node that never crashes is the last to lead.
+    let ids = rendezvous::ranked(&election_key(), (0..2 + rng.below(3)).map(NodeId));
+    let nodes = ids.into_iter().map(|id| Node {
+        registry: Registry::restore(id, Hlc::default(), []),
         records: BTreeMap::new(),
+        queue: WorkQueue::new(DEFAULT_BACKOFF),
         work: None,
         side: 0,
         down: 0..0,

@@ -1,5 +1,5 @@
-//! Releases of a project and the copies of its blobs, on nodes that die and are cut off. Each node has a real
-//! `crdt::Registry`; `rollout::release` and `placement::copies` decide as in the daemon.
+//! Releases of a project and the copies of its blobs, on nodes that crash, are partitioned or have a full disk.
+//! Each node has a real `crdt::Registry`; `rollout::release` and `placement::copies` decide as in the daemon.
 //!
 //! Nodes that reach each other exchange all their rows at once, and an instance is ready after a moment.
 
@@ -12,6 +12,8 @@ use maelstrom::base::time::{Mono, Wall};
 use maelstrom::crdt::{Expect, Hlc, Key, Kind, Registry, Row, Write};
 use maelstrom::deploy::release::{Health, Members, Part, Project, Release, Stage, Step};
 use maelstrom::model::blob::Digest;
+use maelstrom::placement::Candidate;
+use maelstrom::placement::controller::{DEFAULT_BACKOFF, ElectionView, Scope, WorkQueue};
 use maelstrom::placement::replicas::shortage;
 
 const TICK: Duration = Duration::from_millis(200);
@@ -41,8 +43,10 @@ struct Node {
     /// Nodes on one side reach each other.
     side: u64,
     down_until: u64,
-    /// For the release with this ID: since when all is ready, and when its job ends.
-    driving: Option<(u64, Option<Mono>, Option<u64>)>,
+    /// Until then it can neither write nor replicate.
+    full_until: u64,
+    /// By release ID: since when all is ready, and when its job ends.
+    queue: WorkQueue<u64, (Option<Mono>, Option<u64>)>,
 }
 
 struct World {
@@ -118,15 +122,18 @@ impl World {
         let at = self.rng.below(self.nodes.len() as u64) as usize;
         match self.rng.below(40) {
             0 => {
-                (self.nodes[at].down_until, self.nodes[at].driving) =
-                    (self.tick + self.rng.below(40), None)
+                self.nodes[at].down_until = self.tick + self.rng.below(40);
+                self.nodes[at].queue = WorkQueue::new(DEFAULT_BACKOFF);
             }
             1 => self
                 .nodes
                 .iter_mut()
                 .for_each(|node| node.side = self.rng.below(2)),
             2 => self.nodes.iter_mut().for_each(|node| node.side = 0),
-            3..=5 if self.nodes[at].down_until <= self.tick => self.begin(at),
+            3..=5 if self.nodes[at].down_until.max(self.nodes[at].full_until) <= self.tick => {
+                self.begin(at)
+            }
+            6 => self.nodes[at].full_until = self.tick + self.rng.below(40),
             _ => {}
         }
     }
@@ -170,7 +177,8 @@ impl World {
 
     fn sync(&mut self, to: usize) {
         let from = self.rng.below(self.nodes.len() as u64) as usize;
-        if self.reached(to).contains(&NodeId(from as u64)) {
+        if self.nodes[to].full_until <= self.tick && self.reached(to).contains(&NodeId(from as u64))
+        {
             let rows = self.nodes[from].registry.registers();
             for (key, register) in Vec::from_iter(rows.map(|(key, one)| (key.clone(), one.clone())))
             {
@@ -180,20 +188,44 @@ impl World {
     }
 
     fn drive(&mut self, at: usize) -> Result<(), Violation> {
-        let (live, tick) = (self.reached(at), self.tick);
+        let (tick, now) = (self.tick, Mono(0).after(TICK * self.tick as u32));
+        let candidate = |id: NodeId| Candidate {
+            lacks_disk: tick < self.nodes[id.0 as usize].full_until,
+            ..Candidate::new(id)
+        };
+        let view = ElectionView {
+            me: NodeId(at as u64),
+            is_stale: false,
+            candidates: self.reached(at).into_iter().map(candidate).collect(),
+        };
         let node = &mut self.nodes[at];
-        let acts = |project: &Project| project.release.acting(&live) == Some(NodeId(at as u64));
-        let Some(mut project) = node.project().filter(acts) else {
+        let open = node.project().filter(|project| project.release.is_open());
+        node.queue
+            .retain(&open.iter().map(|project| project.release.id).collect());
+        let Some(mut project) = open else {
             return Ok(());
         };
         let (id, versions) = (project.release.id, node.versions());
+        let Some((ready_since, job_ends)) =
+            node.queue
+                .poll(&id, &Scope::release(id, project.release.driver), &view, now)
+        else {
+            return Ok(());
+        };
+        if tick < node.full_until {
+            node.queue.handle_failure(&id, now, self.rng.next_u64());
+            return Ok(());
+        }
+        if project.release.driver != view.me {
+            project.release.driver = view.me;
+            node.write(&project, Versions::new(), tick);
+            return Ok(());
+        }
         let (target, before) = &self.contents[&id];
         let runs = [JOB, "web"]
             .map(name)
             .iter()
             .any(|one| target[one] != before[one]);
-        let (_, mut ready_since, mut job_ends) =
-            node.driving.filter(|one| one.0 == id).unwrap_or_default();
         let part = |(component, after): &(&str, Option<&str>)| {
             let (is_job, component) = (*component == JOB, name(component));
             let differs = versions[&component] != target[&component];
@@ -217,11 +249,8 @@ impl World {
             )
         };
         let parts = PROJECT.iter().map(part).collect();
-        for step in
-            project
-                .release
-                .next(&parts, &mut ready_since, Mono(0).after(TICK * tick as u32))
-        {
+        let mut writes = Vec::new();
+        for step in project.release.next(&parts, ready_since, now) {
             let (release, mut written) = (&mut project.release, Versions::new());
             match step {
                 Step::Put(one) if one.as_str() == "web" && runs && !self.migrated.contains(&id) => {
@@ -243,9 +272,12 @@ impl World {
                     release.stage = Stage::Failed(problem);
                 }
             }
+            writes.push((project.clone(), written));
+        }
+        for (project, written) in writes {
             node.write(&project, written, tick);
         }
-        node.driving = Some((id, ready_since, job_ends));
+        node.queue.handle_success(&id);
         Ok(())
     }
 
@@ -309,7 +341,8 @@ pub fn play(seed: u64) -> Result<Option<bool>, Violation> {
         registry: Registry::restore(NodeId(index), Hlc::default(), []),
         side: 0,
         down_until: 0,
-        driving: None,
+        full_until: 0,
+        queue: WorkQueue::new(DEFAULT_BACKOFF),
     };
     let nodes = (0..2 + rng.below(4)).map(node).collect();
     let mut world = World {

@@ -132,7 +132,9 @@ impl Daemon {
         let local = rpc::nodes::LocalNode::new(&config, &services, &monitor, http);
         let rpc = rpc::router(&services, &monitor, local);
         telemetry::spawn_critical("rpc server", rpc.serve(requests));
-        let routers = api::start(&config, &services, &monitor, shutdown.sources.clone());
+        controllers::start(&config, &services, &monitor, &shutdown);
+        servers::join::start(&config, &services, shutdown.sources.clone());
+        let routers = api::routers(&config, &services, &monitor);
         let api = admin_listener
             .as_ref()
             .and_then(|tcp| tcp.local_addr().ok());

@@ -12,6 +12,7 @@
 //! it facts.
 
 pub mod assignments;
+pub mod controller;
 pub mod dispatch;
 mod elect;
 pub mod forwarding;
@@ -27,7 +28,7 @@ pub mod scheduler;
 mod snapshot;
 pub mod view;
 
-pub use elect::{active, owner, poller};
+pub use elect::{Candidate, active, leader, owner, poller};
 pub use planner::{Explanation, Needs, Planner, Refusal, Targets, Verdict};
 pub use scale::{Rule, Scale, ScaleReason};
 pub use scheduler::Scheduler;

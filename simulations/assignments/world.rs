@@ -126,6 +126,7 @@ fn node(id: u64, presence: Presence, mode: NodeMode) -> Node {
         weight: NonZeroU32::new(1024).expect("some"),
         labels: BTreeMap::new(),
         keeps_bound: false,
+        lacks_disk: false,
         engines: [Engine::Process].into(),
     }
 }

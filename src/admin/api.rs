@@ -44,9 +44,9 @@ pub use queue::{MessageView, PEEK_BODY, Peeked, Purged, QueueView, Redriven};
 pub use rollout::{PlanNode, PlanView, RevisionView, RolloutNode, RolloutView, TrialView};
 pub use schedule::{NextView, RunView};
 pub use view::{
-    API_VERSION, CfgView, Change, ComponentView, ConflictView, EventView, HomeView, InstanceView,
-    List, LogLine, NodeMemory, NodeView, PollerView, Problem, PutAnswer, Removed, SourceView,
-    VersionView, VolumeView,
+    API_VERSION, CfgView, Change, ComponentView, ConflictView, ControllerErrorView, EventView,
+    HomeView, InstanceView, List, LogLine, NodeMemory, NodeView, PollerView, Problem, PutAnswer,
+    Removed, SourceView, VersionView, VolumeView,
 };
 pub use volume_move::{MoveQuery, MoveState, MoveView};
 

@@ -13,7 +13,6 @@ use axum::response::IntoResponse;
 use axum::{Router, middleware};
 use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Uri};
-use tokio_util::sync::CancellationToken;
 use utoipa::OpenApi;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
@@ -21,7 +20,6 @@ use utoipa_axum::routes;
 use crate::admin::api::{API_VERSION, ApiError, Code, List, VersionView};
 use crate::admin::server::{Json, Query, deadline};
 use crate::base::id::{ComponentName, NodeId, NodeName};
-use crate::base::telemetry;
 use crate::base::time::millis;
 use crate::daemon::agent::Services;
 use crate::daemon::agent::task::Status;
@@ -95,12 +93,10 @@ pub(crate) struct Routers {
     pub(crate) admin_tls: Option<Arc<rustls::ServerConfig>>,
 }
 
-/// Starts the background tasks, which run until `stop`.
-pub(crate) fn start(
+pub(crate) fn routers(
     config: &Config,
     services: &Arc<Services>,
     monitor: &Arc<Monitor>,
-    stop: CancellationToken,
 ) -> Routers {
     let remote_api = config.api.filter(|api| !api.ip().is_loopback());
     let absolute = |path: PathBuf| std::path::absolute(&path).unwrap_or(path);
@@ -118,25 +114,6 @@ pub(crate) fn start(
         queues: Queues::default(),
         monitor: Arc::clone(monitor),
     });
-    let alerts = alerts::driver::run(Arc::clone(&context), stop.clone());
-    telemetry::spawn_critical("alerts", alerts);
-    let follow = rotation::follow(Arc::clone(&context));
-    telemetry::spawn_critical("rotation", stop.clone().run_until_cancelled_owned(follow));
-    let admit = rotation::admit(Arc::clone(&context));
-    telemetry::spawn_critical("joins", stop.clone().run_until_cancelled_owned(admit));
-    let labels = nodes::follow_labels(Arc::clone(&context));
-    telemetry::spawn_critical("labels", stop.clone().run_until_cancelled_owned(labels));
-    if config.https.is_some() {
-        let orderer = certificates::orderer::run(Arc::clone(&context), config.acme());
-        telemetry::spawn_critical(
-            "certificates",
-            stop.clone().run_until_cancelled_owned(orderer),
-        );
-    }
-    telemetry::spawn_critical(
-        "releases",
-        projects::driver::run(Arc::clone(&context), stop),
-    );
     Routers {
         admin_tls: remote_api.map(|_| access::server_config(Arc::clone(&context.catalog))),
         admin: router(context),

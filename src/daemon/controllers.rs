@@ -1,7 +1,177 @@
 //! Control loops that reconcile observed state with the registry.
+//!
+//! To add one, implement [`Controller`] in a new module and register it in [`start`]. The runner
+//! provides election, backoff, supervision, a tracing span and the last error in `maelctl node show`.
+//! `gc/orphans.rs` is a small node-local example, `volumes/binding.rs` an elected one.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use tokio_util::sync::CancellationToken;
+use tracing::Instrument as _;
+
+use crate::admin::api::{ControllerErrorView, rfc3339};
+use crate::base::clock::Clock;
+use crate::base::telemetry;
+use crate::base::time::Backoff;
+use crate::daemon::agent::Services;
+use crate::daemon::config::Config;
+use crate::daemon::lifecycle::shutdown::Shutdown;
+use crate::daemon::monitor::Monitor;
+use crate::node::ClusterView;
+use crate::node::status::NodeInfo;
+use crate::placement::controller::{DEFAULT_BACKOFF, Scope, WorkQueue};
 
 pub(crate) mod acme;
 pub(crate) mod alerts;
-pub(crate) mod gc;
-pub(crate) mod rollout;
-pub(crate) mod volumes;
+mod blobs;
+mod gc;
+mod labels;
+mod release;
+mod rollout;
+mod rotation;
+mod volumes;
+
+/// Spawns all controllers.
+pub(crate) fn start(config: &Config, services: &Services, monitor: &Monitor, shutdown: &Shutdown) {
+    // These stop as soon as shutdown or an upgrade begins.
+    let runner = Runner {
+        view: Arc::clone(&services.view),
+        clock: services.clock,
+        errors: Arc::clone(&services.controller_errors),
+        stop: shutdown.sources.clone(),
+    };
+    runner.spawn(release::ReleaseController::new(services));
+    runner.spawn(rollout::RolloutController::new(services));
+    runner.spawn(alerts::AlertController::new(services, monitor.problems()));
+    runner.spawn(rotation::KeyringController::new(services, config));
+    runner.spawn(rotation::RotationController::new(services));
+    runner.spawn(labels::LabelController::new(services));
+    runner.spawn(volumes::binding::BindingController::new(services));
+    runner.spawn(volumes::moves::MoveController::new(services));
+    if config.https.is_some() {
+        runner.spawn(acme::AcmeController::new(services, config));
+    }
+
+    // These keep running while the node drains.
+    let runner = Runner {
+        stop: shutdown.tasks.clone(),
+        ..runner
+    };
+    runner.spawn(volumes::VolumeController::new(services));
+    runner.spawn(blobs::BlobController::new(services));
+    runner.spawn(gc::images::ImageController::new(services));
+    runner.spawn(gc::logs::LogController::new(services, config));
+    runner.spawn(gc::orphans::OrphanController::new(services));
+}
+
+/// The runner only displays errors, so their type is erased.
+type BoxError = Box<dyn std::error::Error + Send + Sync>;
+
+/// A level-triggered control loop. Each pass lists the keys, sequentially reconciles those that are
+/// assigned to this node, and waits.
+trait Controller: Send + 'static {
+    /// Identifies the controller in logs and in `maelctl node show`.
+    const NAME: &str;
+    const BACKOFF: Backoff = DEFAULT_BACKOFF;
+
+    /// The unit of election and backoff.
+    type Key: Ord + Clone + fmt::Display + Send + Sync;
+    /// In-memory state per key, dropped when the key disappears or moves to another node.
+    type State: Default + Send;
+
+    /// The keys that may need work, on whichever node.
+    fn keys(&mut self) -> BTreeSet<Self::Key>;
+
+    /// Which nodes reconcile a key.
+    fn scope(&self, _key: &Self::Key) -> Scope {
+        Scope::Local
+    }
+
+    /// Whether a live node can be elected.
+    fn is_eligible(_node: &NodeInfo) -> bool {
+        true
+    }
+
+    /// Moves one key towards its desired state. Must be idempotent. An error is retried with backoff.
+    fn reconcile(
+        &mut self,
+        key: &Self::Key,
+        state: &mut Self::State,
+    ) -> impl Future<Output = Result<(), BoxError>> + Send;
+
+    /// Resolves when the next pass is due; cancelled if a retry is due earlier. Elections are only
+    /// evaluated during a pass, so it must resolve periodically while there are non-local keys.
+    fn wait(&mut self) -> impl Future<Output = ()> + Send;
+}
+
+/// The key of a controller that has only one.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct Singleton;
+
+impl fmt::Display for Singleton {
+    fn fmt(&self, _: &mut fmt::Formatter<'_>) -> fmt::Result {
+        Ok(())
+    }
+}
+
+#[derive(Clone)]
+struct Runner {
+    view: Arc<ClusterView>,
+    clock: Clock,
+    errors: Arc<Mutex<BTreeMap<String, ControllerErrorView>>>,
+    stop: CancellationToken,
+}
+
+impl Runner {
+    fn spawn<C: Controller>(&self, controller: C) {
+        let span = tracing::info_span!("controller", name = C::NAME);
+        let run = Box::pin(self.clone().run(controller)).instrument(span);
+        telemetry::spawn_critical(C::NAME, self.stop.clone().run_until_cancelled_owned(run));
+    }
+
+    async fn run<C: Controller>(self, mut controller: C) {
+        let mut queue = WorkQueue::<C::Key, C::State>::new(C::BACKOFF);
+        loop {
+            let keys = controller.keys();
+            queue.retain(&keys);
+            for key in keys {
+                // Per key, because the previous one may have taken long.
+                let now = self.clock.now();
+                let view = self.view.election_view(C::is_eligible, now);
+                let Some(state) = queue.poll(&key, &controller.scope(&key), &view, now.mono) else {
+                    continue;
+                };
+                match controller.reconcile(&key, state).await {
+                    Ok(()) => queue.handle_success(&key),
+                    Err(error) => {
+                        let failures =
+                            queue.handle_failure(&key, self.clock.mono(), fastrand::u64(..));
+                        self.report(C::NAME, key.to_string(), error.to_string(), failures);
+                    }
+                }
+            }
+            tokio::select! {
+                () = controller.wait() => {}
+                () = self.clock.sleep_until(queue.poll_timeout()) => {}
+            }
+        }
+    }
+
+    fn report(&self, controller: &str, key: String, error: String, failures: u32) {
+        // A persistent failure must not flood the log.
+        if failures.is_power_of_two() {
+            tracing::warn!(controller, key, error, failures, "reconciliation failed");
+        }
+        let failed_at = rfc3339(Clock::wall());
+        let view = ControllerErrorView {
+            key,
+            error,
+            failures,
+            failed_at,
+        };
+        self.errors.lock().insert(controller.to_owned(), view);
+    }
+}

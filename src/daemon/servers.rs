@@ -2,6 +2,7 @@
 //! All of them begin when the node can serve, and end in the same way at a stop or an upgrade. The admin API is not among
 //! them, because it begins earlier and ends later. Calls between components end later too.
 
+pub(crate) mod join;
 mod lambda;
 mod mesh;
 mod metrics;
@@ -19,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::DaemonError;
 use super::agent::Services;
-use super::agent::log_retention::SourceLogs;
+use super::agent::source_logs::SourceLogs;
 use super::lifecycle::listeners::{self, Sockets, SourcePorts};
 use super::monitor::Monitor;
 use crate::activation::endpoints::EndpointSet;

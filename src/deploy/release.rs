@@ -55,7 +55,7 @@ pub struct Release {
     /// definitions.
     pub id: u64,
     pub began: Wall,
-    /// The node that carries it out as long as that node lives.
+    /// The node that executes it while it is live and can write. Initially the one that received it.
     pub driver: NodeId,
     /// Whether it takes back the release before it.
     pub is_undo: bool,
@@ -124,11 +124,6 @@ pub enum Step {
 impl Release {
     pub fn is_open(&self) -> bool {
         matches!(self.stage, Stage::Rolling | Stage::GoingBack(_))
-    }
-
-    /// The node that carries it out, among the live ones.
-    pub fn acting(&self, live: &BTreeSet<NodeId>) -> Option<NodeId> {
-        live.get(&self.driver).or_else(|| live.first()).copied()
     }
 
     /// The steps that are due. `ready_since` is the caller's memory of since when all parts are ready.

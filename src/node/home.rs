@@ -187,6 +187,7 @@ mod tests {
                 names.insert(id, (*name).to_owned());
                 let info = NodeInfo {
                     orders_certificates: false,
+                    secret_id: None,
                     shares_user: false,
                     exposed: BTreeSet::new(),
                     ran: BTreeMap::new(),

@@ -84,6 +84,9 @@ pub struct NodeInfo {
     /// The node has https and a certificate authority.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub orders_certificates: bool,
+    /// The ID of the newest cluster secret that the node has installed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub secret_id: Option<String>,
     /// Programs that name no user run as the user of this node.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub shares_user: bool,
@@ -803,6 +806,7 @@ fn node_of(id: NodeId, node_info: &NodeInfo) -> Option<Node> {
             node_info.mode
         },
         keeps_bound: node_info.keeps_bound && node_info.mode == NodeMode::Draining,
+        lacks_disk: node_info.lacks_disk,
         capacity: node_info.memory,
         weight: NonZeroU32::new(mib).unwrap_or(NonZeroU32::MIN),
         labels: node_info
@@ -866,6 +870,7 @@ mod tests {
     fn status(nodes: std::ops::RangeInclusive<u64>) -> StatusView {
         let node_info = |n: u64| NodeInfo {
             orders_certificates: false,
+            secret_id: None,
             shares_user: false,
             exposed: BTreeSet::new(),
             ran: BTreeMap::new(),

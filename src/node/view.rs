@@ -7,11 +7,12 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 
-use super::status::StatusView;
+use super::status::{NodeInfo, StatusView};
 use crate::base::id::NodeId;
 use crate::base::time::{Mono, Now};
 use crate::model::Component;
 use crate::placement::PlacementSnapshot;
+use crate::placement::controller::ElectionView;
 use crate::placement::forwarding::Destination;
 
 /// A node that did nothing for longer than this stood still: its process was stopped, or its machine
@@ -63,6 +64,22 @@ impl ClusterView {
         let current = *self.current.read();
         let (since, last_turn) = current?;
         (now.since(last_turn) <= STANDSTILL).then_some(since)
+    }
+
+    /// The input for controller elections among the live nodes that satisfy `is_eligible`.
+    pub fn election_view(&self, is_eligible: fn(&NodeInfo) -> bool, now: Now) -> ElectionView {
+        let placement = self.placement.load();
+        let is_stale = self.current_since(now).is_none() && !placement.is_single_node();
+        let status = self.status();
+        let candidates = placement
+            .candidates()
+            .filter(|node| status.nodes.get(&node.id).is_none_or(is_eligible))
+            .collect();
+        ElectionView {
+            me: self.me,
+            is_stale,
+            candidates,
+        }
     }
 
     /// Records a turn of the node.

@@ -11,15 +11,62 @@ use std::num::NonZeroU32;
 
 use crate::base::id::{ComponentName, NodeId, SourceName};
 
-use super::rendezvous::{Key, elected};
+use super::rendezvous::{InverseWeight, Key, elected};
 use super::view::{Node, NodeMode};
+
+/// A live node that takes part in an election.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Candidate {
+    pub id: NodeId,
+    pub weight: NonZeroU32,
+    /// Neither cordoned nor draining.
+    pub is_active: bool,
+    /// Its disk is full or hangs.
+    pub lacks_disk: bool,
+}
+
+impl Candidate {
+    /// An active candidate with weight 1 and a writable disk.
+    pub fn new(id: NodeId) -> Self {
+        Self {
+            id,
+            weight: NonZeroU32::MIN,
+            is_active: true,
+            lacks_disk: false,
+        }
+    }
+
+    /// `None` unless the node is live.
+    pub(super) fn of((id, node): (&NodeId, &Node)) -> Option<Self> {
+        node.presence.can_act().then_some(Self {
+            id: *id,
+            weight: node.weight,
+            is_active: node.mode == NodeMode::Active,
+            lacks_disk: node.lacks_disk,
+        })
+    }
+}
+
+/// Elects by rendezvous hashing, preferring a writable disk and then an active node.
+///
+/// These are preferences rather than requirements so that there always is a leader: a single node
+/// must still scale its components and report its own full disk.
+pub fn leader(key: &Key, candidates: impl IntoIterator<Item = Candidate>) -> Option<NodeId> {
+    let rank = |node: &Candidate| {
+        let cost = key.cost(node.id, InverseWeight::of(node.weight));
+        (node.lacks_disk, !node.is_active, cost, node.id)
+    };
+    candidates.into_iter().min_by_key(rank).map(|node| node.id)
+}
 
 /// The node that sums up the demand for a component and publishes its desired count. It is the node
 /// where the first instance would be placed if all could run it, so most of the demand is local. If
 /// no node is active, one that is cordoned or draining is elected.
 pub fn owner(component: &ComponentName, nodes: &BTreeMap<NodeId, Node>) -> Option<NodeId> {
-    let key = Key::component(component);
-    elected(&key, active(nodes)).or_else(|| elected(&key, able(nodes)))
+    leader(
+        &Key::component(component),
+        nodes.iter().filter_map(Candidate::of),
+    )
 }
 
 /// The node that works this partition of an event source, that is, polls the queue or fires the
@@ -39,13 +86,6 @@ pub fn active(nodes: &BTreeMap<NodeId, Node>) -> impl Iterator<Item = (NodeId, N
         .iter()
         .filter(|(_, node)| node.presence.can_act() && node.mode == NodeMode::Active);
     active.map(|(id, node)| (*id, node.weight))
-}
-
-pub(super) fn able(nodes: &BTreeMap<NodeId, Node>) -> impl Iterator<Item = (NodeId, NonZeroU32)> {
-    nodes
-        .iter()
-        .filter(|(_, node)| node.presence.can_act())
-        .map(|(id, node)| (*id, node.weight))
 }
 
 #[cfg(test)]

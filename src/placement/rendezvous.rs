@@ -96,6 +96,15 @@ impl Key {
         Self { hash, lowered: 0 }
     }
 
+    /// The key that elects the leader for one object of a controller.
+    #[must_use]
+    pub fn controller(controller: &str, object: &str) -> Self {
+        let mut hash = Hash64::default();
+        hash.bytes(controller.as_bytes());
+        hash.bytes(object.as_bytes());
+        Self { hash, lowered: 0 }
+    }
+
     /// The lower the cost, the more a node is preferred. Never 0.
     pub(super) fn cost(&self, node: NodeId, inverse_weight: InverseWeight) -> u64 {
         let mut hash = self.hash.clone();
@@ -123,6 +132,13 @@ pub fn elected(key: &Key, nodes: impl IntoIterator<Item = (NodeId, NonZeroU32)>)
         .map(|(node, weight)| (key.cost(node, InverseWeight::of(weight)), node))
         .min()
         .map(|(_, node)| node)
+}
+
+/// Equally weighted nodes in order of preference.
+pub fn ranked(key: &Key, nodes: impl IntoIterator<Item = NodeId>) -> Vec<NodeId> {
+    let mut nodes = Vec::from_iter(nodes);
+    nodes.sort_by_cached_key(|node| (key.cost(*node, InverseWeight::of(NonZeroU32::MIN)), *node));
+    nodes
 }
 
 #[cfg(test)]

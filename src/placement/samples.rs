@@ -32,6 +32,7 @@ pub(super) fn node(index: u64, mib: u32) -> Node {
         ]
         .into(),
         keeps_bound: false,
+        lacks_disk: false,
         engines: [Engine::Docker, Engine::Process].into(),
     }
 }

@@ -15,9 +15,9 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::elect::{able, active};
+use super::elect::{Candidate, leader};
 use super::planner::{Explanation, Needs, Planner, Targets};
-use super::rendezvous::{Key, elected};
+use super::rendezvous::Key;
 use super::scale::{Rule, Scale, ScaleReason, WINDOW};
 use super::snapshot::PlacementSnapshot;
 use super::view::{ComponentNeeds, Constraint, Engine, Node, NodeMode, Singleton};
@@ -285,7 +285,13 @@ impl Scheduler {
         }
         let acts = |node: &Node| {
             let presence = node.presence.can_act();
-            (presence, node.mode, node.keeps_bound, node.weight)
+            (
+                presence,
+                node.mode,
+                node.keeps_bound,
+                node.weight,
+                node.lacks_disk,
+            )
         };
         let same = |id: &NodeId| self.nodes.get(id).map(acts) == nodes.get(id).map(acts);
         let moved: Vec<NodeId> = gone
@@ -392,26 +398,16 @@ impl Scheduler {
     /// components on each change would be too slow.
     fn elect(&mut self, changed: &[NodeId]) {
         let nodes = &self.nodes;
-        let is_active = |id: &NodeId| {
-            nodes
-                .get(id)
-                .is_some_and(|n| n.presence.can_act() && n.mode == NodeMode::Active)
-        };
-        let some_are_active = active(nodes).next().is_some();
-        let newcomers: Vec<(NodeId, NonZeroU32)> = changed
-            .iter()
-            .filter(|id| is_active(id))
-            .filter_map(|id| Some((*id, nodes.get(id)?.weight)))
-            .collect();
+        let candidate = |id: &NodeId| Candidate::of(nodes.get_key_value(id)?);
+        let challengers: Vec<Candidate> = changed.iter().filter_map(candidate).collect();
         for (name, entry) in &mut self.entries {
-            let key = Key::component(name);
-            let stays = entry
-                .owner
-                .filter(|owner| is_active(owner) && !changed.contains(owner));
-            entry.owner = match stays.and_then(|owner| Some((owner, nodes.get(&owner)?.weight))) {
-                Some(owner) => elected(&key, newcomers.iter().copied().chain([owner])),
-                None if some_are_active => elected(&key, active(nodes)),
-                None => elected(&key, able(nodes)),
+            let unchanged = entry.owner.filter(|owner| !changed.contains(owner));
+            entry.owner = match unchanged.as_ref().and_then(candidate) {
+                Some(owner) => leader(
+                    &Key::component(name),
+                    challengers.iter().copied().chain([owner]),
+                ),
+                None => super::owner(name, nodes),
             };
         }
     }

@@ -3,8 +3,9 @@
 
 use std::collections::BTreeMap;
 
+use super::Candidate;
 use super::planner::{Needs, Planner, Refusal};
-use super::rendezvous::{InverseWeight, Key, elected};
+use super::rendezvous::{InverseWeight, Key};
 use super::view::{Node, NodeMode};
 use crate::base::id::{ComponentName, NodeId};
 
@@ -138,19 +139,16 @@ impl PlacementSnapshot {
         words.join(", ")
     }
 
-    /// The owner of a component: it decides the desired count and does what only one node should
-    /// do.
-    pub fn owner(&self, component: &ComponentName) -> Option<NodeId> {
-        let acts = |mode: Option<NodeMode>| {
-            let nodes = self.0.iter().filter(move |(_, planned)| {
-                planned.node.presence.can_act() && mode.is_none_or(|mode| planned.node.mode == mode)
-            });
-            elected(
-                &Key::component(component),
-                nodes.map(|(id, planned)| (*id, planned.node.weight)),
-            )
-        };
-        acts(Some(NodeMode::Active)).or_else(|| acts(None))
+    /// The live nodes.
+    pub fn candidates(&self) -> impl Iterator<Item = Candidate> {
+        self.0
+            .iter()
+            .filter_map(|(id, planned)| Candidate::of((id, &planned.node)))
+    }
+
+    /// Whether this node has no peers, live or not.
+    pub fn is_single_node(&self) -> bool {
+        self.0.len() == 1
     }
 
     /// Whether a node is known and accepts new work.

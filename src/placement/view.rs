@@ -35,6 +35,8 @@ pub struct Node {
     pub mode: NodeMode,
     /// It is being emptied, and keeps what no other node can run.
     pub keeps_bound: bool,
+    /// Its disk is full or hangs, so it can neither write nor replicate the registry.
+    pub lacks_disk: bool,
     /// The memory in bytes that instances may reserve here in total.
     pub capacity: u64,
     /// The node's fair share of the work relative to other nodes: the capacity in MiB unless the

@@ -191,3 +191,13 @@ pub(crate) fn history(
     });
     Some(views.collect())
 }
+
+/// Whether instances of the definition in force serve.
+pub(crate) fn serves(catalog: &Catalog, view: &ClusterView, name: &ComponentName) -> bool {
+    let fingerprint = {
+        let definitions = catalog.read();
+        let current = definitions.component(name);
+        current.map(|current| definitions.fingerprint(&current.value))
+    };
+    fingerprint.is_some_and(|fingerprint| view.status().serves(name, &fingerprint))
+}

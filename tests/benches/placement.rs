@@ -208,6 +208,7 @@ fn a_node(index: u64) -> Node {
             .unwrap_or(NonZeroU32::MIN),
         labels: BTreeMap::new(),
         keeps_bound: false,
+        lacks_disk: false,
         engines: [Engine::Docker, Engine::Process].into(),
     }
 }

@@ -28,6 +28,7 @@ use maelstrom::node::status::{ComponentLoad, NodeInfo};
 use maelstrom::node::{ComponentDefinitions, KnownNodes, Node, Start};
 use maelstrom::placement::Engine;
 use maelstrom::placement::assignments::PartitionClaim;
+use maelstrom::placement::controller::{DEFAULT_BACKOFF, WorkQueue};
 use maelstrom::placement::forwarding::Destination;
 use maelstrom::placement::scheduler::DesiredCount;
 use maelstrom::source::cron::Ledger;
@@ -96,6 +97,7 @@ pub struct Process {
     pub turns: Turns,
     pub deploys: BTreeMap<String, Deploying>,
     pub trials: Trials,
+    pub rollouts: WorkQueue<ComponentName>,
     pub sources: BTreeMap<SourceName, Source>,
     ledgers: BTreeMap<SourceName, (Register, OnceCell<Ledger>)>,
     pub endpoint_sets: Arc<EndpointSets>,
@@ -141,6 +143,7 @@ impl Process {
             me,
             info: NodeInfo {
                 orders_certificates: false,
+                secret_id: None,
                 shares_user: false,
                 ran: BTreeMap::new(),
                 problems: Vec::new(),
@@ -187,6 +190,7 @@ impl Process {
             turns: Turns::default(),
             deploys: BTreeMap::new(),
             trials: Trials::default(),
+            rollouts: WorkQueue::new(DEFAULT_BACKOFF),
             sources: BTreeMap::new(),
             ledgers: BTreeMap::new(),
             endpoint_sets,

@@ -13,6 +13,7 @@ use maelstrom::deploy::{
 };
 use maelstrom::model::failure::Phase;
 use maelstrom::node::ComponentDefinitions as _;
+use maelstrom::placement::controller::Scope;
 use serde_json::Value;
 
 use super::faults::{component, row};
@@ -163,8 +164,14 @@ impl World {
                 (what, vec![revisions_row(&name, &all)])
             }
         };
-        if self.write(host, rows) {
+        let (is_written, now) = (self.write(host, rows), self.net.now());
+        if is_written {
             self.seen.note(what);
+        }
+        match self.process(host) {
+            Some(process) if is_written => process.rollouts.handle_success(&name),
+            Some(process) => _ = process.rollouts.handle_failure(&name, now, 0),
+            None => {}
         }
         self.turn(host);
     }
@@ -177,11 +184,13 @@ impl World {
         let now = self.now(host);
         let process = self.process(host)?;
         let view = process.node.view();
-        if process.trials.are_outdated(view.current_since(now))
-            || view.placement().owner(name) != Some(process.id)
-        {
+        if process.trials.are_outdated(view.current_since(now)) {
             return None;
         }
+        let election = view.election_view(|_| true, now);
+        process
+            .rollouts
+            .poll(name, &Scope::owner(name), &election, now.mono)?;
         let (all, current) = revisions(process, name)?;
         let status = view.status();
         let (instances, failures) = (status.instance_reports(name), status.start_failures(name));

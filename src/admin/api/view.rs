@@ -400,6 +400,21 @@ pub struct NodeView {
     /// Names the newest secret of the cluster that it has.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secret: Option<String>,
+    /// The last error of each controller that has failed since the node started, by controller.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub controller_errors: BTreeMap<String, ControllerErrorView>,
+}
+
+/// A failed reconciliation. A later retry may have succeeded.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct ControllerErrorView {
+    /// What was being reconciled, such as a project or a component.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub key: String,
+    pub error: String,
+    /// Consecutive failures of this key, including this one.
+    pub failures: u32,
+    pub failed_at: String,
 }
 
 /// The memory of a node in bytes.

@@ -25,7 +25,7 @@ use crate::base::disk::on_disk;
 use crate::base::id::{ComponentName, InstanceId};
 use crate::base::telemetry;
 use crate::base::time::{Backoff, Mono};
-use crate::daemon::monitor::audit;
+use crate::daemon::monitor::audit::AuditedWriter;
 use crate::daemon::monitor::event_log::EventLog;
 use crate::model::Component;
 use crate::model::blob::Artifact;
@@ -126,6 +126,7 @@ pub(crate) struct WorkerContext {
     pub(crate) messages: mpsc::Sender<Message>,
     pub(crate) guards: Arc<Guards>,
     pub(crate) registry_writer: RegistryWriter,
+    pub(crate) audited_writer: AuditedWriter,
     pub(crate) event_log: Arc<EventLog>,
     pub(crate) host_ports: Arc<HostPorts>,
     pub(crate) blobs: Arc<ClusterBlobs>,
@@ -259,9 +260,7 @@ impl WorkerContext {
     }
 
     async fn edit(&self, edit: Edit) -> Result<(), EditError> {
-        let (writer, catalog) = (&self.registry_writer, &self.catalog);
-        let edited = audit::edit(edit, writer, catalog, &self.event_log);
-        edited.await.map(drop)
+        self.audited_writer.edit(edit).await.map(drop)
     }
 
     pub(crate) fn note(

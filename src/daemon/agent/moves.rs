@@ -50,9 +50,9 @@ pub(crate) struct Moves {
     catalog: Arc<Catalog>,
     view: Arc<ClusterView>,
     /// `None` if this node runs programs.
-    copier: Option<Copier>,
+    pub(crate) copier: Option<Copier>,
     /// A node takes part in one move at a time.
-    turn: Arc<Mutex<()>>,
+    pub(crate) turn: Arc<Mutex<()>>,
     /// The volumes that this node is moving away, and how many bytes it has sent.
     sending: watch::Sender<(BTreeSet<String>, u64)>,
     stop: CancellationToken,

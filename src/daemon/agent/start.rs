@@ -1,5 +1,4 @@
-//! Starts the node: the way of an event, the workers of event sources, the node task, and the tasks that
-//! look after the machine.
+//! Starts the node: the way of an event, the workers of event sources, and the node task.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroUsize;
@@ -12,21 +11,22 @@ use tokio::task::JoinHandle;
 use tokio_util::task::TaskTracker;
 
 use super::admission::AdmissionHandle;
-use super::blobs::{ClusterBlobs, repair};
+use super::blobs::ClusterBlobs;
 use super::cron_store::CronStore;
 use super::deliveries::JobSearch;
 use super::fencing::{GuardConfig, Guards};
 use super::host_ports::HostPorts;
 use super::instance_worker::WorkerContext;
-use super::log_retention::{SourceLogs, Sweeper};
-use super::moves::{self, Moves};
+use super::moves::Moves;
 use super::runtime_events::{self, OpenRuntime};
 use super::sessions::Sessions;
+use super::source_logs::SourceLogs;
 use super::source_workers::{Leaving, SourceWorkers};
 use super::streams::{self, Streams};
 use super::task::{MESSAGES, Message, NodeContext, NodeTask, RegistryNews};
 use super::volume_guard::VolumeGuard;
 use super::{global_jobs, memory};
+use crate::admin::api::ControllerErrorView;
 use crate::base::clock::Clock;
 use crate::base::id::{ComponentName, SourceName};
 use crate::base::rng::Rng;
@@ -35,10 +35,8 @@ use crate::daemon::cluster::homes::HomeFinder;
 use crate::daemon::cluster::replica::Registry;
 use crate::daemon::cluster::{Cluster, Joining};
 use crate::daemon::config::Config;
-use crate::daemon::controllers::gc::{images, orphans};
-use crate::daemon::controllers::rollout;
-use crate::daemon::controllers::volumes;
 use crate::daemon::lifecycle::shutdown::Shutdown;
+use crate::daemon::monitor::audit::AuditedWriter;
 use crate::daemon::monitor::event_log::EventLog;
 use crate::deploy::Turns;
 use crate::gossip::Peer;
@@ -52,7 +50,6 @@ use crate::registry::catalog::Catalog;
 use crate::registry::writer::RegistryWriter;
 use crate::runtime::blobs::BlobStore;
 use crate::runtime::logs::LogBook;
-use crate::runtime::reserve::Reserve;
 use crate::runtime::{Owner, Runtime};
 use crate::source::cron::driver::Schedules;
 use crate::source::cron::history::Holder;
@@ -95,6 +92,8 @@ pub(crate) struct Services {
     pub(crate) host_ports: Arc<HostPorts>,
     /// Why this node cannot open the port of an event source `tcp`.
     pub(crate) tcp_problems: Mutex<BTreeMap<SourceName, String>>,
+    /// The last error of each controller.
+    pub(crate) controller_errors: Arc<Mutex<BTreeMap<String, ControllerErrorView>>>,
     /// Deploys that run a job share this lock, and an upgrade takes it alone.
     pub(crate) deploys: Arc<RwLock<()>>,
     pub(crate) turns: Mutex<Turns>,
@@ -203,6 +202,7 @@ pub(crate) fn start(
         runtime: runtime.runtime,
         logs: runtime.logs,
         queue_statuses: Arc::default(),
+        controller_errors: Arc::default(),
         deploys: Arc::default(),
         turns: Mutex::default(),
         host_ports: Arc::default(),
@@ -225,7 +225,9 @@ pub(crate) fn start(
     telemetry::spawn("earlier volumes", declare);
     let follow = runtime_events::follow_runtime(runtime.events, Arc::clone(&workers));
     telemetry::spawn_critical("runtime events", follow);
-    services.look_after_machine(config, shutdown);
+    services
+        .runtime
+        .set_blobs(Arc::<ClusterBlobs>::downgrade(&services.blobs));
     let inbox = Inbox {
         messages: inbox,
         missed,
@@ -337,8 +339,6 @@ impl Services {
             peer_requests,
             source_workers: leaving,
         };
-        let look_after = moves::source::look_after(Arc::clone(&running.services));
-        telemetry::spawn_critical("volume moves", look_after);
         let (services, file) = (
             Arc::clone(&running.services),
             config.data_dir.join("global-jobs"),
@@ -401,6 +401,7 @@ impl Services {
             messages: self.messages.clone(),
             registry_writer: self.registry_writer.clone(),
             event_log: Arc::clone(&self.event_log),
+            audited_writer: self.audited_writer(),
             host_ports: Arc::clone(&self.host_ports),
             blobs: Arc::clone(&self.blobs),
             moves: Arc::clone(&self.moves),
@@ -408,47 +409,11 @@ impl Services {
         })
     }
 
-    /// Starts the tasks that clean up, and those that watch images, volumes and rollouts.
-    fn look_after_machine(&self, config: &Config, shutdown: &Shutdown) {
-        let (runtime, catalog) = (|| Arc::clone(&self.runtime), || Arc::clone(&self.catalog));
-        let (messages, stop) = (|| self.messages.clone(), || shutdown.tasks.clone());
-        let sweeper = Sweeper {
-            node: config.name.clone(),
-            logs: Arc::clone(&self.logs),
-            reserve: Reserve::new(&config.data_dir),
-            catalog: catalog(),
+    pub(crate) fn audited_writer(&self) -> AuditedWriter {
+        AuditedWriter {
+            writer: self.registry_writer.clone(),
+            catalog: Arc::clone(&self.catalog),
             event_log: Arc::clone(&self.event_log),
-            clock: self.clock,
-        };
-        telemetry::spawn_critical("log clean-up", sweeper.run(stop()));
-        let images = images::watch(runtime(), catalog(), messages(), self.clock, stop());
-        telemetry::spawn_critical("images", images);
-        self.runtime
-            .set_blobs(Arc::<ClusterBlobs>::downgrade(&self.blobs));
-        telemetry::spawn_critical(
-            "blobs",
-            repair::run(Arc::clone(&self.blobs), self.clock, stop()),
-        );
-        let orphans = orphans::clear(runtime(), self.catalog.removed.subscribe(), stop());
-        telemetry::spawn_critical("orphans", orphans);
-        let volumes = volumes::watch(
-            runtime(),
-            catalog(),
-            self.homes.clone(),
-            Arc::clone(&self.volume_guard),
-            self.registry_writer.clone(),
-            messages(),
-            stop(),
-        );
-        telemetry::spawn_critical("volumes", volumes);
-        let rollouts = rollout::run(
-            Arc::clone(&self.event_log),
-            catalog(),
-            self.registry_writer.clone(),
-            self.homes.clone(),
-            self.clock,
-            shutdown.sources.clone(),
-        );
-        telemetry::spawn_critical("rollouts", rollouts);
+        }
     }
 }

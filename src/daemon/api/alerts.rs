@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use axum::extract::State;
-use serde::{Deserialize, Serialize};
 
 use super::{Answer, ApiContext, Context, change, millis};
 use crate::admin::api::{
@@ -11,24 +10,15 @@ use crate::admin::api::{
 };
 use crate::admin::server::{Document, Json, Name, Query};
 use crate::base::clock::Clock;
-use crate::base::id::{AlertName, NodeId};
+use crate::base::id::AlertName;
 use crate::crdt::Row;
+use crate::daemon::controllers::alerts::receiver::Receiver;
+use crate::daemon::controllers::alerts::{Definition, leader};
 use crate::model::alert::{Alert, AlertFormat};
 use crate::model::units::format_duration;
 use crate::observe::alerts::Message;
 use crate::registry::rows::alerts::{self, AlertRows};
 use crate::registry::rows::{Entry, Rows as _};
-
-pub(super) mod driver;
-
-use crate::daemon::controllers::alerts::receiver::Receiver;
-
-/// What the row of an alert has, when it is decrypted. It has no `Debug`, because of the URL.
-#[derive(PartialEq, Eq, Serialize, Deserialize)]
-struct Definition {
-    url: String,
-    alert: Alert,
-}
 
 /// Lists the alerts by name, without their URLs.
 #[utoipa::path(get, path = "/v1/alerts", responses((status = 200, body = List<AlertView>)))]
@@ -145,20 +135,9 @@ impl ApiContext {
     fn alert(&self, name: &AlertName) -> Result<(Entry<Row>, Definition), ApiError> {
         let entry = self.catalog.read().alerts.require(name).cloned();
         let entry = entry.map_err(change::refusal)?;
-        let unreadable = |why: String| ApiError::new(Code::Conflict, format!("alert {name} {why}"));
-        let key = AlertRows::key(name).map_err(change::refusal)?;
-        let plain = self.catalog.cluster_key.decrypt(&key, &entry.value);
-        let plain = plain.map_err(|error| unreadable(error.to_string()))?;
-        let definition = serde_json::from_slice(&plain)
-            .map_err(|_| unreadable("was written by a newer version of Maelstrom".to_owned()))?;
+        let definition = Definition::decrypt(&self.catalog, name, &entry.value)
+            .map_err(|why| ApiError::new(Code::Conflict, format!("alert {name} {why}")))?;
         Ok((entry, definition))
-    }
-
-    /// The node that sends all alerts: the live one with the lowest ID. The plan has no say, because it avoids
-    /// nodes in trouble and stands still after a mass failure.
-    fn alert_owner(&self) -> NodeId {
-        let peers = self.cluster.live_peers().into_iter();
-        peers.map(|peer| peer.node).fold(self.node, NodeId::min)
     }
 
     fn alert_view(&self, name: &AlertName) -> Result<AlertView, ApiError> {
@@ -177,7 +156,7 @@ impl ApiContext {
             delivered_at: ledger.delivered.map(rfc3339),
             failed_at: failed_at.map(rfc3339),
             error,
-            node: self.name_of(self.alert_owner()),
+            node: self.name_of(leader(&self.view, name, self.clock.now()).unwrap_or(self.node)),
             version: entry.version.to_string(),
             updated_at: rfc3339(entry.updated),
         })

@@ -3,27 +3,17 @@
 use std::collections::BTreeSet;
 
 use axum::extract::State;
+use rustls::pki_types::PrivateKeyDer;
 use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use rustls::sign::CertifiedKey;
-use x509_parser::extensions::GeneralName;
 
 use super::{Answer, ApiContext, Context, change};
 use crate::admin::api::{ApiError, CertificateSpec, CertificateView, List, PutAnswer, rfc3339};
 use crate::admin::server::{Document, Json, Name, Query};
 use crate::base::clock::Clock;
-use crate::base::id::NodeId;
-use crate::base::time::Wall;
+use crate::daemon::controllers::acme;
 use crate::model::address::parse_host;
-use crate::model::terminal::sanitized;
 use crate::pki::certificates::{Certificate, Record};
 use crate::registry::rows::certificates;
-
-mod acme;
-pub(super) mod orderer;
-
-/// The longest chain in bytes of PEM. One of three certificates has 6 KiB.
-const CHAIN_MAX: usize = 64 << 10;
 
 /// Lists the certificates by name, and the hosts that have none yet.
 #[utoipa::path(get, path = "/v1/certificates", responses((status = 200, body = List<CertificateView>)))]
@@ -53,9 +43,8 @@ pub(super) async fn put_certificate(
     let key = PrivateKeyDer::from_pem_slice(spec.key.as_bytes());
     let key =
         key.map_err(|_| ApiError::invalid("key has no private key in PEM without a password"))?;
-    let mut certificate = context
-        .certificate(&name, &spec.chain, key)
-        .map_err(ApiError::invalid)?;
+    let mut certificate =
+        acme::chain::parse(&context.catalog, &name, &spec.chain, key).map_err(ApiError::invalid)?;
     certificate.is_own = true;
     if !(certificate.not_before..certificate.not_after).contains(&Clock::wall()) {
         let (from, to) = (certificate.not_before, certificate.not_after);
@@ -87,92 +76,9 @@ pub(super) async fn delete_certificate(
 }
 
 impl ApiContext {
-    /// Checks that a chain in PEM is for a name and a key, and encrypts the key.
-    fn certificate(
-        &self,
-        name: &str,
-        pem: &str,
-        key: PrivateKeyDer<'static>,
-    ) -> Result<Certificate, String> {
-        const NO_CHAIN: &str = "the chain must be certificates in PEM, of at most 64KiB";
-        let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem.as_bytes()).collect();
-        let chain = chain
-            .ok()
-            .filter(|_| pem.len() <= CHAIN_MAX)
-            .ok_or(NO_CHAIN)?;
-        let first = chain.first().ok_or(NO_CHAIN)?.clone();
-        let (_, parsed) = x509_parser::parse_x509_certificate(&first).map_err(|_| NO_CHAIN)?;
-        let mut names = Vec::new();
-        for one in parsed
-            .subject_alternative_name()
-            .ok()
-            .flatten()
-            .iter()
-            .flat_map(|all| &all.value.general_names)
-        {
-            if let GeneralName::DNSName(one) = one {
-                names.push(one.to_ascii_lowercase());
-            }
-        }
-        let wildcard = name
-            .split_once('.')
-            .map(|(_, domain)| format!("*.{domain}"));
-        if !names
-            .iter()
-            .any(|one| one == name || Some(one) == wildcard.as_ref())
-        {
-            let names = sanitized(&names.join(", ")).into_owned();
-            return Err(format!(
-                "the first certificate is not for {name}; its alternative names are: {names:.300}"
-            ));
-        }
-        let sealed = certificates::seal(&self.catalog.cluster_key, name, key.secret_der())?;
-        let pair = CertifiedKey::from_der(chain, key, &rustls::crypto::ring::default_provider());
-        pair.map_err(|error| {
-            format!(
-                "the key does not fit the first certificate, or is of no supported kind: {error}"
-            )
-        })?;
-        let wall = |seconds: i64| Wall(u64::try_from(seconds).unwrap_or(0).saturating_mul(1000));
-        let issuer = parsed
-            .issuer()
-            .iter_common_name()
-            .find_map(|one| one.as_str().ok());
-        // Only the certificates: a file of HAProxy has the key too.
-        let blocks = pem.split_inclusive("-----END CERTIFICATE-----");
-        let blocks =
-            blocks.filter_map(|block| block.get(block.find("-----BEGIN CERTIFICATE-----")?..));
-        Ok(Certificate {
-            chain: Vec::from_iter(blocks).join("\n"),
-            key: sealed,
-            issuer: format!(
-                "{:.100}",
-                sanitized(issuer.unwrap_or("an unnamed authority"))
-            ),
-            not_before: wall(parsed.validity().not_before.timestamp()),
-            not_after: wall(parsed.validity().not_after.timestamp()),
-            stored: Clock::wall(),
-            is_own: false,
-        })
-    }
-
-    /// The node that orders certificates: of the live ones that can, the one with the lowest ID. One whose disk
-    /// fails could not save an order.
-    fn orderer(&self) -> Option<NodeId> {
-        let peers = self.cluster.live_peers().into_iter().map(|peer| peer.node);
-        let status = self.view.status();
-        let able = peers.chain([self.node]).filter_map(|node| {
-            let info = status
-                .nodes
-                .get(&node)
-                .filter(|info| info.orders_certificates)?;
-            Some((info.lacks_disk, node))
-        });
-        able.min().map(|(_, node)| node)
-    }
-
     fn certificate_views(&self) -> Vec<CertificateView> {
-        let (now, orderer) = (Clock::wall(), self.orderer().map(|node| self.name_of(node)));
+        let orderer = acme::leader(&self.view, self.clock.now()).map(|node| self.name_of(node));
+        let now = Clock::wall();
         let definitions = self.catalog.read();
         let (records, wanted) = (
             &definitions.certificates.0,

@@ -3,7 +3,6 @@
 use super::ApiContext;
 use crate::admin::api::{ApiError, Change, Code, Expect, PutAnswer};
 use crate::crdt::{self, PutError};
-use crate::daemon::monitor::audit;
 use crate::registry::edit::{Edit, EditError, Edited};
 use crate::registry::rows::Entry;
 
@@ -14,7 +13,7 @@ impl ApiContext {
 
     /// The same for a caller that tells the errors apart.
     pub(super) async fn try_edit(&self, edit: Edit) -> Result<Edited, EditError> {
-        audit::edit(edit, &self.registry_writer, &self.catalog, &self.event_log).await
+        self.audited_writer().edit(edit).await
     }
 }
 

@@ -28,6 +28,7 @@ use crate::model::component::{Home, Kind, Use};
 use crate::model::units::format_duration;
 use crate::placement::scheduler;
 use crate::registry::image_digest::pin;
+use crate::registry::rollout_view;
 use crate::registry::rows::{Definitions, Entry, components, orders, revisions};
 use crate::registry::workers;
 
@@ -258,7 +259,7 @@ async fn put(
         expect: change::expected(expect)?,
         ends,
         home: checked.home,
-        serves: context.serves(&name),
+        serves: rollout_view::serves(&context.catalog, &context.view, &name),
     };
     let edited = context.edit(put.into()).await?;
     drop(turn);
@@ -289,62 +290,11 @@ impl ApiContext {
         Ok(change::answer(name.as_str(), self.edit(edit).await?))
     }
 
-    /// The component with what stays of the definition in force, and the home that it gets if that is
-    /// known before its first start. `coming` are components that are about to be put with it.
-    pub(super) fn bind(
-        &self,
-        mut new: Component,
-        coming: &[Component],
-    ) -> Result<(Component, Option<Home>), ApiError> {
-        let (is_new_name, is_new_volume, sharers) = {
-            let definitions = self.catalog.read();
-            let before = definitions.component(&new.name);
-            if let Some(before) = before {
-                new = new.bound_like(&before.value);
-            }
-            new.home = definitions.homes.of(&new);
-            new.moves = definitions.volume_moves.of(&new);
-            (
-                before.and_then(|before| before.value.named_node()) != new.named_node(),
-                before.is_none_or(|before| before.value.volumes != new.volumes),
-                definitions.future_sharers(&new, coming),
-            )
-        };
-        let placement = self.view.placement();
-        let (shared, first, named) = self.homes.with(|places| {
-            let named = new.named_node().map(|name| places.named(name));
-            let shared = places.shared_home(&new, &sharers, &placement);
-            (shared, places.first_home(&new), named.unwrap_or_default())
-        });
-        let home = match shared {
-            Err(apart) if is_new_volume => return Err(self.volumes_apart(&apart)),
-            Ok(Some(home)) => Some(home),
-            Ok(None) | Err(_) => first,
-        };
-        if let Some(home) = &home {
-            new.home = Some(Arc::new(home.clone()));
-        } else if is_new_name && new.home.is_none() && named.len() > 1 {
-            let name = new.named_node().unwrap_or_default();
-            let ids: Vec<String> = named.iter().map(|node| format!("node={node}")).collect();
-            let message = format!(
-                "constraints: node={name} is ambiguous, because {} nodes have this name",
-                named.len()
-            );
-            return Err(
-                ApiError::invalid(message).hint(format!("use the ID: {}", ids.join(" or ")))
-            );
-        }
-        Ok((new, home))
-    }
-
-    /// Whether instances of the definition in force serve.
-    pub(super) fn serves(&self, name: &ComponentName) -> bool {
-        let fingerprint = {
-            let definitions = self.catalog.read();
-            let current = definitions.component(name);
-            current.map(|current| definitions.fingerprint(&current.value))
-        };
-        fingerprint.is_some_and(|fingerprint| self.view.status().serves(name, &fingerprint))
+    /// [`HomeFinder::bind`](crate::daemon::cluster::homes::HomeFinder::bind) with errors for clients.
+    pub(super) fn bind(&self, new: Component) -> Result<(Component, Option<Home>), ApiError> {
+        self.homes
+            .bind(&self.catalog, new, &[])
+            .map_err(|error| ApiError::invalid(error.to_string()).hint(error.hint()))
     }
 
     fn current(&self, name: &ComponentName) -> Option<Arc<Entry<Component>>> {
@@ -375,7 +325,7 @@ impl ApiContext {
         let says_kind = workers::says_kind(&doc);
         let new =
             workers::checked(&self.catalog.read(), new, says_kind).map_err(change::refusal)?;
-        let (mut new, home) = self.bind(new, &[])?;
+        let (mut new, home) = self.bind(new)?;
         new.orders = self.catalog.read().orders.of(name);
         let mut notes = self.notes(&new, &doc, dry_run);
         if old

@@ -1,7 +1,5 @@
 //! Nodes: their state, and their mode, which an operator sets.
 
-use std::sync::Arc;
-
 use axum::extract::State;
 
 use super::{Answer, ApiContext, Context, millis, stopping};
@@ -9,8 +7,6 @@ use crate::admin::api::{ApiError, Code, List, ModeQuery, NodeChange, NodeView};
 use crate::admin::server::{Document, Json, Name, Query};
 use crate::base::id::{NodeId, NodeName};
 use crate::crdt::replica::Lag;
-use crate::daemon::agent::task::InfoChange;
-use crate::daemon::agent::task::Message;
 use crate::daemon::cluster::Members;
 use crate::daemon::rpc::nodes::DescribeNode;
 use crate::gossip::{Member, State as MemberState};
@@ -91,30 +87,6 @@ pub(super) async fn change_node(
         .await?;
     context.relabel(&mut node);
     Ok(Json(node))
-}
-
-/// Tells the node task each change of the name and labels of this node. Never returns.
-pub(super) async fn follow_labels(context: Arc<ApiContext>) {
-    let (mut changes, mut told) = (context.catalog.changes(), None);
-    loop {
-        let change = context
-            .catalog
-            .read()
-            .node_labels
-            .0
-            .get(&context.node)
-            .cloned();
-        if let Some(change) = change.filter(|change| told.as_ref() != Some(change)) {
-            told = Some(change.clone());
-            let apply = InfoChange(Box::new(move |info| {
-                change.apply(&mut info.name, &mut info.labels)
-            }));
-            let _ = context.messages.send(Message::UpdateInfo(apply)).await;
-        }
-        if changes.changed().await.is_err() {
-            return;
-        }
-    }
 }
 
 /// Drains a node: it gets no new instances and gives away those it has.
@@ -369,6 +341,7 @@ fn silent(name: String) -> NodeView {
         labels: Default::default(),
         api: None,
         secret: None,
+        controller_errors: Default::default(),
     }
 }
 

@@ -1,5 +1,5 @@
-//! Projects: listed, shown, released, undone and removed. A handler only begins a release; `driver` carries it
-//! out, whether or not the client stays.
+//! Projects: listed, shown, released, undone and removed. A handler only begins a release; the release
+//! controller executes it, whether or not the client stays.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -25,8 +25,6 @@ use crate::registry::rows::projects::{self, Begin, Seen};
 use crate::registry::rows::releases::{Content, Side};
 use crate::registry::rows::{components, sources};
 
-pub(super) mod driver;
-mod health;
 mod plan;
 mod spec;
 

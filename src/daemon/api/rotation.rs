@@ -1,4 +1,4 @@
-//! The secret of the cluster: its rotation, which `keyring` decides, and the machines that ask for it with a join token.
+//! Starts a rotation of the cluster secret, and reports its progress.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,20 +8,11 @@ use axum::extract::State;
 use super::{Answer, ApiContext, Context};
 use crate::admin::api::{ApiError, Code, RotationSpec, RotationView, rfc3339};
 use crate::admin::server::{Document, Json, Query};
-use crate::base::disk::on_disk;
-use crate::daemon::cluster::{identity, join_token};
-use crate::model::event_kind::EventKind;
-use crate::observe::events::Subject;
-use crate::pki::keyring::{GRACE, Keyring};
-use crate::registry::edit::EditError;
+use crate::pki::keyring::GRACE;
 use crate::registry::rows::alerts::AlertRows;
 use crate::registry::rows::settings::SettingRows;
-use crate::registry::rows::{Rows as _, certificates, keyring, used_tickets};
-use crate::transport::join::{JoinRequest, OUTDATED};
+use crate::registry::rows::{Rows as _, certificates, keyring};
 use crate::transport::token::Secret;
-
-/// How often a node checks whether a rotation is complete.
-const CHECK: Duration = Duration::from_millis(500);
 
 /// Even nodes that are there need a moment to get the new secret. A certificate of a node is valid for 30 days.
 const GRACES: std::ops::RangeInclusive<Duration> =
@@ -64,120 +55,7 @@ pub(super) async fn rotate(
     context.rotation().await
 }
 
-/// Gives the transport each new keyring, and completes rotations. Never returns.
-pub(super) async fn follow(context: Arc<ApiContext>) {
-    let mut changes = context.catalog.cluster_key.keyring.subscribe();
-    let mut oldest = changes.borrow().live()[0].secret;
-    changes.mark_changed();
-    loop {
-        let is_open = changes.borrow().deadline().is_some();
-        tokio::select! {
-            biased;
-            Ok(()) = changes.changed() => {
-                let keyring = changes.borrow_and_update().clone();
-                let before = std::mem::replace(&mut oldest, keyring.live()[0].secret);
-                context.use_keyring(&keyring, before != oldest);
-            }
-            () = tokio::time::sleep(CHECK), if is_open => context.complete_rotation().await,
-        }
-    }
-}
-
-/// Answers the machines that show a join token. Never returns.
-pub(super) async fn admit(context: Arc<ApiContext>) {
-    while let Some(JoinRequest {
-        ticket,
-        from,
-        reply,
-    }) = context.cluster.transport.accept_join().await
-    {
-        let secret =
-            Secret::from_bytes(context.catalog.cluster_key.keyring.borrow().newest().secret);
-        let answer = if ticket.is_signed(&secret) {
-            context
-                .try_edit(used_tickets::redeem(ticket))
-                .await
-                .map(|_| secret)
-        } else {
-            Err(EditError::Refused(OUTDATED.to_owned()))
-        };
-        let answer = match answer {
-            Ok(secret) => {
-                let text = format!(
-                    "the machine at {} has got the secret for a join token",
-                    from.ip()
-                );
-                context.event_log.note(
-                    EventKind::Action,
-                    Subject::Node(context.name.to_string()),
-                    None,
-                    &text,
-                );
-                Ok(secret)
-            }
-            Err(EditError::Refused(why)) => Err(why),
-            // The machine asks again, perhaps another node.
-            Err(_) => continue,
-        };
-        let _ = reply.send(answer);
-    }
-}
-
 impl ApiContext {
-    fn use_keyring(&self, keyring: &Keyring, has_ended_one: bool) {
-        let trust = identity::trust(self.catalog.cluster_key.cluster, keyring, self.node);
-        if let Err(error) = trust.and_then(|trust| self.cluster.transport.set_trust(trust)) {
-            tracing::error!(%error, "cannot use the new secret of the cluster");
-        }
-        if has_ended_one {
-            // A member has the new secret. Whoever else is connected has shown only one that has ended.
-            let members = self.cluster.members.load();
-            self.cluster.transport.close_others(|node| {
-                members
-                    .all
-                    .iter()
-                    .any(|one| one.peer.node == node && one.state.is_live())
-            });
-        }
-        let (data_dir, catalog) = (self.data_dir.clone(), Arc::clone(&self.catalog));
-        let write = move || {
-            let newest =
-                || Secret::from_bytes(catalog.cluster_key.keyring.borrow().newest().secret);
-            if let Err(error) = join_token::replace_secret(&data_dir, newest) {
-                tracing::warn!(%error, "cannot write the file that `maelstromd token` reads");
-            }
-        };
-        crate::base::telemetry::spawn("token file", on_disk(write));
-    }
-
-    async fn complete_rotation(&self) {
-        let members = self.cluster.members.load_full();
-        let is_live = |node| {
-            members
-                .all
-                .iter()
-                .any(|one| one.peer.node == node && one.state.is_live())
-        };
-        let listed = members.all.iter().map(|member| member.peer.node);
-        let mut all = listed.chain(members.known.others.iter().copied());
-        // While one is away, which may last for a day, the answers of the others change nothing.
-        let holders = if all.all(|node| node == self.node || is_live(node)) {
-            self.nodes()
-                .await
-                .ok()
-                .map(|nodes| nodes.into_iter().map(|node| node.secret).collect())
-        } else {
-            None
-        };
-        let edit = keyring::complete(
-            Arc::clone(&self.catalog),
-            holders.unwrap_or_else(|| vec![None]),
-        );
-        if let Err(error) = self.try_edit(edit).await {
-            tracing::debug!(%error, "cannot end the earlier secret yet");
-        }
-    }
-
     async fn rotation(&self) -> Answer<RotationView> {
         let nodes = self.nodes().await?;
         let (key, definitions) = (&self.catalog.cluster_key, self.catalog.read());

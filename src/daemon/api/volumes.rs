@@ -16,7 +16,6 @@ use crate::daemon::rpc::RpcError;
 use crate::daemon::rpc::instances::ListInstances;
 use crate::daemon::rpc::volumes::{FindConflict, ListVolumes, RemoveVolume};
 use crate::model::Component;
-use crate::node::home::Apart;
 use crate::registry::rows::{image_volumes, volume_claims};
 
 /// How long the removal of a volume waits for the last instances that had it, and the pause between two looks.
@@ -205,16 +204,6 @@ impl ApiContext {
             );
         }
         Ok((volume, others, missing))
-    }
-
-    /// The refusal of a definition whose volumes are on several nodes.
-    pub(super) fn volumes_apart(&self, Apart(nodes): &Apart) -> ApiError {
-        let names: Vec<String> = nodes.iter().map(|node| self.homes.name(*node)).collect();
-        let names = names.join(" and ");
-        let message = format!("volumes: they must be on one node, but are on the nodes {names}");
-        ApiError::invalid(message).hint(
-            "`maelctl volume ls` shows where each one is, and `maelctl volume move` moves one",
-        )
     }
 
     /// Describes the foreign containers that would keep a component from starting. Nodes that do not

@@ -7,8 +7,11 @@ use tokio::sync::watch;
 
 use super::Cluster;
 use crate::base::id::NodeId;
+use crate::model::Component;
+use crate::model::component::Home;
 use crate::node::ClusterView;
-use crate::node::home::Places;
+use crate::node::home::{Apart, Places};
+use crate::registry::catalog::Catalog;
 
 /// Finds homes with what this node knows of the others.
 #[derive(Debug, Clone)]
@@ -25,6 +28,54 @@ impl HomeFinder {
         name.unwrap_or_else(|| node.to_string())
     }
 
+    /// The component with what stays of the definition in force, and the home that it gets if that is
+    /// known before its first start. `coming` are components that are about to be put with it.
+    pub(crate) fn bind(
+        &self,
+        catalog: &Catalog,
+        mut new: Component,
+        coming: &[Component],
+    ) -> Result<(Component, Option<Home>), BindError> {
+        let (is_new_name, is_new_volume, sharers) = {
+            let definitions = catalog.read();
+            let before = definitions.component(&new.name);
+            if let Some(before) = before {
+                new = new.bound_like(&before.value);
+            }
+            new.home = definitions.homes.of(&new);
+            new.moves = definitions.volume_moves.of(&new);
+            (
+                before.and_then(|before| before.value.named_node()) != new.named_node(),
+                before.is_none_or(|before| before.value.volumes != new.volumes),
+                definitions.future_sharers(&new, coming),
+            )
+        };
+        let placement = self.view.placement();
+        let (shared, first, named) = self.with(|places| {
+            let named = new.named_node().map(|name| places.named(name));
+            let shared = places.shared_home(&new, &sharers, &placement);
+            (shared, places.first_home(&new), named.unwrap_or_default())
+        });
+        let home = match shared {
+            Err(Apart(nodes)) if is_new_volume => {
+                let names = nodes.into_iter().map(|node| self.name(node));
+                return Err(BindError::VolumeNodeConflict(names.collect()));
+            }
+            Ok(Some(home)) => Some(home),
+            Ok(None) | Err(_) => first,
+        };
+        if let Some(home) = &home {
+            new.home = Some(Arc::new(home.clone()));
+        } else if is_new_name && new.home.is_none() && named.len() > 1 {
+            let name = new.named_node().unwrap_or_default().to_owned();
+            return Err(BindError::AmbiguousNode {
+                name,
+                nodes: Vec::from_iter(named),
+            });
+        }
+        Ok((new, home))
+    }
+
     /// Calls `find` with what is known of the nodes.
     pub(crate) fn with<T>(&self, find: impl FnOnce(Places<'_>) -> T) -> T {
         let members = self.cluster.members.load();
@@ -33,5 +84,30 @@ impl HomeFinder {
             names: &members.names,
             removed: &self.removed.borrow(),
         })
+    }
+}
+
+/// Why a definition cannot be bound to a node.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum BindError {
+    #[error("volumes: they must be on one node, but are on the nodes {}", .0.join(" and "))]
+    VolumeNodeConflict(Vec<String>),
+    #[error("constraints: node={name} is ambiguous, because {} nodes have this name", .nodes.len())]
+    AmbiguousNode { name: String, nodes: Vec<NodeId> },
+}
+
+impl BindError {
+    /// What the user can do about it.
+    pub(crate) fn hint(&self) -> String {
+        match self {
+            Self::VolumeNodeConflict(_) => {
+                "`maelctl volume ls` shows where each one is, and `maelctl volume move` moves one"
+                    .to_owned()
+            }
+            Self::AmbiguousNode { nodes, .. } => {
+                let ids = Vec::from_iter(nodes.iter().map(|node| format!("node={node}")));
+                format!("use the ID: {}", ids.join(" or "))
+            }
+        }
     }
 }

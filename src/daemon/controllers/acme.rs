@@ -1,4 +1,182 @@
-//! Orders and renews certificates.
+//! Orders and renews certificates as `pki::certificates` decides, and rotates TLS session ticket keys.
 
-pub(crate) mod precheck;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
 
+use ring::rand::SystemRandom;
+use tokio::sync::watch;
+
+use crate::base::clock::Clock;
+use crate::base::id::NodeId;
+use crate::base::time::{Backoff, Now};
+use crate::daemon::agent::Services;
+use crate::daemon::config::{Acme, Config};
+use crate::daemon::controllers::{BoxError, Controller, Singleton};
+use crate::daemon::monitor::audit::AuditedWriter;
+use crate::node::ClusterView;
+use crate::node::status::NodeInfo;
+use crate::pki::certificates::{self, Fault, Outcome, Step, TICKET_PERIOD};
+use crate::placement::controller::Scope;
+use crate::placement::rendezvous::Key;
+use crate::registry::catalog::Catalog;
+use crate::registry::edit::EditError;
+use crate::registry::rows::certificates::{is_exposed, save};
+use crate::registry::rows::tls_keys::{TicketKeys, TlsKey as _};
+
+pub(crate) mod chain;
+mod client;
+mod precheck;
+
+/// The longest pause between two looks at the records.
+const TURN: Duration = Duration::from_secs(1);
+
+/// For one step with all its calls. The order outlasts it.
+const STEP_TIMEOUT: Duration = Duration::from_secs(90);
+
+/// After a result that could not be saved: the record does not know of the attempt, so it plans no pause.
+const UNSAVED: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(1800));
+
+/// The node that orders certificates, if any has a CA configured.
+pub(crate) fn leader(view: &ClusterView, now: Now) -> Option<NodeId> {
+    view.election_view(AcmeController::is_eligible, now)
+        .leader(&election_key())
+}
+
+/// All names share one leader, because concurrent first orders would each create an account.
+fn election_key() -> Key {
+    Key::controller(AcmeController::NAME, "")
+}
+
+pub(super) struct AcmeController {
+    catalog: Arc<Catalog>,
+    changes: watch::Receiver<u64>,
+    writer: AuditedWriter,
+    view: Arc<ClusterView>,
+    clock: Clock,
+    /// Without a CA, only the session ticket keys are rotated.
+    authority: Option<Acme>,
+    wanted: BTreeSet<String>,
+    made_progress: bool,
+}
+
+impl AcmeController {
+    pub(super) fn new(services: &Services, config: &Config) -> Self {
+        Self {
+            catalog: Arc::clone(&services.catalog),
+            changes: services.catalog.changes(),
+            writer: services.audited_writer(),
+            view: Arc::clone(&services.view),
+            clock: services.clock,
+            authority: config.acme(),
+            wanted: services.catalog.read().wanted_certificates(),
+            made_progress: false,
+        }
+    }
+}
+
+impl Controller for AcmeController {
+    const NAME: &str = "acme";
+    const BACKOFF: Backoff = UNSAVED;
+    type Key = Singleton;
+    type State = ();
+
+    fn keys(&mut self) -> BTreeSet<Singleton> {
+        [Singleton].into()
+    }
+
+    fn scope(&self, _: &Singleton) -> Scope {
+        match leader(&self.view, self.clock.now()) {
+            Some(_) => Scope::Leader(election_key()),
+            // Ticket keys still need rotation. The last write wins.
+            None => Scope::EveryNode,
+        }
+    }
+
+    fn is_eligible(node: &NodeInfo) -> bool {
+        node.orders_certificates
+    }
+
+    async fn reconcile(&mut self, _: &Singleton, (): &mut ()) -> Result<(), BoxError> {
+        if self.changes.borrow_and_update().has_changed() {
+            self.wanted = self.catalog.read().wanted_certificates();
+        }
+        self.made_progress = match turn(self, self.authority.as_ref(), &self.wanted).await {
+            Err(EditError::Overtaken) => true,
+            result => result?,
+        };
+        Ok(())
+    }
+
+    async fn wait(&mut self) {
+        if !std::mem::take(&mut self.made_progress) {
+            tokio::time::sleep(TURN).await;
+        }
+    }
+}
+
+/// Returns whether there was a step to take.
+async fn turn(
+    context: &AcmeController,
+    authority: Option<&Acme>,
+    wanted: &BTreeSet<String>,
+) -> Result<bool, EditError> {
+    change_tickets(context).await?;
+    let next = {
+        let records = &context.catalog.read().certificates.0;
+        let (key, now) = (&context.catalog.cluster_key, Clock::wall());
+        let next = certificates::next(wanted, records, now).or_else(|| {
+            let mut used = records.iter().filter(|(name, _)| wanted.contains(*name));
+            let (name, _) =
+                used.find(|(name, one)| is_exposed(key, name, one) && one.may_replace(now))?;
+            Some((name.clone(), Step::Order))
+        });
+        next.map(|(name, step)| (records.get(&name).cloned(), name, step))
+    };
+    let (Some((before, name, step)), Some(authority)) = (next, authority) else {
+        return Ok(false);
+    };
+    let work = async {
+        match &step {
+            Step::Order => client::order(context, authority, &name).await,
+            Step::Complete(order) => client::complete(context, authority, &name, order).await,
+            Step::Abandon => Ok(Outcome::Abandoned),
+        }
+    };
+    let outcome = match tokio::time::timeout(STEP_TIMEOUT, work).await {
+        Ok(Ok(outcome)) => outcome,
+        Ok(Err(failed)) => Outcome::Failed(failed.fault, failed.reason),
+        Err(_) => Outcome::Failed(
+            Fault::Passing,
+            format!("the CA did not finish within {STEP_TIMEOUT:?}"),
+        ),
+    };
+    let after =
+        (before.clone().unwrap_or_default()).after(outcome, Clock::wall(), fastrand::u64(..));
+    context
+        .writer
+        .edit(save(name, before, after))
+        .await
+        .map(|_| true)
+}
+
+async fn change_tickets(context: &AcmeController) -> Result<(), EditError> {
+    let (now, old) = (Clock::wall(), TicketKeys::load(&context.catalog));
+    if old
+        .as_ref()
+        .is_some_and(|old| now.since(old.changed).max(old.changed.since(now)) < TICKET_PERIOD)
+    {
+        return Ok(());
+    }
+    let random = || {
+        let key =
+            ring::rand::generate(&SystemRandom::new()).map(ring::rand::Random::<[u8; 32]>::expose);
+        key.map_err(|_| EditError::Refused("the system returned no random bytes".to_owned()))
+    };
+    let keys = match old.map(|old| old.keys) {
+        Some([current, _, next]) => [next, current, random()?],
+        None => [random()?, random()?, random()?],
+    };
+    let edit = TicketKeys { keys, changed: now }.put(&context.catalog);
+    context.writer.edit(edit).await.map(drop)
+}

@@ -1,4 +1,226 @@
-//! Delivers alerts.
+//! Delivers alerts as `observe::alerts` decides.
+//!
+//! Only an alert's leader sends, but every node runs a notifier, so that a problem that comes and goes
+//! during a failover is still reported.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt as _;
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::admin::api::ProblemView;
+use crate::base::clock::Clock;
+use crate::base::id::{AlertName, NodeId};
+use crate::base::rng::Rng;
+use crate::base::telemetry;
+use crate::base::time::{Now, Wall};
+use crate::crdt::{Row, Version};
+use crate::daemon::agent::Services;
+use crate::daemon::controllers::{BoxError, Controller};
+use crate::daemon::monitor::audit::AuditedWriter;
+use crate::model::alert::Alert;
+use crate::node::ClusterView;
+use crate::observe::alerts::{Notifier, Problem, Undelivered};
+use crate::placement::controller::Scope;
+use crate::placement::rendezvous::Key;
+use crate::registry::catalog::Catalog;
+use crate::registry::edit::EditError;
+use crate::registry::rows::alerts::AlertRows;
+use crate::registry::rows::{Rows as _, alert_ledgers};
 
 pub(crate) mod receiver;
 
+use receiver::Receiver;
+
+/// Also bounds how long a delivery goes unrecorded, during which a crash causes a duplicate.
+const INTERVAL: Duration = Duration::from_millis(250);
+
+/// The node that sends an alert.
+pub(crate) fn leader(view: &ClusterView, name: &AlertName, now: Now) -> Option<NodeId> {
+    let key = Key::controller(AlertController::NAME, name.as_str());
+    view.election_view(AlertController::is_eligible, now)
+        .leader(&key)
+}
+
+/// What the row of an alert has, when it is decrypted. It has no `Debug`, because of the URL.
+#[derive(PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Definition {
+    pub(crate) url: String,
+    pub(crate) alert: Alert,
+}
+
+impl Definition {
+    pub(crate) fn decrypt(
+        catalog: &Catalog,
+        name: &AlertName,
+        row: &Row,
+    ) -> Result<Self, BoxError> {
+        let plain = catalog.cluster_key.decrypt(&AlertRows::key(name)?, row)?;
+        // The parser's error could quote the URL.
+        serde_json::from_slice(&plain)
+            .map_err(|_| "was written by a newer version of Maelstrom".into())
+    }
+}
+
+/// The state of one version of an alert.
+pub(super) struct AlertState {
+    version: Version,
+    notifier: Notifier,
+    receiver: Arc<Receiver>,
+    /// At most one save and one send. They are tasks so that a hanging disk or receiver blocks nothing else.
+    in_flight: FuturesUnordered<AbortOnDropHandle<Completion>>,
+}
+
+enum Completion {
+    Saved(Result<(), EditError>),
+    Sent(Result<(), Undelivered>),
+}
+
+impl AlertState {
+    fn spawn(&self, work: impl Future<Output = Completion> + Send + 'static) {
+        self.in_flight
+            .push(AbortOnDropHandle::new(telemetry::spawn("alert", work)));
+    }
+
+    fn handle_completion(&mut self, completion: Completion, now: Now) -> Result<(), BoxError> {
+        match completion {
+            Completion::Saved(result) => {
+                self.notifier.handle_saved(result.is_ok(), now.mono);
+                match result {
+                    Ok(()) | Err(EditError::Overtaken) => Ok(()),
+                    Err(error) => Err(error.into()),
+                }
+            }
+            Completion::Sent(result) => {
+                self.notifier.handle_sent(result.clone(), now);
+                result
+                    .map_err(|failed| format!("cannot deliver an alert: {}", failed.reason).into())
+            }
+        }
+    }
+}
+
+pub(super) struct AlertController {
+    catalog: Arc<Catalog>,
+    changes: watch::Receiver<u64>,
+    writer: AuditedWriter,
+    view: Arc<ClusterView>,
+    clock: Clock,
+    problems: watch::Receiver<Arc<Vec<ProblemView>>>,
+}
+
+impl AlertController {
+    pub(super) fn new(
+        services: &Services,
+        problems: watch::Receiver<Arc<Vec<ProblemView>>>,
+    ) -> Self {
+        Self {
+            catalog: Arc::clone(&services.catalog),
+            changes: services.catalog.changes(),
+            writer: services.audited_writer(),
+            view: Arc::clone(&services.view),
+            clock: services.clock,
+            problems,
+        }
+    }
+}
+
+impl Controller for AlertController {
+    const NAME: &str = "alerts";
+    type Key = AlertName;
+    type State = Option<AlertState>;
+
+    fn keys(&mut self) -> BTreeSet<AlertName> {
+        self.changes.mark_unchanged();
+        self.catalog.read().alerts.0.keys().cloned().collect()
+    }
+
+    fn scope(&self, _: &AlertName) -> Scope {
+        Scope::EveryNode
+    }
+
+    async fn reconcile(
+        &mut self,
+        name: &AlertName,
+        slot: &mut Self::State,
+    ) -> Result<(), BoxError> {
+        let Some(entry) = self.catalog.read().alerts.0.get(name).cloned() else {
+            return Ok(());
+        };
+        let state = match slot.take().filter(|state| state.version == entry.version) {
+            Some(state) => slot.insert(state),
+            None => {
+                let Definition { url, alert } =
+                    Definition::decrypt(&self.catalog, name, &entry.value)?;
+                slot.insert(AlertState {
+                    version: entry.version,
+                    receiver: Arc::new(Receiver::new(&url, alert.format)?),
+                    notifier: Notifier::new(alert, Rng::from_seed(fastrand::u64(..))),
+                    in_flight: FuturesUnordered::new(),
+                })
+            }
+        };
+        let now = self.clock.now();
+        let result = match state.in_flight.next().now_or_never().flatten() {
+            Some(Ok(completion)) => state.handle_completion(completion, now),
+            Some(Err(panic)) => {
+                // The notifier would wait for this result forever.
+                *slot = None;
+                return Err(panic.into());
+            }
+            None => Ok(()),
+        };
+        let all = Arc::clone(&self.problems.borrow());
+        let open = all.iter().filter(|view| view.until.is_none()).map(problem);
+        let stored = self.catalog.read().alert_ledgers.of(name);
+        let is_leader = leader(&self.view, name, now) == Some(self.view.me());
+        state
+            .notifier
+            .handle_turn(open.collect(), stored, is_leader, now);
+        if let Some(save) = state.notifier.poll_save(now.mono) {
+            let (writer, edit) = (self.writer.clone(), alert_ledgers::save(name.clone(), save));
+            state.spawn(async move { Completion::Saved(writer.edit(edit).await.map(drop)) });
+        }
+        if let Some(message) = state.notifier.poll_send(now.mono) {
+            let (receiver, name) = (Arc::clone(&state.receiver), name.clone());
+            state.spawn(async move { Completion::Sent(receiver.send(&name, &message).await) });
+        }
+        result
+    }
+
+    async fn wait(&mut self) {
+        if self.catalog.read().alerts.0.is_empty() {
+            let _ = self.changes.changed().await;
+        }
+        tokio::time::sleep(INTERVAL).await;
+    }
+}
+
+fn problem(view: &ProblemView) -> Problem {
+    let before = view.before.iter().map(|event| {
+        format!(
+            "Just before, {} {}: {}",
+            event.what, event.subject, event.text
+        )
+    });
+    let command = view
+        .commands
+        .iter()
+        .take(1)
+        .map(|[command, _]| format!("See `{command}`"));
+    let lines = [view.text.clone()].into_iter().chain(before).chain(command);
+    Problem {
+        key: view.key.clone(),
+        kind: view.kind,
+        subject: view.subject.clone(),
+        component: view.component.clone(),
+        title: view.title.clone(),
+        text: lines.collect::<Vec<_>>().join("\n"),
+        since: Wall(view.since),
+    }
+}

@@ -7,17 +7,21 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::mpsc;
-use tokio_util::sync::CancellationToken;
+use tokio::sync::{mpsc, watch};
 
 use crate::base::id::NodeId;
+use crate::daemon::agent::Services;
 use crate::daemon::agent::task::{InfoChange, Message};
 use crate::daemon::agent::volume_guard::VolumeGuard;
 use crate::daemon::cluster::homes::HomeFinder;
+use crate::daemon::controllers::{BoxError, Controller, Singleton};
 use crate::node::home::formerly;
 use crate::registry::catalog::Catalog;
 use crate::registry::writer::RegistryWriter;
 use crate::runtime::Runtime;
+
+pub(super) mod binding;
+pub(super) mod moves;
 
 /// How often the volumes are listed, if no definition changes and no node is removed. Docker needs
 /// some milliseconds.
@@ -29,44 +33,62 @@ const PAUSE: Duration = Duration::from_secs(1);
 /// How long the names may be together, in bytes. A row of the node status also has the images.
 const NAMES_MAX: usize = 16 << 10;
 
-/// Runs until `leave` is cancelled.
-pub(crate) async fn watch(
+pub(super) struct VolumeController {
     runtime: Arc<dyn Runtime>,
     catalog: Arc<Catalog>,
+    changes: watch::Receiver<u64>,
     homes: HomeFinder,
-    guard: Arc<VolumeGuard>,
     registry: RegistryWriter,
     messages: mpsc::Sender<Message>,
-    leave: CancellationToken,
-) {
-    let work = async {
-        let (mut changes, mut removed) = (catalog.changes(), homes.removed.clone());
-        let mut told = (BTreeSet::new(), BTreeSet::new());
-        loop {
-            if let Some(volumes) = runtime.volumes().await {
-                let volumes = fitting(volumes, |name| catalog.read().homes.has_users(name));
-                let former = former_nodes(&*runtime, &catalog, &homes, &volumes).await;
-                let news = (volumes, former);
-                if news != told {
-                    told = news.clone();
-                    let change = InfoChange(Box::new(move |info| {
-                        (info.volumes, info.formerly) = news;
-                    }));
-                    // The channel is only closed when the daemon stops.
-                    let _ = messages.send(Message::UpdateInfo(change)).await;
-                }
-                guard.reconcile(&told.0, &registry).await;
-            }
-            tokio::time::sleep(PAUSE).await;
-            tokio::select! {
-                // The senders live as long as the catalog.
-                _ = changes.changed() => {}
-                _ = removed.changed() => {}
-                () = tokio::time::sleep(INTERVAL) => {}
-            }
+    guard: Arc<VolumeGuard>,
+}
+
+impl VolumeController {
+    pub(super) fn new(services: &Services) -> Self {
+        Self {
+            runtime: Arc::clone(&services.runtime),
+            catalog: Arc::clone(&services.catalog),
+            changes: services.catalog.changes(),
+            homes: services.homes.clone(),
+            registry: services.registry_writer.clone(),
+            messages: services.messages.clone(),
+            guard: Arc::clone(&services.volume_guard),
         }
-    };
-    leave.run_until_cancelled(work).await;
+    }
+}
+
+impl Controller for VolumeController {
+    const NAME: &str = "volumes";
+    type Key = Singleton;
+    type State = ();
+
+    fn keys(&mut self) -> BTreeSet<Singleton> {
+        [Singleton].into()
+    }
+
+    async fn reconcile(&mut self, _: &Singleton, (): &mut ()) -> Result<(), BoxError> {
+        let Some(volumes) = self.runtime.volumes().await else {
+            return Ok(());
+        };
+        let volumes = fitting(volumes, |name| self.catalog.read().homes.has_users(name));
+        let former = former_nodes(&*self.runtime, &self.catalog, &self.homes, &volumes).await;
+        let report = (volumes.clone(), former);
+        let change = InfoChange(Box::new(move |info| (info.volumes, info.formerly) = report));
+        // The channel is only closed when the daemon stops.
+        let _ = self.messages.send(Message::UpdateInfo(change)).await;
+        self.guard.reconcile(&volumes, &self.registry).await;
+        Ok(())
+    }
+
+    async fn wait(&mut self) {
+        tokio::time::sleep(PAUSE).await;
+        tokio::select! {
+            // The senders live as long as the catalog.
+            _ = self.changes.changed() => {}
+            _ = self.homes.removed.changed() => {}
+            () = tokio::time::sleep(INTERVAL) => {}
+        }
+    }
 }
 
 /// The removed nodes that this machine seems to have been. Their containers may still use the volumes,

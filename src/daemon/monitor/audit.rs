@@ -1,5 +1,7 @@
 //! Records registry edits in the event log of the node that made them.
 
+use std::sync::Arc;
+
 use super::event_log::EventLog;
 use crate::model::event_kind::EventKind;
 use crate::registry::audit::{AuditEntry, fingerprint};
@@ -8,21 +10,26 @@ use crate::registry::edit::{Edit, EditError, Edited};
 use crate::registry::rows::revisions;
 use crate::registry::writer::RegistryWriter;
 
-/// Makes a change and writes it to the event log.
-///
-/// # Errors
-/// Why the change was refused.
-pub(crate) async fn edit(
-    edit: Edit,
-    registry_writer: &RegistryWriter,
-    catalog: &Catalog,
-    event_log: &EventLog,
-) -> Result<Edited, EditError> {
-    let mut edited = registry_writer.edit(edit).await?;
-    if let Some(entry) = edited.audit.take().filter(|_| edited.changed) {
-        write(entry, catalog, event_log);
+/// A registry writer that records its edits in the event log.
+#[derive(Debug, Clone)]
+pub(crate) struct AuditedWriter {
+    pub(crate) writer: RegistryWriter,
+    pub(crate) catalog: Arc<Catalog>,
+    pub(crate) event_log: Arc<EventLog>,
+}
+
+impl AuditedWriter {
+    /// Makes a change and writes it to the event log.
+    ///
+    /// # Errors
+    /// Why the change was refused.
+    pub(crate) async fn edit(&self, edit: Edit) -> Result<Edited, EditError> {
+        let mut edited = self.writer.edit(edit).await?;
+        if let Some(entry) = edited.audit.take().filter(|_| edited.changed) {
+            write(entry, &self.catalog, &self.event_log);
+        }
+        Ok(edited)
     }
-    Ok(edited)
 }
 
 fn write(entry: AuditEntry, catalog: &Catalog, event_log: &EventLog) {

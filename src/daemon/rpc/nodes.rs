@@ -97,6 +97,7 @@ impl Rpc for DescribeNode {
             labels: info.map(|info| info.labels).unwrap_or_default(),
             api: node.api.clone(),
             secret: Some(services.catalog.cluster_key.keyring.borrow().newest().id()),
+            controller_errors: services.controller_errors.lock().clone(),
         })
     }
 }

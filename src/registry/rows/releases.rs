@@ -12,6 +12,7 @@ use super::{Definitions, Rows};
 use crate::base::id::{ComponentName, ProjectName, SourceName};
 use crate::crdt::{Kind, Register, Row};
 use crate::deploy::release::Members;
+use crate::model::Source;
 use crate::model::blob::{Artifact, Digest};
 use crate::model::cfg::CfgKey;
 use crate::model::{Component, Invalid};
@@ -207,4 +208,15 @@ impl Definitions {
             ..Content::default()
         }
     }
+}
+
+/// The sources of the project that a release removes: those of a component that stays behind do not go.
+pub(crate) fn dropped_sources<'a>(
+    present: impl Iterator<Item = &'a Source>,
+    target: &Content,
+) -> impl Iterator<Item = &'a Source> {
+    present.filter(|source| {
+        let is_managed = target.prune || target.components.contains_key(&source.component);
+        is_managed && !target.sources.contains_key(&source.name)
+    })
 }

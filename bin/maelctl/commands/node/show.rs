@@ -61,5 +61,17 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
         .field("round trip", ls::rtt(&node))
         .field("registry lag", ls::lag(&node))
         .field("clock offset", ls::offset(&node));
+    for (controller, last) in &node.controller_errors {
+        let subject = format!("{controller} {}", last.key);
+        details.field(
+            "controller error",
+            format!(
+                "{} at {}: {}",
+                subject.trim_end(),
+                last.failed_at,
+                last.error
+            ),
+        );
+    }
     context.show(&node, &node.name, details)
 }

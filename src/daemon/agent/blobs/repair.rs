@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio_util::sync::CancellationToken;
 
 use super::{ClusterBlobs, lost};
 use crate::base::clock::Clock;
@@ -17,13 +16,6 @@ use crate::model::blob::{Artifact, Digest};
 use crate::placement::replicas::{self, Shortage};
 use crate::proxy::PeerStream;
 use crate::runtime::OnProgress;
-use crate::runtime::blobs::KEPT_FOR;
-
-/// How often the copies are counted while the nodes stay the same.
-const INTERVAL: Duration = Duration::from_secs(60);
-
-/// How often to look whether the nodes have changed.
-const LOOK: Duration = Duration::from_secs(1);
 
 /// How long another node may take to fetch an artifact. It notices by itself if no bytes come.
 const COPY_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
@@ -34,26 +26,9 @@ const COPIED: &str = "copied";
 /// The longest answer in bytes.
 const ANSWER_MAX: u64 = 4096;
 
-/// Runs until `stop`.
-pub(crate) async fn run(blobs: Arc<ClusterBlobs>, clock: Clock, stop: CancellationToken) {
-    let work = async {
-        loop {
-            let (nodes, due) = (blobs.staying(), clock.mono().after(INTERVAL));
-            if blobs.on_disk(|store| Ok(store.exists())).await == Ok(true) {
-                blobs.repair().await;
-                blobs.sweep(KEPT_FOR).await;
-            }
-            while blobs.staying() == nodes && clock.mono() < due {
-                tokio::time::sleep(LOOK).await;
-            }
-        }
-    };
-    stop.run_until_cancelled(work).await;
-}
-
 impl ClusterBlobs {
     /// The live nodes that are not being drained.
-    fn staying(&self) -> BTreeSet<NodeId> {
+    pub(crate) fn staying(&self) -> BTreeSet<NodeId> {
         let placement = self.view.placement();
         let nodes = self.cluster.live_peers().into_iter().map(|peer| peer.node);
         let nodes = nodes.chain([self.view.me()]);
@@ -61,7 +36,7 @@ impl ClusterBlobs {
     }
 
     /// What definitions and releases name, each with its blobs as far as this node knows them.
-    async fn needed(&self) -> Result<Vec<(Artifact, Vec<Digest>)>, String> {
+    pub(crate) async fn needed(&self) -> Result<Vec<(Artifact, Vec<Digest>)>, String> {
         let catalog = Arc::clone(&self.catalog);
         self.on_disk(move |store| {
             let all = catalog.artifacts().into_iter();
@@ -73,7 +48,7 @@ impl ClusterBlobs {
     }
 
     /// Removes the blobs that nothing has named for this long.
-    pub(super) async fn sweep(&self, after: Duration) {
+    pub(crate) async fn sweep(&self, after: Duration) {
         let Ok(needed) = self.needed().await else {
             return;
         };
@@ -85,18 +60,10 @@ impl ClusterBlobs {
         }
     }
 
-    async fn repair(&self) {
-        let needed = self.needed().await.unwrap_or_default();
-        for (artifact, shortage) in self.shortages(&needed).await {
-            if shortage.asker == Some(self.view.me())
-                && let Some(problem) = self.copy(artifact, shortage).await
-            {
-                tracing::warn!(?artifact, problem, "a copy is missing in the blob store");
-            }
-        }
-    }
-
-    async fn shortages(&self, all: &[(Artifact, Vec<Digest>)]) -> Vec<(Artifact, Shortage)> {
+    pub(crate) async fn shortages(
+        &self,
+        all: &[(Artifact, Vec<Digest>)],
+    ) -> Vec<(Artifact, Shortage)> {
         let digests = BTreeSet::from_iter(all.iter().flat_map(|(_, blobs)| blobs).copied());
         if digests.is_empty() {
             return Vec::new();
@@ -136,7 +103,7 @@ impl ClusterBlobs {
     }
 
     /// Asks one node after the other for the missing copies. Returns the last refusal if they are too few.
-    async fn copy(&self, artifact: Artifact, shortage: Shortage) -> Option<String> {
+    pub(crate) async fn copy(&self, artifact: Artifact, shortage: Shortage) -> Option<String> {
         let (mut missing, mut problem) = (shortage.count, None);
         for node in shortage.candidates {
             if missing == 0 {

@@ -12,7 +12,6 @@ use tokio::sync::oneshot;
 use super::{FRAME_MAX, LOOK, STALL, STEP_TIMEOUT, read_frame, within, write_frame};
 use crate::base::id::ComponentName;
 use crate::base::telemetry;
-use crate::base::time::Backoff;
 use crate::daemon::agent::Services;
 use crate::daemon::agent::task::Message;
 use crate::daemon::rpc::stream::{StreamRequest, VolumeOffer};
@@ -25,9 +24,6 @@ use crate::registry::rows::volume_moves::{self, Numbers};
 
 /// How long Docker may take to remove the containers of instances that have ended.
 const REMOVE_TIMEOUT: Duration = Duration::from_secs(15);
-
-/// The pauses between two looks for moves that nobody carries out.
-const REPAIR: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(5));
 
 /// Begins to move a group from this node. The move goes on without the caller.
 ///
@@ -55,26 +51,6 @@ pub(crate) async fn begin(services: &Arc<Services>, group: Group, to: Peer) -> R
     });
     let failed = |_| Err("the move failed, see the log of maelstromd".to_owned());
     begun.await.unwrap_or_else(failed)
-}
-
-/// Cleans up after the daemon before this one, and repairs rows, until this one stops.
-pub(crate) async fn look_after(services: Arc<Services>) {
-    let moves = &services.moves;
-    let work = async {
-        let mut is_clear = false;
-        for round in 1.. {
-            let turn = moves.turn.lock().await;
-            services
-                .repair("the daemon of its node was stopped or replaced")
-                .await;
-            if let Some(copier) = moves.copier.as_ref().filter(|_| !is_clear) {
-                is_clear = copier.clear().await.is_ok();
-            }
-            drop(turn);
-            tokio::time::sleep(REPAIR.pause(round, services.admission.random())).await;
-        }
-    };
-    moves.stop.run_until_cancelled(work).await;
 }
 
 impl Services {
@@ -231,7 +207,7 @@ impl Services {
         write_frame(to, &[]).await
     }
 
-    /// Only with the turn. If the disk refuses the edit, [`look_after`] tries again.
+    /// Only with the turn. If the disk refuses the edit, the move controller tries again.
     async fn repair(&self, problem: &str) {
         let name = self.own_name();
         let edit = volume_moves::repair(&self.catalog.read(), self.me.node, &name, problem);

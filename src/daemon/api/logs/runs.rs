@@ -6,7 +6,7 @@ use super::gather;
 use crate::admin::api::{ApiError, Code};
 use crate::base::id::{InstanceId, SourceName};
 use crate::base::time::Wall;
-use crate::daemon::agent::log_retention::{duration_of_run, end_of_run};
+use crate::daemon::agent::source_logs::{duration_of_run, end_of_run};
 use crate::daemon::api::ApiContext;
 use crate::model::component::Kind;
 use crate::runtime::logs::{Selection, Span, Stream};

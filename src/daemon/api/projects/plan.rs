@@ -20,6 +20,7 @@ use crate::model::{Component, Source};
 use crate::placement::scheduler::needs;
 use crate::proxy::router::table::conflict;
 use crate::registry::rows::Definitions;
+use crate::registry::rows::releases::dropped_sources;
 use crate::registry::rows::releases::{Content, Wanted};
 
 /// The fields whose values are shown, by their beginning.
@@ -144,7 +145,7 @@ impl ApiContext {
             // `plan` has already reported these errors.
             if is_changed
                 && let Ok(component) = component
-                && let Ok((bound, _)) = self.bind(component, &[])
+                && let Ok((bound, _)) = self.bind(component)
             {
                 changed.push(bound);
             }
@@ -157,7 +158,7 @@ impl ApiContext {
     }
 
     fn check_nodes_for(&self, new: &Component, warnings: &mut Vec<String>) -> Result<(), ApiError> {
-        let (bound, _) = self.bind(new.clone(), &[])?;
+        let (bound, _) = self.bind(new.clone())?;
         let (placement, needs) = (self.view.placement(), needs(&bound));
         if !placement.fits_anywhere(&needs) {
             let why = placement.explain_no_fit(&needs);
@@ -353,17 +354,6 @@ fn check_names(definitions: &Definitions, target: &Content, own: &Members) -> Re
         }
     }
     Ok(())
-}
-
-/// The sources of the project that a release removes: those of a component that stays behind do not go.
-pub(super) fn dropped_sources<'a>(
-    present: impl Iterator<Item = &'a Source>,
-    target: &Content,
-) -> impl Iterator<Item = &'a Source> {
-    present.filter(|source| {
-        let is_managed = target.prune || target.components.contains_key(&source.component);
-        is_managed && !target.sources.contains_key(&source.name)
-    })
 }
 
 /// Also refuses a source whose host and path, or port, another one has.

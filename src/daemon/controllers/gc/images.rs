@@ -7,13 +7,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::mpsc;
-use tokio_util::sync::CancellationToken;
+use tokio::sync::{mpsc, watch};
 
 use crate::base::clock::Clock;
 use crate::base::id::ComponentName;
 use crate::base::time::Mono;
+use crate::daemon::agent::Services;
 use crate::daemon::agent::task::{InfoChange, Message};
+use crate::daemon::controllers::{BoxError, Controller, Singleton};
 use crate::model::component::Workload;
 use crate::model::image::ImageRef;
 use crate::node::status::image_mark;
@@ -36,43 +37,64 @@ const CLEANUP_INTERVAL: Duration = Duration::from_secs(3600);
 /// How long an image is kept after the last definition that named it is gone.
 const KEPT_FOR: Duration = Duration::from_secs(24 * 3600);
 
-/// Runs until `leave` is cancelled.
-pub(crate) async fn watch(
+pub(crate) struct ImageController {
     runtime: Arc<dyn Runtime>,
     catalog: Arc<Catalog>,
+    changes: watch::Receiver<u64>,
     messages: mpsc::Sender<Message>,
     clock: Clock,
-    leave: CancellationToken,
-) {
-    let work = async {
-        let (mut changes, mut leftovers) = (catalog.changes(), Leftovers::default());
-        let mut next_cleanup = clock.mono();
-        loop {
-            if let Some(names) = runtime.images().await {
-                let marks: BTreeSet<u32> =
-                    names.iter().filter_map(|name| image_mark(name)).collect();
-                let marks = marks.into_iter().take(TOLD_MAX).collect();
-                let change = InfoChange(Box::new(move |info| info.images = marks));
-                // The channel is only closed when the daemon stops.
-                let _ = messages.send(Message::UpdateInfo(change)).await;
-                let now = clock.mono();
-                if next_cleanup <= now {
-                    next_cleanup = now.after(CLEANUP_INTERVAL);
-                    let catalog = Arc::clone(&catalog);
-                    let needed = tokio::task::spawn_blocking(move || needed(&catalog)).await;
-                    for name in needed
-                        .map_or_else(|_| Vec::new(), |needed| leftovers.due(&names, &needed, now))
-                    {
-                        remove(&*runtime, &name).await;
-                    }
-                }
-            }
-            tokio::time::sleep(PAUSE).await;
-            // The sender lives as long as the catalog.
-            _ = tokio::time::timeout(INTERVAL, changes.changed()).await;
+    leftovers: Leftovers,
+    next_cleanup: Mono,
+}
+
+impl ImageController {
+    pub(crate) fn new(services: &Services) -> Self {
+        Self {
+            runtime: Arc::clone(&services.runtime),
+            catalog: Arc::clone(&services.catalog),
+            changes: services.catalog.changes(),
+            messages: services.messages.clone(),
+            clock: services.clock,
+            leftovers: Leftovers::default(),
+            next_cleanup: Mono(0),
         }
-    };
-    leave.run_until_cancelled(work).await;
+    }
+}
+
+impl Controller for ImageController {
+    const NAME: &str = "images";
+    type Key = Singleton;
+    type State = ();
+
+    fn keys(&mut self) -> BTreeSet<Singleton> {
+        [Singleton].into()
+    }
+
+    async fn reconcile(&mut self, _: &Singleton, (): &mut ()) -> Result<(), BoxError> {
+        let Some(names) = self.runtime.images().await else {
+            return Ok(());
+        };
+        let marks: BTreeSet<u32> = names.iter().filter_map(|name| image_mark(name)).collect();
+        let marks = marks.into_iter().take(TOLD_MAX).collect();
+        let change = InfoChange(Box::new(move |info| info.images = marks));
+        // The channel is only closed when the daemon stops.
+        let _ = self.messages.send(Message::UpdateInfo(change)).await;
+        let now = self.clock.mono();
+        if self.next_cleanup <= now {
+            self.next_cleanup = now.after(CLEANUP_INTERVAL);
+            let catalog = Arc::clone(&self.catalog);
+            let needed = tokio::task::spawn_blocking(move || needed(&catalog)).await?;
+            for name in self.leftovers.due(&names, &needed, now) {
+                remove(&*self.runtime, &name).await;
+            }
+        }
+        Ok(())
+    }
+
+    async fn wait(&mut self) {
+        tokio::time::sleep(PAUSE).await;
+        _ = tokio::time::timeout(INTERVAL, self.changes.changed()).await;
+    }
 }
 
 async fn remove(runtime: &dyn Runtime, name: &str) {

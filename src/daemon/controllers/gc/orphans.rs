@@ -5,34 +5,45 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
 
 use tokio::sync::watch;
-use tokio_util::sync::CancellationToken;
 
 use crate::base::id::NodeId;
+use crate::daemon::agent::Services;
+use crate::daemon::controllers::{BoxError, Controller, Singleton};
 use crate::runtime::Runtime;
 
-/// The pause before the next attempt if the runtime does not answer. Nothing waits for the removal,
-/// and a runtime that restarts is back within seconds.
-const RETRY: Duration = Duration::from_secs(30);
-
-/// Runs until `leave` is cancelled.
-pub(crate) async fn clear(
+pub(crate) struct OrphanController {
     runtime: Arc<dyn Runtime>,
-    mut removed: watch::Receiver<BTreeSet<NodeId>>,
-    leave: CancellationToken,
-) {
-    let work = async {
-        loop {
-            let gone = removed.borrow_and_update().clone();
-            if let Err(error) = runtime.remove_left_by(&gone).await {
-                tracing::debug!(%error, "cannot remove the instances of removed nodes yet");
-                tokio::time::sleep(RETRY).await;
-            } else if removed.changed().await.is_err() {
-                return;
-            }
+    removed: watch::Receiver<BTreeSet<NodeId>>,
+}
+
+impl OrphanController {
+    pub(crate) fn new(services: &Services) -> Self {
+        Self {
+            runtime: Arc::clone(&services.runtime),
+            removed: services.catalog.removed.subscribe(),
         }
-    };
-    leave.run_until_cancelled(work).await;
+    }
+}
+
+impl Controller for OrphanController {
+    const NAME: &str = "orphans";
+    type Key = Singleton;
+    type State = ();
+
+    fn keys(&mut self) -> BTreeSet<Singleton> {
+        [Singleton].into()
+    }
+
+    async fn reconcile(&mut self, _: &Singleton, (): &mut ()) -> Result<(), BoxError> {
+        let removed = self.removed.borrow_and_update().clone();
+        Ok(self.runtime.remove_left_by(&removed).await?)
+    }
+
+    async fn wait(&mut self) {
+        if self.removed.changed().await.is_err() {
+            std::future::pending().await
+        }
+    }
 }

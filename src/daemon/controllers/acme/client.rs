@@ -19,9 +19,9 @@ use rcgen::{CertificateParams, DistinguishedName, KeyPair};
 use rustls::pki_types::PrivatePkcs8KeyDer;
 use serde::{Deserialize, Serialize};
 
+use super::AcmeController;
 use crate::base::disk::on_disk;
 use crate::base::time::Backoff;
-use crate::daemon::api::ApiContext;
 use crate::daemon::api::client_tls::{self, cause};
 use crate::daemon::config::Acme;
 use crate::daemon::controllers::acme::precheck;
@@ -56,7 +56,7 @@ struct Placed {
 
 /// Checks that the name leads here, and places an order.
 pub(super) async fn order(
-    context: &ApiContext,
+    context: &AcmeController,
     authority: &Acme,
     name: &str,
 ) -> Result<Outcome, Failed> {
@@ -84,7 +84,7 @@ pub(super) async fn order(
 
 /// Takes an order to its certificate. The caller sets a deadline.
 pub(super) async fn complete(
-    context: &ApiContext,
+    context: &AcmeController,
     authority: &Acme,
     name: &str,
     order: &str,
@@ -122,7 +122,12 @@ pub(super) async fn complete(
         tokio::time::sleep(POLL.pause(looks, fastrand::u64(..))).await;
         order.refresh().await?;
     };
-    let certificate = context.certificate(name, &chain, PrivatePkcs8KeyDer::from(key).into());
+    let certificate = super::chain::parse(
+        &context.catalog,
+        name,
+        &chain,
+        PrivatePkcs8KeyDer::from(key).into(),
+    );
     certificate
         .map(Outcome::Issued)
         .map_err(failed(Fault::Refused))
@@ -181,7 +186,7 @@ fn request(name: &str, key: &[u8]) -> Result<Vec<u8>, String> {
 }
 
 /// The account of the cluster. Registering its key again finds it, or makes it anew at a CA that does not know it.
-async fn account(context: &ApiContext, authority: &Acme) -> Result<Account, Failed> {
+async fn account(context: &AcmeController, authority: &Acme) -> Result<Account, Failed> {
     let roots = authority.roots.clone();
     let tls = on_disk(move || client_tls::config(roots.as_deref())).await;
     let tls = tls.ok_or_else(|| "this node is stopping".to_owned())??;
@@ -209,7 +214,7 @@ async fn account(context: &ApiContext, authority: &Acme) -> Result<Account, Fail
             key: secret.secret_pkcs8_der().to_vec(),
             thumbprint: account.key_thumbprint().to_owned(),
         };
-        let saved = context.try_edit(new.put(&context.catalog)).await;
+        let saved = context.writer.edit(new.put(&context.catalog)).await;
         saved.map_err(|error| format!("cannot save the account: {error}"))?;
     }
     Ok(account)

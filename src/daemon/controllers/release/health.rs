@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::ReleaseController;
 use crate::base::id::ComponentName;
 use crate::base::telemetry;
 use crate::base::time::Mono;
 use crate::daemon::agent::cron_store::WARM;
-use crate::daemon::api::ApiContext;
 use crate::deploy::release::Health;
 use crate::deploy::{ChangeReason, Outcome, Revision, progress};
 use crate::model::Component;
@@ -35,7 +35,7 @@ impl Observer {
     /// How a component is that the release has put. `differs`: it has another definition by now.
     pub(super) fn health(
         &mut self,
-        context: &ApiContext,
+        context: &ReleaseController,
         name: &ComponentName,
         differs: bool,
     ) -> Health {
@@ -63,7 +63,7 @@ impl Observer {
 
     fn instances(
         &mut self,
-        context: &ApiContext,
+        context: &ReleaseController,
         component: &Component,
         revision: &Revision,
     ) -> Health {
@@ -131,7 +131,7 @@ impl Observer {
 }
 
 /// Whether a global job has run on each node that may run it.
-fn global_runs(context: &ApiContext, job: &Component, revision: &Revision) -> Health {
+fn global_runs(context: &ReleaseController, job: &Component, revision: &Revision) -> Health {
     let (placement, status) = (context.view.placement(), context.view.status());
     let mut health = Health::Ready;
     for (node, info) in &status.nodes {

@@ -1,29 +1,39 @@
-//! Carries out the releases of projects. Every node watches them, and for each release one node acts: the one
-//! to which it came, or another one if that is gone.
-//!
-//! Decides nothing: `rollout::release` does.
+//! Executes project releases. `deploy::release` decides the steps.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::health::Observer;
-use super::plan::dropped_sources;
-use crate::base::id::{ComponentName, NodeId, ProjectName};
+use crate::base::clock::Clock;
+use crate::base::id::{ComponentName, ProjectName};
 use crate::base::telemetry;
 use crate::base::time::Mono;
 use crate::crdt::Expect;
-use crate::daemon::api::ApiContext;
-use crate::deploy::release::{Health, Part, Problem, Stage, Step};
+use crate::daemon::agent::Services;
+use crate::daemon::agent::cron_store::CronStore;
+use crate::daemon::cluster::homes::HomeFinder;
+use crate::daemon::controllers::{BoxError, Controller};
+use crate::daemon::monitor::audit::AuditedWriter;
+use crate::deploy::release::{Health, Part, Problem, Project, Stage, Step};
 use crate::model::component::Kind;
 use crate::model::{Component, Source};
+use crate::node::ClusterView;
+use crate::placement::controller::Scope;
+use crate::registry::catalog::Catalog;
 use crate::registry::edit::{Edit, EditError};
+use crate::registry::rollout_view;
 use crate::registry::rows::projects::Seen;
-use crate::registry::rows::releases::{Content, Side};
+use crate::registry::rows::releases::{Content, Side, dropped_sources};
 use crate::registry::rows::{components, sources};
+use crate::source::event_sender::EventSender;
+
+mod health;
+
+use health::Observer;
 
 /// How often a release is looked at. A new one waits as long, so that one which has begun on another node at
 /// the same moment shows before anything is changed.
@@ -35,7 +45,7 @@ const ROW_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// What this node knows of a release beyond its row.
 #[derive(Debug, Default)]
-struct Driver {
+pub(super) struct Driver {
     first_seen: Option<Mono>,
     ready_since: Option<Mono>,
     observer: Observer,
@@ -43,45 +53,101 @@ struct Driver {
     jobs: BTreeMap<ComponentName, (watch::Receiver<Health>, DropGuard)>,
 }
 
-/// Runs until `stop`.
-pub(in crate::daemon::api) async fn run(context: Arc<ApiContext>, stop: CancellationToken) {
-    let work = async {
-        let mut drivers: BTreeMap<(ProjectName, u64), Driver> = BTreeMap::new();
-        let mut changes = context.catalog.changes();
-        loop {
-            changes.mark_unchanged();
-            let open = (*context.catalog.read().projects).clone().into_iter();
-            let open = open.filter(|(_, project)| project.release.is_open());
-            let open = Vec::from_iter(open.map(|(name, project)| Seen { name, project }));
-            drivers.retain(|(_, id), _| open.iter().any(|seen| seen.project.release.id == *id));
-            if open.is_empty() {
-                // The sender lives as long as the catalog.
-                let _ = changes.changed().await;
-            }
-            for seen in open.iter().filter(|seen| context.drives(seen)) {
-                let driver = drivers.entry((seen.name.clone(), seen.project.release.id));
-                if let Err(error) = driver.or_default().advance(&context, seen).await {
-                    tracing::debug!(project = %seen.name, %error, "a release goes on at the next look");
-                }
-            }
-            tokio::time::sleep(LOOK).await;
-        }
-    };
-    stop.run_until_cancelled(work).await;
+/// An open release. A project's next release is another key, and so starts with fresh state.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct ReleaseKey {
+    project: ProjectName,
+    id: u64,
 }
 
-impl ApiContext {
-    fn drives(&self, seen: &Seen) -> bool {
-        let peers = self.cluster.live_peers().into_iter().map(|peer| peer.node);
-        let live: BTreeSet<NodeId> = peers.chain([self.node]).collect();
-        let is_current = self.view.current_since(self.clock.now()).is_some();
-        // A node that has just started or stood still may not know yet what another one has done.
-        (is_current || live.len() == 1) && seen.project.release.acting(&live) == Some(self.node)
+impl fmt::Display for ReleaseKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.project.fmt(f)
+    }
+}
+
+pub(super) struct ReleaseController {
+    catalog: Arc<Catalog>,
+    changes: watch::Receiver<u64>,
+    writer: AuditedWriter,
+    view: Arc<ClusterView>,
+    homes: HomeFinder,
+    clock: Clock,
+    event_sender: EventSender,
+    cron_store: Arc<CronStore>,
+    /// The open releases at the start of this pass.
+    open: BTreeMap<ReleaseKey, Arc<Project>>,
+}
+
+impl ReleaseController {
+    pub(super) fn new(services: &Services) -> Self {
+        Self {
+            catalog: Arc::clone(&services.catalog),
+            changes: services.catalog.changes(),
+            writer: services.audited_writer(),
+            view: Arc::clone(&services.view),
+            homes: services.homes.clone(),
+            clock: services.clock,
+            event_sender: services.event_sender.clone(),
+            cron_store: Arc::clone(&services.cron_store),
+            open: BTreeMap::new(),
+        }
+    }
+}
+
+impl Controller for ReleaseController {
+    const NAME: &str = "release";
+    type Key = ReleaseKey;
+    type State = Driver;
+
+    fn keys(&mut self) -> BTreeSet<ReleaseKey> {
+        self.changes.mark_unchanged();
+        self.open.clear();
+        for (name, project) in self.catalog.read().projects.iter() {
+            if project.release.is_open() {
+                let key = ReleaseKey {
+                    project: name.clone(),
+                    id: project.release.id,
+                };
+                self.open.insert(key, Arc::clone(project));
+            }
+        }
+        self.open.keys().cloned().collect()
+    }
+
+    fn scope(&self, key: &ReleaseKey) -> Scope {
+        Scope::release(key.id, self.open[key].release.driver)
+    }
+
+    async fn reconcile(&mut self, key: &ReleaseKey, driver: &mut Driver) -> Result<(), BoxError> {
+        let seen = Seen {
+            name: key.project.clone(),
+            project: Arc::clone(&self.open[key]),
+        };
+        let me = self.view.me();
+        let result = if seen.project.release.driver == me {
+            driver.advance(self, &seen).await
+        } else {
+            let take_over = seen.with(None, move |_, project| project.release.driver = me);
+            self.writer.edit(take_over).await.map(drop)
+        };
+        match result {
+            // After a conflict, the next pass starts from the new row.
+            Ok(()) | Err(EditError::Overtaken) => Ok(()),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    async fn wait(&mut self) {
+        if self.open.is_empty() {
+            let _ = self.changes.changed().await;
+        }
+        tokio::time::sleep(LOOK).await;
     }
 }
 
 impl Driver {
-    async fn advance(&mut self, context: &Arc<ApiContext>, seen: &Seen) -> Result<(), EditError> {
+    async fn advance(&mut self, context: &ReleaseController, seen: &Seen) -> Result<(), EditError> {
         let (release, now) = (&seen.project.release, context.clock.mono());
         let waited = now.since(*self.first_seen.get_or_insert(now));
         let content = |side| {
@@ -94,8 +160,12 @@ impl Driver {
         };
         let Some((target, before)) = content(Side::Target).zip(content(Side::Before)) else {
             if waited >= ROW_TIMEOUT {
-                let lost = super::because("its definitions were lost, and nothing was taken back");
-                context.try_edit(seen.enter(Stage::Failed(lost))).await?;
+                let text = "its definitions were lost, and nothing was taken back".to_owned();
+                let lost = Problem {
+                    component: None,
+                    text,
+                };
+                context.writer.edit(seen.enter(Stage::Failed(lost))).await?;
             }
             return Ok(());
         };
@@ -115,12 +185,13 @@ impl Driver {
                 }
                 Step::Ran(name) => {
                     let edit = seen.with(None, |_, project| _ = project.release.ran.insert(name));
-                    (None, context.try_edit(edit).await.map(drop))
+                    (None, context.writer.edit(edit).await.map(drop))
                 }
                 Step::Finish => (None, context.finish(seen, &target).await),
                 Step::GiveUp(problem) => {
                     return context
-                        .try_edit(seen.enter(Stage::GoingBack(problem)))
+                        .writer
+                        .edit(seen.enter(Stage::GoingBack(problem)))
                         .await
                         .map(drop);
                 }
@@ -134,7 +205,7 @@ impl Driver {
             };
             if let Some(text) = refusal(done)? {
                 let stage = Stage::GoingBack(Problem { component, text });
-                return context.try_edit(seen.enter(stage)).await.map(drop);
+                return context.writer.edit(seen.enter(stage)).await.map(drop);
             }
         }
         Ok(())
@@ -142,7 +213,7 @@ impl Driver {
 
     fn parts(
         &mut self,
-        context: &ApiContext,
+        context: &ReleaseController,
         seen: &Seen,
         target: &Content,
     ) -> BTreeMap<ComponentName, Part> {
@@ -175,7 +246,7 @@ impl Driver {
         parts
     }
 
-    fn run_job(&mut self, context: &ApiContext, seen: &Seen, name: ComponentName) {
+    fn run_job(&mut self, context: &ReleaseController, seen: &Seen, name: ComponentName) {
         // Each node runs a global job by itself.
         if self.jobs.contains_key(&name) || is_global(context, &name) {
             return;
@@ -194,7 +265,7 @@ impl Driver {
     }
 }
 
-fn is_global(context: &ApiContext, name: &ComponentName) -> bool {
+fn is_global(context: &ReleaseController, name: &ComponentName) -> bool {
     let definitions = context.catalog.read();
     definitions
         .component(name)
@@ -220,10 +291,11 @@ fn refusal(done: Result<(), EditError>) -> Result<Option<String>, EditError> {
     }
 }
 
-impl ApiContext {
+impl ReleaseController {
     /// Makes an edit if the release has not moved on.
     async fn edit_in(&self, seen: &Seen, edit: Edit) -> Result<(), EditError> {
-        self.try_edit(seen.with(Some(edit), |_, _| {}))
+        self.writer
+            .edit(seen.with(Some(edit), |_, _| {}))
             .await
             .map(drop)
     }
@@ -265,17 +337,19 @@ impl ApiContext {
             }
         }
         let (component, home) = self
-            .bind(new, &coming)
-            .map_err(|error| EditError::Refused(error.message))?;
+            .homes
+            .bind(&self.catalog, new, &coming)
+            .map_err(|error| EditError::Refused(error.to_string()))?;
         let put = components::Put {
             component,
             says_kind: true,
             expect: Expect::Any,
             ends: false,
             home,
-            serves: self.serves(&name),
+            serves: rollout_view::serves(&self.catalog, &self.view, &name),
         };
-        self.try_edit(seen.put(name, wanted.clone(), put.into()))
+        self.writer
+            .edit(seen.put(name, wanted.clone(), put.into()))
             .await
             .map(drop)
     }
@@ -318,7 +392,7 @@ impl ApiContext {
             // One that is gone already, or that another component needs, does not undo the release.
             refusal(self.put_member(seen, target, name.clone()).await)?;
         }
-        self.try_edit(seen.enter(Stage::Done)).await.map(drop)
+        self.writer.edit(seen.enter(Stage::Done)).await.map(drop)
     }
 
     async fn restore(
@@ -339,7 +413,8 @@ impl ApiContext {
         let why = refusal(self.put_sources(seen, before).await)?;
         refusals.extend(why.map(|why| format!("; an event source could not go back: {why}")));
         problem.text.extend(refusals);
-        self.try_edit(seen.enter(Stage::Failed(problem)))
+        self.writer
+            .edit(seen.enter(Stage::Failed(problem)))
             .await
             .map(drop)
     }

@@ -1,0 +1,82 @@
+//! Validates certificate chains, whether issued by a CA or uploaded by an operator.
+
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::sign::CertifiedKey;
+use x509_parser::extensions::GeneralName;
+
+use crate::base::clock::Clock;
+use crate::base::time::Wall;
+use crate::model::terminal::sanitized;
+use crate::pki::certificates::Certificate;
+use crate::registry::catalog::Catalog;
+use crate::registry::rows::certificates;
+
+/// The longest chain in bytes of PEM. One of three certificates has 6 KiB.
+const CHAIN_MAX: usize = 64 << 10;
+
+/// Checks that a chain in PEM is for a name and a key, and encrypts the key.
+pub(crate) fn parse(
+    catalog: &Catalog,
+    name: &str,
+    pem: &str,
+    key: PrivateKeyDer<'static>,
+) -> Result<Certificate, String> {
+    const NO_CHAIN: &str = "the chain must be certificates in PEM, of at most 64KiB";
+    let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem.as_bytes()).collect();
+    let chain = chain
+        .ok()
+        .filter(|_| pem.len() <= CHAIN_MAX)
+        .ok_or(NO_CHAIN)?;
+    let first = chain.first().ok_or(NO_CHAIN)?.clone();
+    let (_, parsed) = x509_parser::parse_x509_certificate(&first).map_err(|_| NO_CHAIN)?;
+    let mut names = Vec::new();
+    for one in parsed
+        .subject_alternative_name()
+        .ok()
+        .flatten()
+        .iter()
+        .flat_map(|all| &all.value.general_names)
+    {
+        if let GeneralName::DNSName(one) = one {
+            names.push(one.to_ascii_lowercase());
+        }
+    }
+    let wildcard = name
+        .split_once('.')
+        .map(|(_, domain)| format!("*.{domain}"));
+    if !names
+        .iter()
+        .any(|one| one == name || Some(one) == wildcard.as_ref())
+    {
+        let names = sanitized(&names.join(", ")).into_owned();
+        return Err(format!(
+            "the first certificate is not for {name}; its alternative names are: {names:.300}"
+        ));
+    }
+    let sealed = certificates::seal(&catalog.cluster_key, name, key.secret_der())?;
+    let pair = CertifiedKey::from_der(chain, key, &rustls::crypto::ring::default_provider());
+    pair.map_err(|error| {
+        format!("the key does not fit the first certificate, or is of no supported kind: {error}")
+    })?;
+    let wall = |seconds: i64| Wall(u64::try_from(seconds).unwrap_or(0).saturating_mul(1000));
+    let issuer = parsed
+        .issuer()
+        .iter_common_name()
+        .find_map(|one| one.as_str().ok());
+    // Only the certificates: a file of HAProxy has the key too.
+    let blocks = pem.split_inclusive("-----END CERTIFICATE-----");
+    let blocks = blocks.filter_map(|block| block.get(block.find("-----BEGIN CERTIFICATE-----")?..));
+    Ok(Certificate {
+        chain: Vec::from_iter(blocks).join("\n"),
+        key: sealed,
+        issuer: format!(
+            "{:.100}",
+            sanitized(issuer.unwrap_or("an unnamed authority"))
+        ),
+        not_before: wall(parsed.validity().not_before.timestamp()),
+        not_after: wall(parsed.validity().not_after.timestamp()),
+        stored: Clock::wall(),
+        is_own: false,
+    })
+}

@@ -1,0 +1,111 @@
+//! Enforces log retention, and restores the disk reserve if it was used.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::base::clock::Clock;
+use crate::base::disk::on_disk;
+use crate::base::id::NodeName;
+use crate::base::time::Mono;
+use crate::daemon::agent::Services;
+use crate::daemon::config::Config;
+use crate::daemon::controllers::{BoxError, Controller, Singleton};
+use crate::daemon::monitor::event_log::EventLog;
+use crate::model::event_kind::EventKind;
+use crate::model::units::round_bytes;
+use crate::observe::events::Subject;
+use crate::registry::catalog::Catalog;
+use crate::runtime::logs::{LogBook, Pruned};
+use crate::runtime::reserve::Reserve;
+
+/// Between two looks at the free part of the disk. Nothing but a flood fills the last gigabyte faster.
+const LOOK: Duration = Duration::from_secs(5);
+
+/// Between two sweeps while the disk has room. A sweep looks at every file, and a thousand full logs have
+/// 400,000.
+const SWEEP: Duration = Duration::from_secs(600);
+
+/// Between two events about a disk that stays full.
+const TELL: Duration = Duration::from_secs(3600);
+
+pub(crate) struct LogController {
+    catalog: Arc<Catalog>,
+    clock: Clock,
+    node: NodeName,
+    logs: Arc<LogBook>,
+    reserve: Reserve,
+    event_log: Arc<EventLog>,
+    swept_at: Option<Mono>,
+    reported_at: Option<Mono>,
+}
+
+impl LogController {
+    pub(crate) fn new(services: &Services, config: &Config) -> Self {
+        Self {
+            catalog: Arc::clone(&services.catalog),
+            clock: services.clock,
+            node: config.name.clone(),
+            logs: Arc::clone(&services.logs),
+            reserve: Reserve::new(&config.data_dir),
+            event_log: Arc::clone(&services.event_log),
+            swept_at: None,
+            reported_at: None,
+        }
+    }
+
+    fn tell(&self, pruned: Pruned, has_room: bool) {
+        let why = if has_room {
+            "logs take more than a tenth of the disk"
+        } else {
+            "the disk is nearly full"
+        };
+        let text = format!(
+            "{why}, so {} of old logs were removed early; the logs of this node are complete since {}",
+            round_bytes(pruned.bytes),
+            pruned.complete_since
+        );
+        let subject = Subject::Node(self.node.to_string());
+        self.event_log.note(EventKind::Pruned, subject, None, &text);
+    }
+}
+
+impl Controller for LogController {
+    const NAME: &str = "logs";
+    type Key = Singleton;
+    type State = ();
+
+    fn keys(&mut self) -> BTreeSet<Singleton> {
+        [Singleton].into()
+    }
+
+    async fn reconcile(&mut self, _: &Singleton, (): &mut ()) -> Result<(), BoxError> {
+        let logs = Arc::clone(&self.logs);
+        let room = on_disk(move || logs.room()).await.flatten();
+        let (now, period) = (self.clock.mono(), self.logs.retention().period().min(SWEEP));
+        let passed = self.swept_at.map(|at| now.since(at));
+        let has_room = room.is_none_or(|room| room.lack() == 0);
+        if has_room && passed.is_some_and(|passed| passed < period) {
+            return Ok(());
+        }
+        self.swept_at = Some(now);
+        let known = self.catalog.read().names().cloned().collect();
+        let (reserve, logs) = (self.reserve.clone(), Arc::clone(&self.logs));
+        let sweep = move || {
+            let pruned = logs.sweep(passed.unwrap_or_default(), room, &known);
+            reserve.take();
+            pruned
+        };
+        if let Some(pruned) = on_disk(sweep).await.transpose()?.flatten()
+            && self.reported_at.is_none_or(|at| now.since(at) >= TELL)
+        {
+            self.reported_at = Some(now);
+            self.tell(pruned, has_room);
+        }
+        Ok(())
+    }
+
+    async fn wait(&mut self) {
+        tokio::time::sleep(self.logs.retention().period().min(LOOK)).await;
+    }
+}

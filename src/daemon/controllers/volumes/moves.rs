@@ -1,0 +1,73 @@
+//! Aborts volume moves that this node no longer executes, and removes what a previous daemon left of them.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::daemon::agent::Services;
+use crate::daemon::agent::moves::Moves;
+use crate::daemon::cluster::homes::HomeFinder;
+use crate::daemon::controllers::{BoxError, Controller, Singleton};
+use crate::registry::catalog::Catalog;
+use crate::registry::rows::volume_moves;
+use crate::registry::writer::RegistryWriter;
+
+/// A component stays stopped until its interrupted move is aborted, and a pass only reads memory.
+const INTERVAL: Duration = Duration::from_secs(1);
+
+pub(crate) struct MoveController {
+    catalog: Arc<Catalog>,
+    homes: HomeFinder,
+    registry: RegistryWriter,
+    moves: Arc<Moves>,
+    is_cleaned_up: bool,
+}
+
+impl MoveController {
+    pub(crate) fn new(services: &Services) -> Self {
+        Self {
+            catalog: Arc::clone(&services.catalog),
+            homes: services.homes.clone(),
+            registry: services.registry_writer.clone(),
+            moves: Arc::clone(&services.moves),
+            is_cleaned_up: false,
+        }
+    }
+}
+
+impl Controller for MoveController {
+    const NAME: &str = "volume-moves";
+    type Key = Singleton;
+    type State = ();
+
+    fn keys(&mut self) -> BTreeSet<Singleton> {
+        [Singleton].into()
+    }
+
+    async fn reconcile(&mut self, _: &Singleton, (): &mut ()) -> Result<(), BoxError> {
+        // A running move holds this lock.
+        let _lock = self.moves.turn.lock().await;
+        let me = self.homes.view.me();
+        let (name, problem) = (
+            self.homes.name(me),
+            "the daemon of its node was stopped or replaced",
+        );
+        let edit = volume_moves::repair(&self.catalog.read(), me, &name, problem);
+        let repaired = match edit {
+            Some(edit) => self.registry.edit(edit).await.map(drop),
+            None => Ok(()),
+        };
+        // Even if the edit failed, because a partial copy may be what fills the disk.
+        if !self.is_cleaned_up
+            && let Some(copier) = &self.moves.copier
+        {
+            copier.clear().await?;
+            self.is_cleaned_up = true;
+        }
+        Ok(repaired?)
+    }
+
+    async fn wait(&mut self) {
+        tokio::time::sleep(INTERVAL).await;
+    }
+}
