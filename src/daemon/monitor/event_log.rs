@@ -24,6 +24,7 @@ use crate::gossip::Peer;
 use crate::model::event_kind::EventKind;
 use crate::node::status::FORMAT;
 use crate::observe::events::{Block, Entry, EventRecord, Filter, Ring, Subject, Timeline};
+use crate::placement::rendezvous;
 use crate::runtime::logs::LogBook;
 
 tokio::task_local! {
@@ -61,14 +62,16 @@ pub(crate) enum Publish {
 
 impl Publish {
     /// For a membership event about `subject`. Every node records it, and if all published it, each
-    /// flap of an overloaded node would cost N² messages. So only the lowest IDs do.
+    /// flap of an overloaded node would cost N² messages. So only elected nodes do.
     pub(crate) fn membership(
         me: NodeId,
         subject: NodeId,
         live: impl Iterator<Item = NodeId>,
     ) -> Self {
-        let lower = live.filter(|node| *node < me && *node != subject);
-        if lower.take(REPORTERS).count() < REPORTERS {
+        let key = rendezvous::Key::controller("membership", &subject.to_string());
+        let peers = live.filter(|node| *node != me && *node != subject);
+        let ranked = rendezvous::ranked(&key, peers.chain([me]));
+        if ranked.iter().take(REPORTERS).any(|node| *node == me) {
             Self::Now
         } else {
             Self::Deferred
@@ -340,6 +343,6 @@ mod tests {
         let publishes = |me: &u64| {
             Publish::membership(NodeId(*me), NodeId(1), (1..=50).map(NodeId)) == Publish::Now
         };
-        assert_eq!(Vec::from_iter((2..=50).filter(publishes)), [2, 3]);
+        assert_eq!((2..=50).filter(publishes).count(), 2);
     }
 }
