@@ -7,8 +7,9 @@ use std::sync::{Arc, Mutex};
 
 use serde_json::Value;
 
-use crate::support::cluster::{Cluster, dir};
+use crate::support::cluster::{Cluster, dir, index_of};
 use crate::support::daemon::Daemon;
+use crate::support::full_disk::ClusterDisks;
 use crate::support::maelctl::code_and_text;
 
 /// The first line and the body of each request.
@@ -78,15 +79,14 @@ fn the_death_of_the_sending_node_is_told_once_and_so_is_its_return() {
             0,
         );
     }
-    cluster.until("all have the alerts", || {
-        let has = |node: &Daemon| !view(node, "team").is_null() && !view(node, "hangs").is_null();
+    cluster.until("all have the alerts and agree on the leader", || {
+        let leader = view(&cluster.nodes[0], "team")["node"].clone();
+        let has =
+            |node: &Daemon| view(node, "team")["node"] == leader && !view(node, "hangs").is_null();
         cluster.nodes.iter().all(has)
     });
     let owner = view(&cluster.nodes[0], "team")["node"].clone();
-    let index = owner
-        .as_str()
-        .and_then(|name| name[1..].parse().ok())
-        .expect("a node");
+    let index = index_of(&owner);
     let heard = || {
         let requests = requests.lock().expect("a lock");
         let alerts = requests
@@ -164,4 +164,55 @@ fn mail_and_heartbeats_go_out_and_no_url_is_shown_or_stored_in_plain() {
     }
     alert(&node, "rm mail webhook", 0);
     assert_eq!(alert(&node, "ls -o name", 0), "heartbeat\n");
+}
+
+#[test]
+#[ignore = "requires root"]
+fn an_alert_fails_over_when_the_disk_of_its_leader_is_full() {
+    let disks = ClusterDisks::mount("alerts-full", 2);
+    let cluster = Cluster::start("alerts-full", 2);
+    let (url, requests) = receiver(200);
+    alert(
+        &cluster.nodes[0],
+        &format!("put team {url} --on disk --wait 1s"),
+        0,
+    );
+    let leader = |index: usize| view(&cluster.nodes[index], "team")["node"].clone();
+    cluster.until("both agree on the leader", || leader(0) == leader(1));
+    let full = index_of(&leader(0));
+
+    disks.fill(&cluster, full);
+
+    cluster.until("the other node has recorded the delivery", || {
+        let view = view(&cluster.nodes[1 - full], "team");
+        index_of(&view["node"]) != full && view["delivered_at"].is_string()
+    });
+    assert!(!requests.lock().expect("a lock").is_empty());
+}
+
+#[test]
+fn node_show_has_the_last_error_of_a_controller() {
+    let (node, (url, _)) = (Daemon::start("process"), receiver(404));
+    alert(
+        &node,
+        &format!("put beat {url} --format heartbeat --on crash --wait 1s"),
+        0,
+    );
+    let own = || node.get_json("/v1/nodes")["items"][0].clone();
+
+    node.until("the error is reported", || {
+        own()["controller_errors"]["alerts"]["key"] == "beat"
+    });
+
+    let (_, text) = code_and_text(
+        &node,
+        &["node", "show", own()["id"].as_str().expect("an ID")],
+    );
+    assert!(
+        text.contains("alerts beat at ") && text.contains("404 Not Found"),
+        "{text}"
+    );
+    node.until("the error is logged", || {
+        node.log().contains("reconciliation failed")
+    });
 }

@@ -11,8 +11,9 @@ use std::process::{Child, Command, Stdio};
 use serde_json::{Value, json};
 
 use crate::proxy::rig::Way;
-use crate::support::cluster::Cluster;
+use crate::support::cluster::{Cluster, index_of};
 use crate::support::daemon::{Daemon, Ports, Site, free_port};
+use crate::support::full_disk::ClusterDisks;
 use crate::support::maelctl::code_and_text;
 use crate::support::netns::Hosts;
 use crate::support::sample;
@@ -45,6 +46,15 @@ impl Drop for Lab {
 fn output(command: &mut Command) -> String {
     let output = command.stdin(Stdio::null()).output().expect("it runs");
     String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned()
+}
+
+fn view(node: &Daemon, name: &str) -> Value {
+    let list = node.get_json("/v1/certificates");
+    let mut items = list["items"].as_array().into_iter().flatten();
+    items
+        .find(|one| one["name"] == name)
+        .cloned()
+        .unwrap_or_default()
 }
 
 impl Lab {
@@ -228,12 +238,22 @@ impl Lab {
     }
 
     fn view(&self, name: &str) -> Value {
-        let list = self.cluster.nodes[0].get_json("/v1/certificates");
-        let mut items = list["items"].as_array().into_iter().flatten();
-        items
-            .find(|one| one["name"] == name)
-            .cloned()
-            .unwrap_or_default()
+        view(&self.cluster.nodes[0], name)
+    }
+
+    /// Waits until all nodes agree on which one orders certificates.
+    fn leader(&self, name: &str) -> usize {
+        let mut leader = Value::Null;
+        self.cluster.until("all agree on the leader", || {
+            leader = self.view(name)["node"].clone();
+            leader.is_string()
+                && self
+                    .cluster
+                    .nodes
+                    .iter()
+                    .all(|node| view(node, name)["node"] == leader)
+        });
+        index_of(&leader)
     }
 
     fn until_error(&self, name: &str, part: &str) {
@@ -290,10 +310,7 @@ fn all_nodes_serve_one_certificate_although_the_ca_was_away_and_the_orderer_dies
     );
 
     for (name, step) in names[1..].iter().zip(steps) {
-        let orderer = lab.view("shop.test")["node"]
-            .as_str()
-            .and_then(|name| name[1..].parse().ok());
-        let orderer: usize = orderer.expect("a node");
+        let orderer = lab.leader("shop.test");
         lab.point(name, lab.cluster.nodes[(orderer + 1) % 3].http.ip());
         let before = lab.ca_said(step);
         lab.route(name);
@@ -448,5 +465,29 @@ fn a_certificate_of_ones_own_serves_its_names_and_another_node_resumes_its_sessi
     lab.cluster.until("it is gone", || {
         lab.curl(other, "https://a.own.test:PORT/", "own.pem")
             .contains("alert")
+    });
+}
+
+#[test]
+#[ignore = "requires root and Pebble"]
+fn ordering_fails_over_when_the_disk_of_the_leader_is_full() {
+    let disks = ClusterDisks::mount("acme-full", 3);
+    let mut lab = Lab::start("acme-full", 3);
+    lab.set_dns(&["shop.test"]);
+    lab.start_ca(86_400);
+    lab.route("shop.test");
+    lab.until_served("shop.test", "root.pem");
+    // A node with a full disk cannot learn a new name, and would fail its challenge.
+    lab.route("late.test");
+    lab.cluster.routed_everywhere("late-test");
+    let full = lab.leader("late.test");
+
+    disks.fill(&lab.cluster, full);
+    lab.set_dns(&["shop.test", "late.test"]);
+
+    let other = &lab.cluster.nodes[(full + 1) % 3];
+    lab.cluster.until("another node has the certificate", || {
+        let view = view(other, "late.test");
+        view["state"] == "valid" && index_of(&view["node"]) != full
     });
 }

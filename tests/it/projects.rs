@@ -5,6 +5,7 @@ use std::process::Command;
 
 use crate::support::cluster::Cluster;
 use crate::support::daemon::Daemon;
+use crate::support::full_disk::ClusterDisks;
 use crate::support::laptop::{Laptop, assert_has, outcome};
 use crate::support::{maelctl, sample};
 
@@ -242,6 +243,31 @@ fn a_release_outlives_its_laptop_and_its_node_and_a_second_laptop_is_refused_mea
         &["release 2 was taken back"],
     );
     assert_eq!(version(&cluster.nodes[1], "shop-api"), "1");
+}
+
+#[test]
+#[ignore = "requires root"]
+fn a_release_fails_over_when_the_disk_of_its_node_is_full() {
+    let disks = ClusterDisks::mount("release-full", 2);
+    let (cluster, laptop) = (Cluster::start("release-full", 2), shop());
+    let (full, healthy) = (&cluster.nodes[0], &cluster.nodes[1]);
+    laptop.expect(0, full, "node cordon n0");
+    std::fs::remove_file(laptop.path("go")).expect("removed");
+    laptop.expect(0, full, "apply --detach");
+    cluster.until("the job runs", || runs(&laptop) == 1);
+
+    disks.fill(&cluster, 0);
+
+    cluster.until("the other node waits for the job", || {
+        healthy.log().contains("its result is awaited here")
+    });
+    laptop.write("go", "");
+    laptop.expect(0, healthy, "project show shop --wait");
+    assert_eq!((healthy.get("shop.example"), runs(&laptop)), (200, 1));
+    laptop.edit("compose.yaml", "VERSION: '1'", "VERSION: '2'");
+    laptop.expect(0, healthy, "apply");
+    laptop.expect(0, healthy, "project undo shop");
+    assert_eq!(version(healthy, "shop-web"), "1");
 }
 
 #[test]

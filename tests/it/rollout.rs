@@ -5,8 +5,9 @@ use std::net::SocketAddr;
 
 use serde_json::{Value, json};
 
-use crate::support::cluster::Cluster;
+use crate::support::cluster::{Cluster, index_of};
 use crate::support::daemon::Daemon;
+use crate::support::full_disk::ClusterDisks;
 use crate::support::maelctl::code_and_text as maelctl;
 use crate::support::sample::testapp;
 use crate::support::visitors::{all_served, under_load};
@@ -430,4 +431,48 @@ fn a_setting_with_which_instances_fail_is_not_reported_as_rolled_back() {
     });
     assert!(!events().contains("is in force again"), "{}", events());
     assert_eq!(state(&daemon), "failed");
+}
+
+/// After `fault` has hit the component's owner, another node must run its rollout and binding controllers.
+fn check_owner_failover(test: &str, fault: impl FnOnce(&Cluster, usize)) {
+    let cluster = start(test);
+    let owner = |node: &Daemon| node.get_json("/v1/components/api/plan")["counted_by"].clone();
+    let first = owner(&cluster.nodes[0]);
+    let other = (index_of(&first) + 1) % 3;
+    let (node, pinned) = (&cluster.nodes[other], [format!("node=n{other}")]);
+    put(node, json!({"constraints": pinned, "env": {"MARK": "2"}}));
+    cluster.until("it has left the owner", || {
+        state(node) == "done" && rollout(node)["old"] == 0
+    });
+
+    fault(&cluster, index_of(&first));
+
+    cluster.until("it has another owner", || owner(node) != first);
+    put(
+        node,
+        json!({"constraints": pinned, "env": {"EXIT_AT_ONCE": "7"}}),
+    );
+    cluster.until("it is rolled back", || state(node) == "rolled-back");
+    // No node has this name yet, so the put cannot bind it.
+    put(node, json!({"constraints": ["node=late"]}));
+    let third = format!("/v1/nodes/n{}", (other + 1) % 3);
+    let id = node.get_json(&third)["id"].clone();
+    assert_eq!(node.api("PATCH", &third, r#"{"name": "late"}"#).0, 200);
+    cluster.until("it is bound", || {
+        node.get_json("/v1/components/api")["home"]["id"] == id
+    });
+}
+
+#[test]
+fn rollouts_and_bindings_fail_over_when_the_owner_crashes() {
+    check_owner_failover("owner-crash", |cluster, owner| {
+        cluster.nodes[owner].signal("KILL")
+    });
+}
+
+#[test]
+#[ignore = "requires root"]
+fn rollouts_and_bindings_fail_over_when_the_disk_of_the_owner_is_full() {
+    let disks = ClusterDisks::mount("owner-full", 3);
+    check_owner_failover("owner-full", |cluster, owner| disks.fill(cluster, owner));
 }

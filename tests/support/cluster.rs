@@ -336,3 +336,9 @@ pub fn component(mark: &str) -> String {
 pub fn put(node: &Daemon, name: &str) {
     node.put("components", name, &component(name));
 }
+
+/// The index of the node with this name.
+pub fn index_of(name: &Value) -> usize {
+    let index = name.as_str().and_then(|name| name[1..].parse().ok());
+    index.expect("a node name")
+}

@@ -6,6 +6,7 @@ pub mod contract;
 pub mod disk;
 pub mod engine;
 pub mod fault;
+pub mod full_disk;
 pub mod image;
 pub mod laptop;
 pub mod machines;
