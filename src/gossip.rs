@@ -60,6 +60,9 @@ const DRAIN_TIME: Duration = Duration::from_millis(100);
 
 /// What this node believes of a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+#[derive(strum::Display)]
+#[strum(serialize_all = "kebab-case")]
 pub enum State {
     Alive,
     /// It does not answer this node, and still has time to do so. Other nodes take it for alive.
@@ -77,17 +80,6 @@ impl State {
             Self::Alive | Self::Suspect => true,
             Self::Down | Self::Left => false,
         }
-    }
-}
-
-impl fmt::Display for State {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(match self {
-            Self::Alive => "alive",
-            Self::Suspect => "suspect",
-            Self::Down => "down",
-            Self::Left => "left",
-        })
     }
 }
 

@@ -15,7 +15,8 @@ pub(super) struct Place {
     pub(super) line: usize,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, strum::Display)]
+#[strum(serialize_all = "kebab-case")]
 pub enum Level {
     /// Says what was chosen where the file leaves a choice.
     Note,
@@ -35,11 +36,7 @@ pub struct Note {
 
 impl fmt::Display for Note {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self.level {
-            Level::Note => "note: ",
-            Level::Warning => "warning: ",
-            Level::Error => "error: ",
-        })?;
+        write!(f, "{}: ", self.level)?;
         if let Some(Place { file, line }) = &self.place {
             write!(f, "{file}:{line}: ")?;
         }

@@ -1,7 +1,6 @@
 //! How far the rollout of the current definition is, from what all nodes report of their instances.
 
 use std::collections::BTreeMap;
-use std::fmt;
 
 use crate::base::id::NodeId;
 use crate::deploy::revisions::{ChangeReason, Revision};
@@ -51,7 +50,8 @@ pub struct NodeProgress {
 }
 
 /// The state of a rollout.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::Display)]
+#[strum(serialize_all = "kebab-case")]
 pub enum State {
     /// All instances have the current definition.
     Done,
@@ -75,19 +75,6 @@ impl State {
             Self::Done | Self::Failed | Self::RolledBack | Self::Stopped => true,
             Self::Rolling | Self::Failing => false,
         }
-    }
-}
-
-impl fmt::Display for State {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(match self {
-            Self::Done => "done",
-            Self::Rolling => "rolling",
-            Self::Failing => "failing",
-            Self::Failed => "failed",
-            Self::RolledBack => "rolled-back",
-            Self::Stopped => "stopped",
-        })
     }
 }
 

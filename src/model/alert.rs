@@ -1,10 +1,10 @@
 //! The kinds of problems that the nodes find, and the alerts that tell of them.
 
 use std::collections::BTreeSet;
-use std::fmt;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use strum::{Display, EnumString, VariantArray};
 
 use crate::base::time::Wall;
 
@@ -23,6 +23,8 @@ pub struct LocalProblem {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[cfg_attr(feature = "client", derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
+#[derive(Display, EnumString, VariantArray)]
+#[strum(serialize_all = "kebab-case")]
 pub enum ProblemKind {
     /// Instances of a component crash, or do not start.
     Crash,
@@ -50,35 +52,12 @@ pub enum ProblemKind {
     Certificate,
 }
 
-impl ProblemKind {
-    /// Every kind, with its name.
-    pub const ALL: [(Self, &str); 12] = [
-        (Self::Crash, "crash"),
-        (Self::Rollback, "rollback"),
-        (Self::FailedRun, "failed-run"),
-        (Self::MissingRun, "missing-run"),
-        (Self::Errors, "errors"),
-        (Self::Slow, "slow"),
-        (Self::Queue, "queue"),
-        (Self::DeadLetter, "dead-letter"),
-        (Self::Node, "node"),
-        (Self::Disk, "disk"),
-        (Self::Clock, "clock"),
-        (Self::Certificate, "certificate"),
-    ];
-}
-
-impl fmt::Display for ProblemKind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let named = Self::ALL.iter().find(|(kind, _)| kind == self);
-        f.pad(named.map_or("", |(_, name)| name))
-    }
-}
-
 /// What the receiver of an alert takes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "client", derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
+#[derive(Display, EnumString, VariantArray)]
+#[strum(serialize_all = "kebab-case")]
 pub enum AlertFormat {
     /// An incoming webhook of Slack or Mattermost.
     Slack,
@@ -95,16 +74,6 @@ pub enum AlertFormat {
 }
 
 impl AlertFormat {
-    /// Every format, with its name.
-    pub const ALL: [(Self, &str); 6] = [
-        (Self::Slack, "slack"),
-        (Self::Ntfy, "ntfy"),
-        (Self::Alertmanager, "alertmanager"),
-        (Self::Webhook, "webhook"),
-        (Self::Mail, "mail"),
-        (Self::Heartbeat, "heartbeat"),
-    ];
-
     /// The format that a URL suggests.
     pub fn of(url: &str) -> Self {
         let authority = url.split('/').nth(2).unwrap_or_default();
@@ -117,13 +86,6 @@ impl AlertFormat {
             host if host.starts_with("ntfy.") => Self::Ntfy,
             _ => Self::Webhook,
         }
-    }
-}
-
-impl fmt::Display for AlertFormat {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let named = Self::ALL.iter().find(|(format, _)| format == self);
-        f.pad(named.map_or("", |(_, name)| name))
     }
 }
 
@@ -141,7 +103,7 @@ pub struct Alert {
 impl Alert {
     /// An alert with the defaults.
     pub fn usual(format: AlertFormat) -> Self {
-        let kinds = ProblemKind::ALL.into_iter().map(|(kind, _)| kind);
+        let kinds = ProblemKind::VARIANTS.iter().copied();
         Self {
             format,
             on: kinds.filter(|kind| *kind != ProblemKind::Slow).collect(),

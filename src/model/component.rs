@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use strum::{IntoStaticStr, VariantArray};
 
 use crate::base::id::ComponentName;
 use crate::model::cfg::CfgUse;
@@ -175,6 +176,8 @@ impl Component {
 /// What a component does with an event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
+#[derive(IntoStaticStr, VariantArray)]
+#[strum(serialize_all = "kebab-case")]
 pub enum Kind {
     /// A server that answers HTTP requests for as long as it runs.
     #[default]
@@ -222,14 +225,17 @@ impl Kind {
 }
 
 /// The form in which a function gets HTTP requests; each is that of an AWS service.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, IntoStaticStr, VariantArray)]
+#[strum(serialize_all = "kebab-case")]
 pub enum EventFormat {
     /// Function URLs and HTTP APIs.
     #[default]
     #[serde(rename = "2.0")]
+    #[strum(serialize = "2.0")]
     V2,
     /// REST APIs.
     #[serde(rename = "1.0")]
+    #[strum(serialize = "1.0")]
     V1,
     /// Application load balancers.
     #[serde(rename = "alb")]
@@ -282,7 +288,8 @@ impl std::fmt::Debug for Credentials {
 }
 
 /// When an image is fetched.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, IntoStaticStr, VariantArray)]
+#[strum(serialize_all = "kebab-case")]
 pub enum PullPolicy {
     /// Before every start.
     Always,
@@ -344,7 +351,8 @@ impl Health {
 }
 
 /// The order in which an instance is replaced.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, IntoStaticStr, VariantArray)]
+#[strum(serialize_all = "kebab-case")]
 pub enum RestartOrder {
     /// The new instance is ready before the old one stops: no gap.
     #[default]
@@ -354,7 +362,8 @@ pub enum RestartOrder {
 }
 
 /// Whether a client gets the same instance again, as long as that lives.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, IntoStaticStr, VariantArray)]
+#[strum(serialize_all = "kebab-case")]
 pub enum Affinity {
     /// Once an answer shows that it concerns this client alone.
     #[default]
@@ -366,7 +375,8 @@ pub enum Affinity {
 }
 
 /// The format of the lines of an access log.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, IntoStaticStr, VariantArray)]
+#[strum(serialize_all = "kebab-case")]
 pub enum AccessLog {
     /// With the names that Caddy uses.
     Json,
@@ -375,17 +385,18 @@ pub enum AccessLog {
 }
 
 /// Whether two instances of a component may run at once.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, IntoStaticStr, VariantArray)]
+#[strum(serialize_all = "kebab-case")]
 pub enum Singleton {
     /// Any number of instances may run.
     #[default]
     No,
-    /// One instance is wanted. Two may run for a moment when a node is cut off or an instance is
-    /// replaced.
-    BestEffort,
     /// Never two instances. One runs only with a lease from more than half of the known nodes, and
     /// the next one starts only when the last one is known to be gone.
     Strict,
+    /// One instance is wanted. Two may run for a moment when a node is cut off or an instance is
+    /// replaced.
+    BestEffort,
 }
 
 /// How a change is rolled out.
@@ -403,7 +414,8 @@ pub struct Rollout {
 }
 
 /// The order in which the nodes replace their instances.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, IntoStaticStr, VariantArray)]
+#[strum(serialize_all = "kebab-case")]
 pub enum RolloutOrder {
     /// All nodes at once.
     Parallel,
@@ -430,7 +442,8 @@ pub struct Volume {
 /// The option of a path of the host that is created as a folder if it is missing.
 pub const CREATE: &str = "create";
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, IntoStaticStr, VariantArray)]
+#[strum(serialize_all = "kebab-case")]
 pub enum VolumeKind {
     /// A path of the host.
     Bind,

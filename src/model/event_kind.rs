@@ -2,14 +2,14 @@
 //!
 //! Knows nothing of where and when they happen.
 
-use std::fmt;
-
 use serde::{Deserialize, Serialize};
 
 /// The kind of an event in the event log. The subject is stored separately, and most kinds apply to
 /// several subjects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
+#[derive(strum::Display)]
+#[strum(serialize_all = "kebab-case")]
 pub enum EventKind {
     /// An instance is being started.
     Starting,
@@ -76,42 +76,4 @@ pub enum EventKind {
     /// A kind that only a later release knows.
     #[serde(other)]
     Unknown,
-}
-
-impl fmt::Display for EventKind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(match self {
-            Self::Starting => "starting",
-            Self::Ready => "ready",
-            Self::Adopted => "adopted",
-            Self::Draining => "draining",
-            Self::Moved => "moved",
-            Self::Kept => "kept",
-            Self::Stopped => "stopped",
-            Self::Crashed => "crashed",
-            Self::Failed => "failed",
-            Self::Refused => "refused",
-            Self::Put => "put",
-            Self::Removed => "removed",
-            Self::Enabled => "enabled",
-            Self::Disabled => "disabled",
-            Self::Rollout => "rollout",
-            Self::RolledOut => "rolled-out",
-            Self::RolloutFailed => "rollout-failed",
-            Self::RolledBack => "rolled-back",
-            Self::Errors => "errors",
-            Self::Slow => "slow",
-            Self::Up => "up",
-            Self::Down => "down",
-            Self::Left => "left",
-            Self::Drain => "drain",
-            Self::Cordon => "cordon",
-            Self::Uncordon => "uncordon",
-            Self::Pruned => "pruned",
-            Self::Exposed => "exposed",
-            Self::Exec => "exec",
-            Self::Action => "action",
-            Self::Unknown => "unknown",
-        })
-    }
 }

@@ -2,7 +2,6 @@
 //! failure into its own terms (a status code, a message left on the queue); nothing here knows of
 //! either.
 
-use std::fmt;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -24,6 +23,8 @@ pub fn with_causes(error: &dyn std::error::Error) -> String {
 /// How far an event got.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
+#[derive(strum::Display)]
+#[strum(serialize_all = "kebab-case")]
 pub enum Phase {
     /// Waiting for a free permit of a live instance.
     Queue,
@@ -35,18 +36,6 @@ pub enum Phase {
     Ready,
     /// The event was handed to the instance.
     Handler,
-}
-
-impl fmt::Display for Phase {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Queue => "queue",
-            Self::Pull => "pull",
-            Self::Start => "start",
-            Self::Ready => "ready",
-            Self::Handler => "handler",
-        })
-    }
 }
 
 /// Why an event was not answered. Every message tells the user what to do next.

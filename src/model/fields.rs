@@ -15,6 +15,7 @@ use std::num::{NonZeroU16, NonZeroU32};
 use std::time::Duration;
 
 use serde_json::{Map, Value, json};
+use strum::VariantArray;
 
 use crate::base::id::ComponentName;
 use crate::model::units::{format_bytes, format_duration};
@@ -112,8 +113,21 @@ macro_rules! fields {
 pub(in crate::model) use fields;
 
 /// A type with a few values, each with its name in documents.
-pub(in crate::model) trait Choice: Copy + PartialEq + 'static {
-    const ALL: &'static [(&'static str, Self)];
+pub(in crate::model) trait Choice:
+    Copy + PartialEq + VariantArray + Into<&'static str>
+{
+    /// The variant that has no name in documents, and is selected by omitting the field.
+    const IMPLICIT: Option<Self> = None;
+
+    fn name(self) -> Option<&'static str> {
+        (Some(self) != Self::IMPLICIT).then(|| self.into())
+    }
+
+    fn choices() -> impl Iterator<Item = (&'static str, Self)> {
+        Self::VARIANTS
+            .iter()
+            .filter_map(|it| Some((it.name()?, *it)))
+    }
 }
 
 /// How a value is written in documents.
@@ -124,8 +138,7 @@ pub(in crate::model) trait Written {
 /// A value without a name is written as `null`.
 impl<T: Choice> Written for T {
     fn written(&self) -> Value {
-        let found = T::ALL.iter().find(|(_, choice)| choice == self);
-        json!(found.map(|(name, _)| name))
+        json!(self.name())
     }
 }
 

@@ -1,6 +1,5 @@
 //! The states of an instance.
 
-use std::fmt;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -18,6 +17,8 @@ pub struct Usage {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 #[cfg_attr(feature = "client", derive(utoipa::ToSchema))]
+#[derive(strum::Display)]
+#[strum(serialize_all = "kebab-case")]
 pub enum InstanceState {
     /// Its image is being pulled.
     Pulling,
@@ -33,15 +34,3 @@ pub enum InstanceState {
     Stopping,
 }
 
-impl fmt::Display for InstanceState {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(match self {
-            Self::Pulling => "pulling",
-            Self::Starting => "starting",
-            Self::Ready => "ready",
-            Self::Frozen => "frozen",
-            Self::Draining => "draining",
-            Self::Stopping => "stopping",
-        })
-    }
-}

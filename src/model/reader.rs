@@ -409,7 +409,7 @@ impl<'a> Field<'a> {
     }
 
     pub(in crate::model) fn choice<T: Choice>(&self, e: &mut Errors) -> Option<T> {
-        self.parsed(e, |text| choose(text, T::ALL))
+        self.parsed(e, |text| choose(text, &Vec::from_iter(T::choices())))
     }
 
     /// `None` for the given word, or else what `read` makes of the field.

@@ -4,7 +4,6 @@
 //! is not part of it: see [`super::planner`].
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 use std::num::NonZeroU32;
 
 use crate::base::id::{ComponentName, NodeId, NodeName};
@@ -74,20 +73,12 @@ impl Presence {
     }
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, strum::Display)]
+#[strum(serialize_all = "kebab-case")]
 pub enum Engine {
     Docker,
     /// Processes on the node itself.
     Process,
-}
-
-impl fmt::Display for Engine {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(match self {
-            Self::Docker => "docker",
-            Self::Process => "process",
-        })
-    }
 }
 
 /// What placement needs to know of a component.

@@ -146,19 +146,11 @@ impl TrustedProxies {
 }
 
 /// What a client speaks: `Https` if this node has ended its TLS.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::Display, strum::IntoStaticStr)]
+#[strum(serialize_all = "kebab-case")]
 pub enum Scheme {
     Http,
     Https,
-}
-
-impl Scheme {
-    fn name(self) -> &'static str {
-        match self {
-            Self::Http => "http",
-            Self::Https => "https",
-        }
-    }
 }
 
 /// The two ends of a client's connection, and its scheme.
@@ -228,7 +220,7 @@ impl Origin {
             address: HeaderValue::try_from(client.to_string())
                 .unwrap_or(HeaderValue::from_static("unknown")),
             host: ends.local_host(),
-            forwarded: format!("for={node};proto={};host=", ends.scheme.name()),
+            forwarded: format!("for={node};proto={};host=", ends.scheme),
             first_host: OnceLock::new(),
             scheme: ends.scheme,
             is_trusted,
@@ -315,7 +307,7 @@ impl Connection {
         headers.insert(FORWARDED_FOR, self.address.clone());
         headers.insert(
             FORWARDED_PROTO,
-            HeaderValue::from_static(self.scheme.name()),
+            HeaderValue::from_static(self.scheme.into()),
         );
         let host = host.unwrap_or(&self.host);
         let first = self.first_host.get_or_init(|| self.for_host(host));
@@ -367,7 +359,7 @@ impl Connection {
                 })
             });
             let scheme = if is_https { Scheme::Https } else { self.scheme };
-            headers.insert(FORWARDED_PROTO, HeaderValue::from_static(scheme.name()));
+            headers.insert(FORWARDED_PROTO, HeaderValue::from_static(scheme.into()));
         }
         if let (Some(host), false) = (host, headers.contains_key(FORWARDED_HOST)) {
             headers.insert(FORWARDED_HOST, host.clone());

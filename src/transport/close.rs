@@ -11,7 +11,7 @@ use crate::base::id::NodeId;
 
 /// Why a side closed a connection, as sent in the closing packet. A number is never reused for
 /// another reason.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::FromRepr)]
 pub(super) enum Code {
     /// The process shuts down.
     Goodbye = 1,
@@ -32,23 +32,12 @@ pub(super) enum Code {
 }
 
 impl Code {
-    const ALL: [Self; 8] = [
-        Self::Goodbye,
-        Self::Duplicate,
-        Self::Banned,
-        Self::Myself,
-        Self::Copied,
-        Self::Misbehaved,
-        Self::Stalled,
-        Self::Unused,
-    ];
-
     pub(super) fn number(self) -> VarInt {
         VarInt::from_u32(self as u32)
     }
 
     fn of(number: VarInt) -> Option<Self> {
-        Self::ALL.into_iter().find(|code| code.number() == number)
+        Self::from_repr(number.into_inner().try_into().ok()?)
     }
 }
 

@@ -1,5 +1,6 @@
 //! `maelctl alert`: where the cluster tells of its problems. Never prints a URL, not even in an error.
 
+use std::str::FromStr;
 use std::time::Duration;
 
 use clap::Subcommand;
@@ -8,6 +9,7 @@ use maelstrom::admin::api::{AlertSpec, AlertView, Code, Expect};
 use maelstrom::admin::client::ClientError;
 use maelstrom::base::id::AlertName;
 use maelstrom::model::alert::{self, AlertFormat, ProblemKind};
+use strum::VariantArray;
 
 use crate::context::Context;
 use crate::exit::{Exit, Failure};
@@ -65,10 +67,10 @@ pub(crate) struct Put {
     /// https://..., http://... or mailto:ADDRESS; `-` reads it from stdin
     url: String,
     /// The kinds of problems, separated by commas [default: all but slow]
-    #[arg(long, value_name = "KINDS", value_delimiter = ',', value_parser = one_of(&ProblemKind::ALL))]
+    #[arg(long, value_name = "KINDS", value_delimiter = ',', value_parser = one_of::<ProblemKind>())]
     on: Vec<ProblemKind>,
     /// What the receiver takes [default: by the URL, or else webhook]
-    #[arg(long, value_parser = one_of(&AlertFormat::ALL))]
+    #[arg(long, value_parser = one_of::<AlertFormat>())]
     format: Option<AlertFormat>,
     /// Collect problems this long for one message [default: 10s]
     #[arg(long, value_name = "DURATION", value_parser = cli::duration)]
@@ -190,7 +192,7 @@ fn state(view: &AlertView) -> &'static str {
 }
 
 fn kinds(view: &AlertView) -> String {
-    if view.on.len() == ProblemKind::ALL.len() {
+    if view.on.len() == ProblemKind::VARIANTS.len() {
         "all".to_owned()
     } else if view.on.iter().eq(&alert::Alert::usual(view.format).on) {
         "all but slow".to_owned()
@@ -200,11 +202,10 @@ fn kinds(view: &AlertView) -> String {
 }
 
 /// Reads one of the names in a list. The help and the completion show them.
-fn one_of<T: Copy + Send + Sync>(
-    all: &'static [(T, &'static str)],
-) -> impl TypedValueParser<Value = T> {
-    PossibleValuesParser::new(all.iter().map(|(_, name)| *name)).try_map(move |text| {
-        let found = all.iter().find(|(_, name)| *name == text);
-        found.map(|(value, _)| *value).ok_or("is unknown")
-    })
+fn one_of<T>() -> impl TypedValueParser<Value = T>
+where
+    T: VariantArray + ToString + FromStr<Err = strum::ParseError> + Clone + Send + Sync,
+{
+    PossibleValuesParser::new(T::VARIANTS.iter().map(T::to_string))
+        .try_map(|text| text.parse::<T>())
 }

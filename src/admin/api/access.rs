@@ -17,22 +17,14 @@ const PREFIX: &str = "maelapi1-";
 /// What a token may do. Each role may do all that those before it may.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
+#[derive(strum::Display)]
+#[strum(serialize_all = "kebab-case")]
 pub enum Role {
     /// Reads, but no secrets.
     View,
     /// Changes and runs components that have no power over their nodes.
     Deploy,
     Admin,
-}
-
-impl fmt::Display for Role {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(match self {
-            Self::View => "view",
-            Self::Deploy => "deploy",
-            Self::Admin => "admin",
-        })
-    }
 }
 
 /// A token as its holder has it: all that a client needs. `Display` shows the secret, and `Debug` does not.

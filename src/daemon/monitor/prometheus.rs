@@ -8,6 +8,8 @@ use std::fmt::{Display, Write as _};
 use std::sync::Arc;
 use std::time::Duration;
 
+use strum::VariantArray as _;
+
 use super::Monitor;
 use crate::admin::api::QueueSummary;
 use crate::base::clock::Clock;
@@ -168,11 +170,11 @@ impl Monitor {
             "Open problems of the cluster, by kind.",
         );
         let problems = Arc::clone(&self.problems.borrow());
-        for (kind, name) in ProblemKind::ALL {
+        for &kind in ProblemKind::VARIANTS {
             let open = problems
                 .iter()
                 .filter(|one| one.kind == kind && one.until.is_none());
-            text.sample(format_args!("{{kind=\"{name}\"}}"), open.count());
+            text.sample(format_args!("{{kind=\"{kind}\"}}"), open.count());
         }
         let members = self.cluster.members.load();
         let alive = members

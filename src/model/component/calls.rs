@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::num::NonZeroU16;
 
 use serde_json::Value;
+use strum::{IntoStaticStr, VariantArray};
 
 use crate::base::id::ComponentName;
 use crate::model::component::fields::fixed_port;
@@ -32,7 +33,8 @@ pub struct Use {
 }
 
 /// What callers send to the main port of a component.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, IntoStaticStr, VariantArray)]
+#[strum(serialize_all = "kebab-case")]
 pub enum Protocol {
     /// Bytes. A connection stays with one instance.
     Tcp,
@@ -40,9 +42,7 @@ pub enum Protocol {
     Http,
 }
 
-impl Choice for Protocol {
-    const ALL: &'static [(&'static str, Self)] = &[("tcp", Self::Tcp), ("http", Self::Http)];
-}
+impl Choice for Protocol {}
 
 impl Use {
     /// `DB` for `db`, and `MY_API` for `my-api`: the variables of a program are `DB_HOST` and `DB_PORT`.

@@ -222,56 +222,20 @@ fields! { Rollout {
     trial: live "rollout.trial" duration(Duration::ZERO..=Duration::from_secs(3600)) = Duration::from_secs(120),
 }}
 
-impl Choice for Kind {
-    const ALL: &'static [(&'static str, Self)] = &[
-        ("service", Self::Service),
-        ("job", Self::Job),
-        ("function", Self::Function),
-        ("worker", Self::Worker),
-    ];
-}
-
-impl Choice for EventFormat {
-    const ALL: &'static [(&'static str, Self)] =
-        &[("2.0", Self::V2), ("1.0", Self::V1), ("alb", Self::Alb)];
-}
-
-impl Choice for PullPolicy {
-    const ALL: &'static [(&'static str, Self)] = &[
-        ("always", Self::Always),
-        ("missing", Self::Missing),
-        ("never", Self::Never),
-        ("cluster", Self::Cluster),
-    ];
-}
-
-impl Choice for RestartOrder {
-    const ALL: &'static [(&'static str, Self)] = &[
-        ("start-first", Self::StartFirst),
-        ("stop-first", Self::StopFirst),
-    ];
-}
-
-impl Choice for RolloutOrder {
-    const ALL: &'static [(&'static str, Self)] = &[
-        ("parallel", Self::Parallel),
-        ("series", Self::Series),
-        ("series-first", Self::SeriesFirst),
-    ];
-}
+impl Choice for Kind {}
+impl Choice for EventFormat {}
+impl Choice for PullPolicy {}
+impl Choice for RestartOrder {}
+impl Choice for RolloutOrder {}
 
 impl Choice for Affinity {
-    const ALL: &'static [(&'static str, Self)] = &[("cookie", Self::Cookie), ("none", Self::None)];
+    const IMPLICIT: Option<Self> = Some(Self::Auto);
 }
 
-impl Choice for AccessLog {
-    const ALL: &'static [(&'static str, Self)] =
-        &[("json", Self::Json), ("combined", Self::Combined)];
-}
+impl Choice for AccessLog {}
 
 impl Choice for Singleton {
-    const ALL: &'static [(&'static str, Self)] =
-        &[("strict", Self::Strict), ("best-effort", Self::BestEffort)];
+    const IMPLICIT: Option<Self> = Some(Self::No);
 }
 
 /// The idle times after which an instance may be frozen.

@@ -101,14 +101,7 @@ fn long(object: &Object<'_>, e: &mut Errors) -> Option<Volume> {
     })
 }
 
-impl Choice for VolumeKind {
-    const ALL: &'static [(&'static str, Self)] = &[
-        ("bind", Self::Bind),
-        ("volume", Self::Volume),
-        ("tmpfs", Self::Tmpfs),
-        ("files", Self::Files),
-    ];
-}
+impl Choice for VolumeKind {}
 
 impl Written for Volume {
     fn written(&self) -> Value {

@@ -5,6 +5,7 @@
 use std::time::Duration;
 
 use serde_json::Value;
+use strum::{IntoStaticStr, VariantArray};
 
 use crate::model::fields::{Choice, Written, fields};
 use crate::model::invalid::Refusal;
@@ -35,7 +36,8 @@ pub struct Cron {
 }
 
 /// What happens to a fixed time that a day does not have, because clocks are put forward over it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, IntoStaticStr, VariantArray)]
+#[strum(serialize_all = "kebab-case")]
 pub enum Gap {
     /// It is skipped on that day.
     Skip,
@@ -44,7 +46,8 @@ pub enum Gap {
 }
 
 /// What happens to a fixed time that a day has twice, because clocks are put back over it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, IntoStaticStr, VariantArray)]
+#[strum(serialize_all = "kebab-case")]
 pub enum Repeat {
     /// Only the earlier one fires.
     First,
@@ -55,7 +58,8 @@ pub enum Repeat {
 }
 
 /// What happens when a run is due while another is still in progress.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, IntoStaticStr, VariantArray)]
+#[strum(serialize_all = "kebab-case")]
 pub enum Overlap {
     /// Both run.
     Allow,
@@ -79,7 +83,8 @@ pub enum Missed {
 }
 
 /// What is guaranteed for each planned time.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, IntoStaticStr, VariantArray)]
+#[strum(serialize_all = "kebab-case")]
 pub enum Delivery {
     /// It is never left out. It may fire twice while nodes cannot reach each other.
     AtLeastOnce,
@@ -87,36 +92,10 @@ pub enum Delivery {
     AtMostOnce,
 }
 
-impl Choice for Gap {
-    const ALL: &'static [(&'static str, Self)] = &[
-        ("skip", Self::Skip),
-        ("run-at-transition", Self::RunAtTransition),
-    ];
-}
-
-impl Choice for Repeat {
-    const ALL: &'static [(&'static str, Self)] = &[
-        ("first", Self::First),
-        ("second", Self::Second),
-        ("both", Self::Both),
-    ];
-}
-
-impl Choice for Overlap {
-    const ALL: &'static [(&'static str, Self)] = &[
-        ("allow", Self::Allow),
-        ("forbid", Self::Forbid),
-        ("replace", Self::Replace),
-        ("queue", Self::Queue),
-    ];
-}
-
-impl Choice for Delivery {
-    const ALL: &'static [(&'static str, Self)] = &[
-        ("at-least-once", Self::AtLeastOnce),
-        ("at-most-once", Self::AtMostOnce),
-    ];
-}
+impl Choice for Gap {}
+impl Choice for Repeat {}
+impl Choice for Overlap {}
+impl Choice for Delivery {}
 
 /// The most planned times that are made up for. Kubernetes gives up above 100; we fire the last 100.
 const MISSED_MAX: u32 = 100;

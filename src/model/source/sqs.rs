@@ -5,6 +5,8 @@
 use std::num::NonZeroU32;
 use std::time::Duration;
 
+use strum::{IntoStaticStr, VariantArray};
+
 use crate::model::address;
 use crate::model::component::REQUEST_TIMEOUTS;
 use crate::model::fields::{Choice, fields};
@@ -47,7 +49,8 @@ pub struct Sqs {
 }
 
 /// What happens to a message that the component refuses: with 4xx, except 408, 425 and 429.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, IntoStaticStr, VariantArray)]
+#[strum(serialize_all = "kebab-case")]
 pub enum Refused {
     /// As after any other failure: it is received again, until the queue's own policy makes it a
     /// dead letter.
@@ -56,10 +59,7 @@ pub enum Refused {
     DeadLetter,
 }
 
-impl Choice for Refused {
-    const ALL: &'static [(&'static str, Self)] =
-        &[("retry", Self::Retry), ("dead-letter", Self::DeadLetter)];
-}
+impl Choice for Refused {}
 
 /// How long a receive call waits: the most that SQS allows, so that an idle queue costs three calls
 /// a minute.

@@ -56,6 +56,8 @@ impl fmt::Display for RunId {
 /// Why a run was started.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
+#[derive(strum::Display)]
+#[strum(serialize_all = "kebab-case")]
 pub enum Cause {
     /// Its planned time had come.
     Schedule,
@@ -67,20 +69,11 @@ pub enum Cause {
     Retry,
 }
 
-impl fmt::Display for Cause {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(match self {
-            Self::Schedule => "schedule",
-            Self::Manual => "manual",
-            Self::CatchUp => "catch-up",
-            Self::Retry => "retry",
-        })
-    }
-}
-
 /// How an attempt ended. The order matters: if copies disagree, the greater value wins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
+#[derive(strum::Display)]
+#[strum(serialize_all = "kebab-case")]
 pub enum Status {
     /// The node that carried it out is gone; the component may have handled it.
     Lost,
@@ -92,18 +85,6 @@ pub enum Status {
     Failed,
     /// The component answered with a 2xx status.
     Ok,
-}
-
-impl fmt::Display for Status {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(match self {
-            Self::Lost => "lost",
-            Self::Skipped => "skipped",
-            Self::Replaced => "replaced",
-            Self::Failed => "failed",
-            Self::Ok => "ok",
-        })
-    }
 }
 
 /// One incarnation of a node.
