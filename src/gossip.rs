@@ -63,6 +63,7 @@ const DRAIN_TIME: Duration = Duration::from_millis(100);
 #[serde(rename_all = "kebab-case")]
 #[derive(strum::Display)]
 #[strum(serialize_all = "kebab-case")]
+#[cfg_attr(feature = "client", derive(utoipa::ToSchema), schema(as = NodeState))]
 pub enum State {
     Alive,
     /// It does not answer this node, and still has time to do so. Other nodes take it for alive.

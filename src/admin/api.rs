@@ -22,7 +22,7 @@ mod volume_move;
 
 pub use access::{ApiToken, NodeChange, Role, RotationSpec, RotationView, TokenSpec, TokenView};
 pub use alert::{AlertSpec, AlertTested, AlertView};
-pub use certificate::{CertificateSpec, CertificateView};
+pub use certificate::{CertificateSpec, CertificateState, CertificateView};
 pub use error::{ApiError, Code};
 pub(crate) use invoke::{ARGUMENTS, CALL, STATUS, TIMING, arguments, pack, unpack};
 pub use invoke::{CallView, Invoke, OUTPUTS, Timing};
@@ -33,7 +33,7 @@ pub use overview::{
 };
 pub use project::{
     Action, BlobList, ComponentSpec, PlannedChange, ProjectPlan, ProjectSpec, ProjectView,
-    ReleaseQuery,
+    ReleaseQuery, ReleaseState,
 };
 pub use query::{
     ComponentQuery, DeleteSettingQuery, EVENTS_MAX, EventQuery, INVOKE_TIMEOUT_MAX, InvokeQuery,
@@ -41,7 +41,9 @@ pub use query::{
     PutSettingQuery, RedriveQuery, TAIL_MAX, UndoQuery, VolumeQuery, error_line,
 };
 pub use queue::{MessageView, PEEK_BODY, Peeked, Purged, QueueView, Redriven};
-pub use rollout::{PlanNode, PlanView, RevisionView, RolloutNode, RolloutView, TrialView};
+pub use rollout::{
+    PlanNode, PlanView, RevisionOutcome, RevisionView, RolloutNode, RolloutView, TrialView,
+};
 pub use schedule::{NextView, RunView};
 pub use view::{
     API_VERSION, CfgView, Change, ComponentView, ConflictView, ControllerErrorView, EventView,
@@ -49,6 +51,9 @@ pub use view::{
     Removed, SourceView, VersionView, VolumeView,
 };
 pub use volume_move::{MoveQuery, MoveState, MoveView};
+
+pub use crate::deploy::State as RolloutState;
+pub use crate::gossip::State as NodeState;
 
 /// The largest request body in bytes. A definition may have 256 KiB as JSON; 1 MiB leaves room for
 /// white space and escapes.

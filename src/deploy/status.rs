@@ -2,8 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use serde::{Deserialize, Serialize};
+
 use crate::base::id::NodeId;
 use crate::deploy::revisions::{ChangeReason, Revision};
+use crate::model::failure::Phase;
 use crate::model::instance::InstanceState;
 
 /// An instance, as its node reports it.
@@ -31,7 +34,7 @@ pub struct StartFailure<'a> {
     pub fingerprint: &'a str,
     /// How many starts of that definition failed in a row.
     pub count: u32,
-    pub phase: &'a str,
+    pub phase: Phase,
     pub problem: &'a str,
 }
 
@@ -50,8 +53,10 @@ pub struct NodeProgress {
 }
 
 /// The state of a rollout.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::Display)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::Display, Serialize, Deserialize)]
 #[strum(serialize_all = "kebab-case")]
+#[serde(rename_all = "kebab-case")]
+#[cfg_attr(feature = "client", derive(utoipa::ToSchema), schema(as = RolloutState))]
 pub enum State {
     /// All instances have the current definition.
     Done,
@@ -160,7 +165,7 @@ mod tests {
             node: NodeId(1),
             fingerprint,
             count: 1,
-            phase: "start",
+            phase: Phase::Start,
             problem: "it exits",
         }
     }

@@ -178,6 +178,7 @@ impl Component {
 #[serde(rename_all = "lowercase")]
 #[derive(IntoStaticStr, VariantArray)]
 #[strum(serialize_all = "kebab-case")]
+#[cfg_attr(feature = "client", derive(utoipa::ToSchema), schema(as = ComponentKind))]
 pub enum Kind {
     /// A server that answers HTTP requests for as long as it runs.
     #[default]

@@ -25,6 +25,7 @@ pub fn with_causes(error: &dyn std::error::Error) -> String {
 #[serde(rename_all = "lowercase")]
 #[derive(strum::Display)]
 #[strum(serialize_all = "kebab-case")]
+#[cfg_attr(feature = "client", derive(utoipa::ToSchema))]
 pub enum Phase {
     /// Waiting for a free permit of a live instance.
     Queue,

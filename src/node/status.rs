@@ -20,6 +20,7 @@ use crate::model::Component;
 use crate::model::alert::LocalProblem;
 use crate::model::component::{Kind as ComponentKind, Workload};
 use crate::model::constraint::{NODE, NODE_ID};
+use crate::model::failure::Phase;
 use crate::model::image::ImageRef;
 use crate::model::instance::InstanceState;
 use crate::model::node_mode::NodeMode;
@@ -168,8 +169,7 @@ pub struct StartFailure {
     /// How many starts of this version failed.
     pub failures: u32,
     /// What failed: `pull`, `start` or `ready`.
-    #[serde(default)]
-    pub phase: String,
+    pub phase: Phase,
     pub problem: String,
     /// Milliseconds since the epoch.
     #[serde(default)]
@@ -243,7 +243,7 @@ impl LoadSample {
         load.failure = activation.problem().map(|problem| StartFailure {
             version: activation.fingerprint().to_owned(),
             failures: activation.failures(),
-            phase: problem.phase.to_string(),
+            phase: problem.phase,
             problem: problem.with_output(),
             at: problem.at.0,
         });
@@ -670,7 +670,7 @@ impl StatusView {
                 node: *node,
                 fingerprint: &failure.version,
                 count: failure.failures,
-                phase: &failure.phase,
+                phase: failure.phase,
                 problem: &failure.problem,
             })
         })

@@ -8,7 +8,9 @@ use std::sync::Arc;
 
 use super::catalog::Catalog;
 use super::rows::{Definitions, revisions};
-use crate::admin::api::{RevisionView, RolloutNode, RolloutView, TrialView, rfc3339};
+use crate::admin::api::{
+    RevisionOutcome, RevisionView, RolloutNode, RolloutView, TrialView, rfc3339,
+};
 use crate::base::clock::Clock;
 use crate::base::id::{ComponentName, NodeId};
 use crate::deploy::{ChangeReason, Evidence, NodeProgress, Outcome, Revision, State, progress};
@@ -84,7 +86,7 @@ pub(crate) fn status(
             in_doubt: evidence.is_in_doubt(),
         }),
         name: name.to_string(),
-        state: state.to_string(),
+        state,
         message: message(state, &revision, (ready, coming, old), problem.as_deref()),
         revision: revision.number,
         reason: revision.why.to_string(),
@@ -168,12 +170,12 @@ pub(crate) fn history(
             .as_ref()
             .and_then(Outcome::problem)
             .cloned();
-        let word = if problem.is_some() {
-            "failed"
+        let outcome = if problem.is_some() {
+            RevisionOutcome::Failed
         } else {
-            "healthy"
+            RevisionOutcome::Healthy
         };
-        let outcome = revision.outcome.as_ref().map(|_| word.to_owned());
+        let outcome = revision.outcome.as_ref().map(|_| outcome);
         let definition = revision
             .doc
             .as_ref()

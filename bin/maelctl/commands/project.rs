@@ -4,7 +4,9 @@
 use std::collections::BTreeMap;
 
 use clap::Subcommand;
-use maelstrom::admin::api::{Action, LogQuery, ProjectPlan, ProjectView, ReleaseQuery};
+use maelstrom::admin::api::{
+    Action, LogQuery, ProjectPlan, ProjectView, ReleaseQuery, ReleaseState,
+};
 use maelstrom::admin::client::ClientError;
 use maelstrom::model::terminal::sanitized;
 
@@ -195,7 +197,7 @@ fn show(view: &ProjectView, context: &Context) -> Result<(), Failure> {
                 context.ago(&view.began_at)
             ),
         )
-        .field("state", &view.state)
+        .field("state", view.state)
         .field("problem", problem(view))
         .field("components", lines(&view.components))
         .field("sources", lines(&view.sources));
@@ -345,10 +347,14 @@ async fn follow(
                 Failure::new(Exit::Conflict, text).hint("`maelctl diff` shows what differs now")
             );
         }
-        if ["done", "failed"].contains(&&*view.state) {
+        if [ReleaseState::Done, ReleaseState::Failed].contains(&view.state) {
             return Ok(Some(view));
         }
-        for (component, state) in view.components.iter().filter(|_| view.state == "rolling") {
+        for (component, state) in view
+            .components
+            .iter()
+            .filter(|_| view.state == ReleaseState::Rolling)
+        {
             let before = printed
                 .as_ref()
                 .and_then(|before| before.components.get(component));
@@ -365,7 +371,7 @@ async fn follow(
 /// Prints the result of a release: where the project answers, or the last lines of what has failed.
 async fn ended(view: &ProjectView, context: &Context) -> Result<(), Failure> {
     let ProjectView { name, number, .. } = view;
-    if view.state == "done" {
+    if view.state == ReleaseState::Done {
         let urls = view
             .sources
             .values()

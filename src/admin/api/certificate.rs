@@ -27,8 +27,7 @@ impl fmt::Debug for CertificateSpec {
 pub struct CertificateView {
     /// A host, or `*.` and a domain.
     pub name: String,
-    /// `valid`, `ordering`, `failing`, `expired`; `unused` if no source has the name; `missing` if nobody orders it.
-    pub state: String,
+    pub state: CertificateState,
     /// Whether a user has put it.
     pub own: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -44,4 +43,17 @@ pub struct CertificateView {
     /// The name of the node that orders it now.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
+}
+
+/// The state of a certificate: `unused` if no event source has its name, `missing` if no node orders it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema, strum::Display)]
+#[serde(rename_all = "kebab-case")]
+#[strum(serialize_all = "kebab-case")]
+pub enum CertificateState {
+    Valid,
+    Ordering,
+    Failing,
+    Expired,
+    Unused,
+    Missing,
 }

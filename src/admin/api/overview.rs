@@ -7,10 +7,13 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
+use crate::admin::api::NodeState;
 use crate::base::id::ComponentName;
 use crate::model::alert::ProblemKind;
+use crate::model::component::Kind;
 use crate::model::instance::InstanceState;
 use crate::model::node_mode::NodeMode;
+use crate::source::cron::history::RunState;
 
 /// The state of the cluster at one moment. Everything is a map, so that a change is a small merge patch
 /// (RFC 7396).
@@ -42,8 +45,7 @@ pub struct Overview {
 /// A node in the overview. The numbers are missing if it does not answer.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct NodeSummary {
-    /// `alive`, `suspect`, `down` or `left`.
-    pub state: String,
+    pub state: NodeState,
     pub mode: NodeMode,
     /// Since when it is in that state.
     pub since: u64,
@@ -79,8 +81,7 @@ pub struct Usage {
 /// A component in the overview.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ComponentSummary {
-    /// `service`, `job`, `function` or `worker`.
-    pub kind: String,
+    pub kind: Kind,
     /// The number of the revision that is in force.
     pub revision: u32,
     /// While instances of an earlier revision run: how many instances are new, and how many there are.
@@ -181,8 +182,7 @@ pub struct ScheduleSummary {
 pub struct RunSummary {
     pub planned: u64,
     pub took_ms: u64,
-    /// As in `maelctl cron history`.
-    pub status: String,
+    pub status: RunState,
 }
 
 /// A queue in the overview.

@@ -99,8 +99,7 @@ pub enum Action {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ProjectView {
     pub name: String,
-    /// Of the latest release: `rolling`, `going-back`, `done`, or `failed` if it was taken back.
-    pub state: String,
+    pub state: ReleaseState,
     /// The number of the latest release.
     pub number: u32,
     /// The ID of the latest release.
@@ -129,4 +128,15 @@ pub struct ProjectView {
 pub struct BlobList {
     /// The size of each in bytes.
     pub blobs: BTreeMap<String, u64>,
+}
+
+/// The state of a project's latest release: `failed` once it has been rolled back.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema, strum::Display)]
+#[serde(rename_all = "kebab-case")]
+#[strum(serialize_all = "kebab-case")]
+pub enum ReleaseState {
+    Rolling,
+    GoingBack,
+    Done,
+    Failed,
 }

@@ -4,13 +4,14 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use utoipa::ToSchema;
 
+use crate::admin::api::RolloutState;
+
 /// How far the rollout of the current revision of a component is.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct RolloutView {
     /// The name of the component.
     pub name: String,
-    /// `done`, `rolling`, `failing`, `failed`, `rolled-back` or `stopped`.
-    pub state: String,
+    pub state: RolloutState,
     /// The state in a sentence.
     pub message: String,
     /// The number of the current revision.
@@ -79,7 +80,7 @@ pub struct RevisionView {
     pub reason: String,
     /// `healthy` or `failed`, as soon as it is known.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub outcome: Option<String>,
+    pub outcome: Option<RevisionOutcome>,
     /// Why it failed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
@@ -135,4 +136,13 @@ pub struct PlanNode {
     /// Why the node does not run the planned number yet.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub waits_for: Option<String>,
+}
+
+/// Whether a revision worked.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema, strum::Display)]
+#[serde(rename_all = "kebab-case")]
+#[strum(serialize_all = "kebab-case")]
+pub enum RevisionOutcome {
+    Healthy,
+    Failed,
 }

@@ -3,6 +3,8 @@
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use crate::source::cron::history::{Cause, RunState};
+
 /// A run of a schedule, or one attempt at it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct RunView {
@@ -12,10 +14,8 @@ pub struct RunView {
     pub planned_at: String,
     /// Counts from 1.
     pub attempt: u32,
-    /// `schedule`, `manual`, `catch-up` or `retry`.
-    pub cause: String,
-    /// `waiting`, `running`, `ok`, `failed`, `skipped`, `replaced` or `lost`.
-    pub status: String,
+    pub cause: Cause,
+    pub status: RunState,
     /// When the request was sent.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub started_at: Option<String>,

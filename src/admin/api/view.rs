@@ -8,6 +8,8 @@ use utoipa::ToSchema;
 
 use super::overview::Usage;
 use super::schedule::RunView;
+use crate::admin::api::NodeState;
+use crate::model::failure::Phase;
 use crate::model::instance::InstanceState;
 use crate::model::node_mode::NodeMode;
 
@@ -191,8 +193,7 @@ pub struct ConflictView {
 pub struct Problem {
     /// What failed, in a sentence.
     pub message: String,
-    /// `pull`, `start` or `ready`.
-    pub phase: String,
+    pub phase: Phase,
     pub at: String,
     /// The last lines that the instance wrote, oldest first.
     pub log: Vec<String>,
@@ -330,8 +331,7 @@ pub struct NodeView {
     pub name: String,
     /// Where it takes HTTP requests.
     pub address: String,
-    /// `alive`, `suspect`, `down`, `draining` or `left`.
-    pub state: String,
+    pub state: NodeState,
     /// The version of `maelstromd`.
     pub version: String,
     /// How long ago it started.

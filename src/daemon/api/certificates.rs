@@ -7,7 +7,9 @@ use rustls::pki_types::PrivateKeyDer;
 use rustls::pki_types::pem::PemObject as _;
 
 use super::{Answer, ApiContext, Context, change};
-use crate::admin::api::{ApiError, CertificateSpec, CertificateView, List, PutAnswer, rfc3339};
+use crate::admin::api::{
+    ApiError, CertificateSpec, CertificateState, CertificateView, List, PutAnswer, rfc3339,
+};
 use crate::admin::server::{Document, Json, Name, Query};
 use crate::base::clock::Clock;
 use crate::daemon::controllers::acme;
@@ -108,19 +110,19 @@ impl ApiContext {
                 (false, _) | (true, Some(_)) => None,
             };
             let state = match certificate {
-                Some(one) if one.not_after <= now => "expired",
-                None if not_ordered.is_some() => "missing",
-                _ if failures.is_some() => "failing",
-                None => "ordering",
-                Some(one) if is_wanted || one.is_own => "valid",
-                Some(_) => "unused",
+                Some(one) if one.not_after <= now => CertificateState::Expired,
+                None if not_ordered.is_some() => CertificateState::Missing,
+                _ if failures.is_some() => CertificateState::Failing,
+                None => CertificateState::Ordering,
+                Some(one) if is_wanted || one.is_own => CertificateState::Valid,
+                Some(_) => CertificateState::Unused,
             };
             let next_try = failures
                 .map(|all| all.next_try)
                 .or_else(|| certificate.map(Certificate::renews_at));
             CertificateView {
                 name: name.to_owned(),
-                state: state.to_owned(),
+                state,
                 own: record.is_own(),
                 issuer: certificate.map(|one| one.issuer.clone()),
                 expires_at: certificate.map(|one| rfc3339(one.not_after)),

@@ -513,7 +513,7 @@ impl ApiContext {
         let problem = status.and_then(|status| status.problem.as_ref());
         let mut problem = problem.map(|problem| Problem {
             message: problem.reason.clone(),
-            phase: problem.phase.to_string(),
+            phase: problem.phase,
             at: rfc3339(problem.at),
             log: problem.log.clone(),
             retry_in_ms: None,
@@ -531,7 +531,7 @@ impl ApiContext {
                     .map_or_else(|| node.to_string(), |info| info.name.clone());
                 problem = Some(Problem {
                     message: format!("on node {node}: {}", failure.problem),
-                    phase: failure.phase.clone(),
+                    phase: failure.phase,
                     at: rfc3339(Wall(failure.at)),
                     log: Vec::new(),
                     retry_in_ms: None,

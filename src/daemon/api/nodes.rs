@@ -40,8 +40,7 @@ pub(super) async fn remove_node(
     _: Query<()>,
 ) -> Answer<NodeView> {
     let (node, _) = context.find_node(&name).await?;
-    let is_in = |state: MemberState| node.state == state.to_string();
-    if node.own || is_in(MemberState::Alive) || is_in(MemberState::Suspect) {
+    if node.own || node.state.is_live() {
         let message = format!(
             "node {} is {}; only a node that is down or has left can be removed",
             node.name, node.state
@@ -157,7 +156,6 @@ impl ApiContext {
             let name = view.names.get(node).cloned();
             nodes.push(NodeView {
                 id: node.to_string(),
-                state: MemberState::Down.to_string(),
                 mode: self.catalog.node_mode(*node),
                 ..silent(name.unwrap_or_else(|| node.to_string()))
             });
@@ -168,11 +166,7 @@ impl ApiContext {
             let id = node.to_string();
             let is_removed = self.homes.removed.borrow().contains(&node);
             if !is_removed && !nodes.iter().any(|known| known.id == id) {
-                nodes.push(NodeView {
-                    id,
-                    state: MemberState::Down.to_string(),
-                    ..silent(name)
-                });
+                nodes.push(NodeView { id, ..silent(name) });
             }
         }
         for node in &mut nodes {
@@ -211,9 +205,8 @@ impl ApiContext {
         ModeQuery { force }: ModeQuery,
     ) -> Answer<NodeView> {
         let (node, others) = self.find_node(name).await?;
-        let is_active = |node: &NodeView| {
-            node.state == MemberState::Alive.to_string() && node.mode == NodeMode::Active
-        };
+        let is_active =
+            |node: &NodeView| node.state == MemberState::Alive && node.mode == NodeMode::Active;
         if !force && mode != NodeMode::Active && node.mode != mode && !others.iter().any(is_active)
         {
             let message = format!(
@@ -270,7 +263,7 @@ impl ApiContext {
         });
         NodeView {
             id: peer.node.to_string(),
-            state: state.to_string(),
+            state,
             peer: peer.address.to_string(),
             own: false,
             since_ms: millis(now.since(since)),
@@ -317,7 +310,7 @@ fn silent(name: String) -> NodeView {
         id: String::new(),
         name,
         address: String::new(),
-        state: String::new(),
+        state: MemberState::Down,
         version: String::new(),
         age_ms: 0,
         runtime: String::new(),

@@ -9,7 +9,7 @@ use axum::extract::State;
 use super::{Answer, ApiContext, Context, change};
 use crate::admin::api::{
     ApiError, Code, ComponentSpec, List, ProjectPlan, ProjectSpec, ProjectView, ReleaseQuery,
-    rfc3339,
+    ReleaseState, rfc3339,
 };
 use crate::admin::server::{Document, Json, Name, Query};
 use crate::base::clock::Clock;
@@ -308,10 +308,10 @@ impl ApiContext {
     fn project_view(&self, name: &ProjectName, project: &Project) -> ProjectView {
         let release = &project.release;
         let (state, problem) = match &release.stage {
-            Stage::Rolling => ("rolling", None),
-            Stage::GoingBack(problem) => ("going-back", Some(problem)),
-            Stage::Done => ("done", None),
-            Stage::Failed(problem) => ("failed", Some(problem)),
+            Stage::Rolling => (ReleaseState::Rolling, None),
+            Stage::GoingBack(problem) => (ReleaseState::GoingBack, Some(problem)),
+            Stage::Done => (ReleaseState::Done, None),
+            Stage::Failed(problem) => (ReleaseState::Failed, Some(problem)),
         };
         let components = project.members.components.iter();
         let components =
@@ -326,7 +326,7 @@ impl ApiContext {
         });
         ProjectView {
             name: name.to_string(),
-            state: state.to_owned(),
+            state,
             number: release.number,
             release: format!("{:016x}", release.id),
             undo: release.is_undo,

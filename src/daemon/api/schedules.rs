@@ -189,16 +189,12 @@ impl ApiContext {
     }
 
     fn open_run(&self, name: &SourceName, run: &Run) -> RunView {
-        let status = match run.held {
-            Some(_) => "running",
-            None => "waiting",
-        };
         RunView {
             run: format!("{name}/{}", run.id()),
             planned_at: rfc3339(run.id().planned),
             attempt: run.attempt,
-            cause: run.cause.to_string(),
-            status: status.to_owned(),
+            cause: run.cause,
+            status: run.state(),
             started_at: run.held.map(|(_, at)| rfc3339(at)),
             ended_at: None,
             node: run
@@ -217,7 +213,7 @@ impl ApiContext {
             run: format!("{name}/{}", ended.id()),
             planned_at: rfc3339(ended.id().planned),
             attempt: ended.attempt,
-            cause: ended.cause.to_string(),
+            cause: ended.cause,
             status: outcome.status(),
             started_at: ended.held.map(|(_, at)| rfc3339(at)),
             ended_at: Some(rfc3339(ended.at)),

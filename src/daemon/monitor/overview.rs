@@ -125,7 +125,7 @@ impl Monitor {
             let sample = samples.get(&node).filter(|_| state.is_live());
             let rtt = sample.and_then(|_| self.cluster.transport.rtt(node));
             let summary = NodeSummary {
-                state: state.to_string(),
+                state,
                 mode: self.catalog.node_mode(node),
                 since: since.0,
                 answered: sample.is_some(),
@@ -198,7 +198,7 @@ impl Monitor {
                 }
             }
             let summary = ComponentSummary {
-                kind: format!("{:?}", component.kind).to_lowercase(),
+                kind: component.kind,
                 revision: revisions.number_of(&revisions.current),
                 rolling: (new < all).then_some([new, all]),
                 source: sources

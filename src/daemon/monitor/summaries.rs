@@ -137,12 +137,7 @@ impl Schedule {
         let open = ledger.open().iter().map(|run| RunSummary {
             planned: run.id().planned.0,
             took_ms: 0,
-            status: if run.held.is_some() {
-                "running"
-            } else {
-                "waiting"
-            }
-            .to_owned(),
+            status: run.state(),
         });
         let last_ok = ledger
             .ended()

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 
 use super::{Rpc, RpcError, RpcResult};
-use crate::admin::api::NodeView;
+use crate::admin::api::{NodeState, NodeView};
 use crate::base::clock::Clock;
 use crate::daemon::agent::Services;
 use crate::daemon::agent::memory::memory;
@@ -73,7 +73,7 @@ impl Rpc for DescribeNode {
             id: services.me.node.to_string(),
             name: services.cluster.name(services.me.node),
             address: node.address.clone(),
-            state: "alive".to_owned(),
+            state: NodeState::Alive,
             version: env!("CARGO_PKG_VERSION").to_owned(),
             age_ms,
             runtime: services.runtime.name().to_owned(),

@@ -58,6 +58,7 @@ impl fmt::Display for RunId {
 #[serde(rename_all = "kebab-case")]
 #[derive(strum::Display)]
 #[strum(serialize_all = "kebab-case")]
+#[cfg_attr(feature = "client", derive(utoipa::ToSchema), schema(as = RunCause))]
 pub enum Cause {
     /// Its planned time had come.
     Schedule,
@@ -116,6 +117,11 @@ pub struct Run {
 }
 
 impl Run {
+    /// Whether a node has claimed the attempt yet.
+    pub fn state(&self) -> RunState {
+        self.held.map_or(RunState::Waiting, |_| RunState::Running)
+    }
+
     /// A run that waits until `due`.
     pub fn new(id: RunId, cause: Cause, due: Wall) -> Self {
         let RunId { planned, is_manual } = id;
@@ -199,13 +205,32 @@ impl Outcome {
     }
 
     /// The status in one word.
-    pub fn status(&self) -> String {
-        if self.is_stopped {
-            "stopped".to_owned()
-        } else {
-            self.status.to_string()
+    pub fn status(&self) -> RunState {
+        match self.status {
+            _ if self.is_stopped => RunState::Stopped,
+            Status::Lost => RunState::Lost,
+            Status::Skipped => RunState::Skipped,
+            Status::Replaced => RunState::Replaced,
+            Status::Failed => RunState::Failed,
+            Status::Ok => RunState::Ok,
         }
     }
+}
+
+/// The state of an attempt as users see it: `stopped` if an operator ended it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, strum::Display)]
+#[serde(rename_all = "kebab-case")]
+#[strum(serialize_all = "kebab-case")]
+#[cfg_attr(feature = "client", derive(utoipa::ToSchema))]
+pub enum RunState {
+    Waiting,
+    Running,
+    Stopped,
+    Lost,
+    Skipped,
+    Replaced,
+    Failed,
+    Ok,
 }
 
 /// An attempt that has ended.

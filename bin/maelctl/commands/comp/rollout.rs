@@ -1,7 +1,7 @@
 //! `maelctl comp rollout`: follows a deploy, lists earlier revisions, rolls back.
 
 use clap::Subcommand;
-use maelstrom::admin::api::{RevisionView, RolloutView};
+use maelstrom::admin::api::{RevisionView, RolloutState, RolloutView};
 
 use crate::cli;
 use crate::context::Context;
@@ -125,7 +125,7 @@ pub(in crate::commands) async fn wait(
     );
     let view = time.until(&problem, &hint, async || {
         let view = context.client.rollout(name).await?;
-        if view.state == "done"
+        if view.state == RolloutState::Done
             && !view.healthy
             && view.ready == 0
             && !std::mem::replace(&mut is_asked, true)
@@ -135,7 +135,7 @@ pub(in crate::commands) async fn wait(
         was_ready |= view.ready > 0;
         // It may have stopped again, because it is idle.
         let is_idle = was_ready && view.coming == 0 && view.problem.is_none();
-        steady = if view.state == "done" && (view.ready > 0 || is_idle) {
+        steady = if view.state == RolloutState::Done && (view.ready > 0 || is_idle) {
             steady + 1
         } else {
             0
@@ -148,11 +148,14 @@ pub(in crate::commands) async fn wait(
             ));
         }
         doubtful += u32::from(is_in_doubt);
-        let is_done = view.state == "done"
+        let is_done = view.state == RolloutState::Done
             && (view.healthy || steady >= STEADY)
             && (!is_in_doubt || doubtful > DOUBTFUL);
-        let is_over =
-            is_done || matches!(view.state.as_str(), "failed" | "rolled-back" | "stopped");
+        let is_over = is_done
+            || matches!(
+                view.state,
+                RolloutState::Failed | RolloutState::RolledBack | RolloutState::Stopped
+            );
         if !is_over && view.message != printed {
             context.say(&view.message);
             printed.clone_from(&view.message);
@@ -166,8 +169,8 @@ pub(in crate::commands) async fn wait(
 
 /// The exit code for a rollout that failed.
 fn ended(view: &RolloutView) -> Result<(), Failure> {
-    match view.state.as_str() {
-        "failed" | "rolled-back" => Err(Failure::new(
+    match view.state {
+        RolloutState::Failed | RolloutState::RolledBack => Err(Failure::new(
             Exit::Failure,
             format!("component {}: {}", view.name, view.message),
         )
@@ -175,7 +178,10 @@ fn ended(view: &RolloutView) -> Result<(), Failure> {
             "`maelctl logs {}` shows the output of its instances",
             view.name
         ))),
-        _ => Ok(()),
+        RolloutState::Done
+        | RolloutState::Rolling
+        | RolloutState::Failing
+        | RolloutState::Stopped => Ok(()),
     }
 }
 
@@ -197,7 +203,7 @@ fn show(view: &RolloutView, context: &Context) -> Result<(), Failure> {
     let mut details = Details::default();
     details
         .field("name", &view.name)
-        .field("state", &view.state)
+        .field("state", view.state)
         .field(
             "revision",
             format!("{} ({}), {updated} ago", view.revision, view.reason),
@@ -235,10 +241,10 @@ async fn history(args: &History, context: &Context) -> Result<(), Failure> {
 }
 
 fn state(item: &RevisionView) -> String {
-    match (item.in_force, item.outcome.as_deref()) {
+    match (item.in_force, item.outcome) {
         (true, None) => "current".to_owned(),
         (true, Some(outcome)) => format!("current, {outcome}"),
-        (false, outcome) => outcome.unwrap_or_default().to_owned(),
+        (false, outcome) => optional(outcome),
     }
 }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::fmt::Display;
 
-use maelstrom::admin::api::NodeView;
+use maelstrom::admin::api::{NodeState, NodeView};
 
 use crate::context::Context;
 use crate::exit::Failure;
@@ -19,7 +19,7 @@ pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
     };
     let asked = list.items.iter().find(|node| node.own);
     let reached = |node: &NodeView| match asked {
-        Some(asked) if !node.answered && node.state == "alive" => {
+        Some(asked) if !node.answered && node.state == NodeState::Alive => {
             format!("{}, not reached from {}", node.state, asked.name)
         }
         Some(_) | None => state(node),
@@ -89,7 +89,7 @@ pub(super) fn state(node: &NodeView) -> String {
     if node.runtime_lost {
         format!("{}, {} does not answer", node.state, node.runtime)
     } else {
-        node.state.clone()
+        node.state.to_string()
     }
 }
 

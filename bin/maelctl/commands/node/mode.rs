@@ -89,7 +89,7 @@ fn tell_bound(node: &NodeView, force: bool, context: &Context) {
 /// The node once nothing has to leave it any more. One that is down or has left counts as empty.
 async fn empty(id: &str, force: bool, context: &Context) -> Result<Option<NodeView>, Failure> {
     let node = context.client.node(id).await?;
-    let is_gone = matches!(node.state.as_str(), "down" | "left");
+    let is_gone = !node.state.is_live();
     let leaving = node.leaving.filter(|_| !force);
     let is_done = node.answered && leaving.unwrap_or(node.instances) == 0;
     Ok((is_gone || is_done).then_some(node))

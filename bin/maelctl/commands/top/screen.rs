@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use maelstrom::admin::api::{Overview, ProblemView, Rates, Usage};
+use maelstrom::admin::api::{NodeState, Overview, ProblemView, Rates, Usage};
 use maelstrom::base::time::Wall;
 use maelstrom::model::instance::InstanceState;
 use maelstrom::model::node_mode::NodeMode;
@@ -75,7 +75,10 @@ impl<'a> Screen<'a> {
             (None, 0) => self.painted(GREEN, "All green."),
             (None, count) => self.painted(RED, &format!("{}.", counted(count, "problem"))),
         };
-        let members = nodes.values().filter(|node| node.state != "left").count();
+        let members = nodes
+            .values()
+            .filter(|node| node.state != NodeState::Left)
+            .count();
         let answering = nodes.values().filter(|node| node.answered).count();
         let total = Rates {
             requests: rates.values().fold(0.0, |sum, it| sum + it.requests),
@@ -118,10 +121,12 @@ impl<'a> Screen<'a> {
         let table = Table::new(&nodes, self.style, |it| it.0)
             .column("NODE", |it| it.0)
             .column("STATE", |(_, node)| match node.mode {
-                NodeMode::Cordoned | NodeMode::Draining if node.state == "alive" => {
+                NodeMode::Cordoned | NodeMode::Draining if node.state == NodeState::Alive => {
                     node.mode.to_string()
                 }
-                NodeMode::Active | NodeMode::Cordoned | NodeMode::Draining => node.state.clone(),
+                NodeMode::Active | NodeMode::Cordoned | NodeMode::Draining => {
+                    node.state.to_string()
+                }
             })
             .column("INSTANCES", |(name, _)| {
                 let instances = self.overview.instances.values();
