@@ -21,6 +21,7 @@ pub mod node_target;
 pub mod orders;
 mod reader;
 pub mod schedule;
+pub mod schema;
 pub mod session;
 pub mod shell_words;
 pub mod source;

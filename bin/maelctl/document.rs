@@ -37,6 +37,11 @@ const NAMED: [(&str, NameOf); 5] = [
     }),
 ];
 
+/// Whether flags add to this list instead of replacing it.
+pub(crate) fn is_merged_list(path: &str) -> bool {
+    NAMED.iter().any(|(list, _)| *list == path)
+}
+
 /// Flags of every `put`.
 #[derive(Debug, Args)]
 pub(crate) struct PutFlags {
@@ -125,14 +130,11 @@ impl Document {
         Ok(Self(object))
     }
 
-    /// Sets the fields of a section (`""`: of the document) for which there are flags. A flag is
+    /// Sets the fields of a section for which there are flags. A flag is
     /// serialized under the name of its field: `NAME`, or `GROUP.NAME`.
     pub(crate) fn set_all(&mut self, section: &str, flags: &impl Serialize) {
         for (name, value) in given(flags) {
-            match section {
-                "" => self.set(&name, value),
-                _ => self.set(&format!("{section}.{name}"), value),
-            }
+            self.set(&format!("{section}.{name}"), value);
         }
     }
 

@@ -391,6 +391,10 @@ mod tests {
             }
         }
         never_null(&mut document);
+        // Unlike the other types, definitions do contain nulls.
+        let schemas = &mut document["components"]["schemas"];
+        schemas["ComponentDefinition"] = crate::model::Component::json_schema();
+        schemas["SourceDefinition"] = crate::model::Source::json_schema();
         document
     }
 

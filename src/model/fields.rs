@@ -2,9 +2,13 @@
 //! written from these entries, so what is written can always be read.
 //!
 //! ```text
+//! /// Help text
+//! #[flag(Heading, position, "VALUE_NAME", option = value)]
 //! member: live "name in the document" how_to_read(arguments) = default => how_to_write,
 //! ```
 //!
+//! - `#[flag]` gives a component field a [`Flag`](super::schema::Flag) in `maelctl comp put|set`. The help
+//!   text is also the field's description in the JSON Schema.
 //! - `live` means that running instances do not depend on the field: a change replaces none.
 //! - `how_to_read` is a method of [`Field`](super::reader::Field).
 //! - The default may depend on members above. Without one, the member is an `Option`.
@@ -18,6 +22,7 @@ use serde_json::{Map, Value, json};
 use strum::VariantArray;
 
 use crate::base::id::ComponentName;
+use crate::model::schema::FieldType;
 use crate::model::units::{format_bytes, format_duration};
 
 /// Which fields a document has.
@@ -54,12 +59,13 @@ impl Part {
     }
 }
 
-/// Implements `read` and `write` for a type. Members in parentheses are arguments of `read`, and are
+/// Implements `read`, `write` and `specs` for a type. Members in parentheses are arguments of `read`, and are
 /// not written. Those in brackets begin with their default, and are not written either.
 /// `..member: Type` has entries of its own.
 macro_rules! fields {
     ($type:ident $(($($given:ident: $given_type:ty),+))? $([$($other:ident),+])? {
-        $($member:ident: $($live:ident)? $name:literal $how:ident($($argument:expr),*)
+        $($(#[doc = $help:literal])* $(#[flag $flag:tt])?
+            $member:ident: $($live:ident)? $name:literal $how:ident($($argument:expr),*)
             $(= $default:expr)? $(=> $written:expr)?,)+
         $(..$inner:ident: $inner_type:ident,)*
     }) => {
@@ -99,7 +105,36 @@ macro_rules! fields {
                 )+
                 $($inner.write(part, doc);)*
             }
+
+            pub(in crate::model) fn specs() -> Vec<$crate::model::schema::FieldSpec> {
+                use $crate::model::schema::{FieldSpec, FieldType};
+                let own = [$(FieldSpec {
+                    path: $name,
+                    help: concat!($($help),*).trim_start(),
+                    value: fields!(@type $member $how($($argument),*)),
+                    flag: fields!(@flag $($flag)?),
+                }),+];
+                own.into_iter()$(.chain($inner_type::specs()))*.collect()
+            }
         }
+    };
+    (@type $member:ident whole($range:expr)) => { FieldType::Integer($range) };
+    (@type $member:ident flag()) => { FieldType::Boolean };
+    (@type $member:ident switch()) => { FieldType::Switch };
+    (@type $member:ident command_line()) => { FieldType::CommandLine };
+    (@type $member:ident pairs $arguments:tt) => { FieldType::Map };
+    (@type $member:ident choice()) => { FieldType::of(|it: &Self| &it.$member) };
+    (@type $member:ident with $arguments:tt) => { FieldType::of(|it: &Self| &it.$member) };
+    (@type $member:ident $how:ident $arguments:tt) => { FieldType::Scalar };
+    (@flag) => { None };
+    (@flag ($heading:ident, $position:literal, $value_name:literal $(, $option:ident = $value:expr)*)) => {
+        Some($crate::model::schema::Flag {
+            heading: $crate::model::schema::Heading::$heading,
+            position: $position,
+            value_name: $value_name,
+            $($option: $value.into(),)*
+            ..Default::default()
+        })
     };
     (@read $value:ident) => { $value };
     (@read $value:ident, $default:expr) => { $value.unwrap_or_else(|| $default) };
@@ -133,12 +168,32 @@ pub(in crate::model) trait Choice:
 /// How a value is written in documents.
 pub(in crate::model) trait Written {
     fn written(&self) -> Value;
+
+    /// Used for fields whose reader does not imply a type: `choice` and `with`.
+    fn field_type() -> FieldType {
+        FieldType::Scalar
+    }
 }
 
 /// A value without a name is written as `null`.
 impl<T: Choice> Written for T {
     fn written(&self) -> Value {
         json!(self.name())
+    }
+
+    fn field_type() -> FieldType {
+        FieldType::Enum(T::choices().map(|(name, _)| name).collect())
+    }
+}
+
+/// A port.
+impl Written for NonZeroU16 {
+    fn written(&self) -> Value {
+        json!(self)
+    }
+
+    fn field_type() -> FieldType {
+        FieldType::Integer(1..=65_535)
     }
 }
 
@@ -159,11 +214,19 @@ impl<T: Written> Written for Option<T> {
     fn written(&self) -> Value {
         self.as_ref().map_or(Value::Null, T::written)
     }
+
+    fn field_type() -> FieldType {
+        T::field_type()
+    }
 }
 
 impl<T: Written> Written for Vec<T> {
     fn written(&self) -> Value {
         self.iter().map(T::written).collect()
+    }
+
+    fn field_type() -> FieldType {
+        FieldType::List(Box::new(T::field_type()))
     }
 }
 
@@ -180,7 +243,6 @@ as_json!(
     bool,
     u8,
     u32,
-    NonZeroU16,
     NonZeroU32,
     String,
     ComponentName,

@@ -12,6 +12,7 @@ use crate::model::component::component_name;
 use crate::model::fields::Part;
 use crate::model::invalid::{Invalid, Refusal};
 use crate::model::reader::{self, Errors, Object};
+use crate::model::schema::{self, FieldSpec, FieldType};
 
 mod cron;
 mod guards;
@@ -46,6 +47,14 @@ pub struct Source {
 }
 
 impl Source {
+    /// The JSON Schema of a definition.
+    pub fn json_schema() -> Value {
+        let mut fields = Trigger::specs();
+        fields.push(FieldSpec::scalar("component"));
+        fields.push(FieldSpec::new("enabled", FieldType::Boolean));
+        schema::object(&fields)
+    }
+
     /// Parses a definition.
     ///
     /// # Errors
@@ -142,6 +151,10 @@ macro_rules! triggers {
                 match self {
                     $(Self::$kind(_) => <$kind as Section>::NAME,)+
                 }
+            }
+
+            fn specs() -> Vec<FieldSpec> {
+                vec![$(FieldSpec::new(<$kind as Section>::NAME, FieldType::Object($kind::specs())),)+]
             }
 
             fn write(&self, part: Part, section: &mut Map<String, Value>) {

@@ -8,6 +8,7 @@ use crate::exit::Failure;
 pub(super) use put::change;
 pub(super) use rollout::wait;
 
+mod flags;
 mod ls;
 mod put;
 mod rm;

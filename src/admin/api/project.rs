@@ -6,6 +6,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use utoipa::{IntoParams, ToSchema};
 
+use crate::admin::api::{ComponentDefinition, SourceDefinition};
+
 /// All that a project is to consist of.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(default, deny_unknown_fields)]
@@ -13,7 +15,7 @@ pub struct ProjectSpec {
     /// By the name of the component.
     pub components: BTreeMap<String, ComponentSpec>,
     /// The definitions of its event sources, by name.
-    #[schema(value_type = Object)]
+    #[schema(value_type = BTreeMap<String, SourceDefinition>)]
     pub sources: BTreeMap<String, Value>,
     /// For volumes that do not exist yet, the digest of a blob that fills them: a tar archive with the folder
     /// `volumes/NAME`.
@@ -28,7 +30,7 @@ pub struct ProjectSpec {
 pub struct ComponentSpec {
     /// Its name within the project.
     pub service: String,
-    #[schema(value_type = Object)]
+    #[schema(value_type = ComponentDefinition)]
     pub definition: Value,
     /// The components that are ready, or have run, before this one is changed.
     pub after: Vec<String>,

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use utoipa::ToSchema;
 
-use crate::admin::api::RolloutState;
+use crate::admin::api::{ComponentDefinition, RolloutState};
 
 /// How far the rollout of the current revision of a component is.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -89,7 +89,7 @@ pub struct RevisionView {
     /// When it became the current one.
     pub at: String,
     /// The whole definition, without secrets.
-    #[schema(value_type = Object)]
+    #[schema(value_type = ComponentDefinition)]
     pub definition: Value,
 }
 

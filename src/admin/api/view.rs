@@ -8,7 +8,7 @@ use utoipa::ToSchema;
 
 use super::overview::Usage;
 use super::schedule::RunView;
-use crate::admin::api::NodeState;
+use crate::admin::api::{ComponentDefinition, NodeState, SourceDefinition};
 use crate::model::failure::Phase;
 use crate::model::instance::InstanceState;
 use crate::model::node_mode::NodeMode;
@@ -109,7 +109,7 @@ pub struct ComponentView {
     /// The version of the definition.
     pub version: String,
     /// The whole definition, without secrets.
-    #[schema(value_type = Object)]
+    #[schema(value_type = ComponentDefinition)]
     pub definition: Value,
     /// How many instances the cluster has in each state.
     pub instances: BTreeMap<InstanceState, u32>,
@@ -217,7 +217,7 @@ pub struct SourceView {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stopped: bool,
     /// The whole definition, without secrets.
-    #[schema(value_type = Object)]
+    #[schema(value_type = SourceDefinition)]
     pub definition: Value,
     /// Whether its component does not exist.
     pub orphaned: bool,

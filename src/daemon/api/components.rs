@@ -12,8 +12,8 @@ use super::access::Caller;
 use super::deploys::delivery_before;
 use super::{Answer, ApiContext, Context, change};
 use crate::admin::api::{
-    ApiError, Code, ComponentView, ConflictView, Expect, HomeView, List, Problem, PutAnswer,
-    PutQuery, Removed, rfc3339,
+    ApiError, Code, ComponentDefinition, ComponentView, ConflictView, Expect, HomeView, List,
+    Problem, PutAnswer, PutQuery, Removed, rfc3339,
 };
 use crate::admin::server::{Document, Json, Name, Query, etag};
 use crate::base::disk::on_disk;
@@ -84,7 +84,7 @@ pub(super) async fn get_component(
         Expect,
         ("maelstrom-call" = Option<String>, Header, description = "An id for `/v1/calls/{name}`, chosen by the client")
     ),
-    request_body(content = Object, description = "The definition"),
+    request_body(content = ComponentDefinition, description = "The definition"),
     responses((status = 200, body = PutAnswer), (status = 201, body = PutAnswer))
 )]
 pub(super) async fn put_component(
@@ -108,7 +108,7 @@ pub(super) async fn put_component(
         Expect,
         ("maelstrom-call" = Option<String>, Header, description = "An id for `/v1/calls/{name}`, chosen by the client")
     ),
-    request_body(content = Object, description = "The changed values; null removes one"),
+    request_body(content = ComponentDefinition, description = "The changed values; null removes one"),
     responses((status = 200, body = PutAnswer))
 )]
 pub(super) async fn patch_component(

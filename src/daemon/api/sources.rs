@@ -5,7 +5,7 @@ use axum::response::IntoResponse;
 
 use super::{Answer, ApiContext, Context, change, pollers, schedules};
 use crate::admin::api::{
-    ApiError, Expect, List, PutAnswer, PutQuery, Removed, SourceView, rfc3339,
+    ApiError, Expect, List, PutAnswer, PutQuery, Removed, SourceDefinition, SourceView, rfc3339,
 };
 use crate::admin::server::{Document, Json, Name, Query, etag};
 use crate::base::id::SourceName;
@@ -65,7 +65,7 @@ pub(super) async fn get_source(
     put,
     path = "/v1/sources/{name}",
     params(PutQuery, Expect),
-    request_body(content = Object, description = "The definition"),
+    request_body(content = SourceDefinition, description = "The definition"),
     responses((status = 200, body = PutAnswer), (status = 201, body = PutAnswer))
 )]
 pub(super) async fn put_source(

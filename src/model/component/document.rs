@@ -9,12 +9,31 @@ use serde_json::{Map, Value, json};
 use crate::base::hash::hash64;
 use crate::base::id::ComponentName;
 use crate::model::check_size;
-use crate::model::component::{Component, Image, Kind, Singleton, Volume, Workload};
+use crate::model::component::{
+    Command, Component, Credentials, Image, Kind, Singleton, Volume, Workload,
+};
 use crate::model::fields::{Part, Written as _};
 use crate::model::invalid::Invalid;
 use crate::model::reader::{self, Errors, MASK, Object};
+use crate::model::schema::{self, FieldSpec};
 
 impl Component {
+    /// Metadata for every field. Fields that commands and images share appear twice, the second time with
+    /// their help text and flag.
+    pub fn fields() -> Vec<FieldSpec> {
+        let workload = [Command::specs(), Image::specs(), Credentials::specs()];
+        workload
+            .into_iter()
+            .flatten()
+            .chain(Self::specs())
+            .collect()
+    }
+
+    /// The JSON Schema of a definition, and of a merge patch for one.
+    pub fn json_schema() -> Value {
+        schema::object(&Self::fields())
+    }
+
     /// Parses a definition.
     ///
     /// # Errors

@@ -67,46 +67,108 @@ pub(in crate::model) const REQUEST_TIMEOUTS: RangeInclusive<Duration> =
 
 fields! { Component(name: ComponentName, workload: Workload, image_volumes: Vec<Volume>)
     [orders, home, moves, is_max_set, is_restart_set] {
+    /// What it does with events: `service` (a server that answers requests), `job` (a command that
+    /// is started for each event and ends), `function` (made for AWS Lambda) or `worker` (gets none,
+    /// and always runs) [default: service]
+    #[flag(Workload, 3, "KIND")]
     kind: "kind" choice() = Kind::Service,
+    /// Handler of a function, such as app.handler; replaces the command of the image
+    #[flag(Workload, 4, "NAME")]
     handler: "handler" parsed(values::handler),
+    /// Longest time of a function for one event [default: 30s]
+    #[flag(Lifecycle, 5, "DURATION")]
     event_timeout: "event_timeout" duration(TIMEOUTS) = EVENT_TIMEOUT,
+    /// Form in which a function gets HTTP requests: `2.0`, `1.0` or `alb` [default: 2.0]
+    #[flag(Workload, 5, "FORMAT")]
     events: "events" choice() = EventFormat::V2,
+    /// Component that gets the asynchronous events and scheduled runs that a function has failed to
+    /// handle
+    #[flag(Workload, 6, "NAME")]
     dead_letter: live "dead_letter" parsed(values::component_name),
+    /// Port on which it listens [default: the exposed port of the image, or 8080; a program gets a
+    /// free port in the variable PORT]
+    #[flag(Workload, 8, "PORT")]
     port: "port" whole(1..=65_535),
+    /// Whether a container gets its port in the variable PORT; if not, its port is the first that it opens
+    /// [default: true]
+    #[flag(Workload, 9, "BOOL")]
     port_variable: "port_variable" flag() = true,
+    /// Further port that callers may reach; added to those that it has
+    #[flag(Workload, 11, "PORT", delimiter = ',')]
     expose: live "expose" with(calls::read_ports) = Vec::new(),
+    /// What callers send to its port: `tcp` (bytes) or `http` (requests, each to any instance)
+    /// [default: http for a job, a function and with --health-path, else tcp]
+    #[flag(Workload, 12, "NAME")]
     protocol: live "protocol" choice(),
+    /// Component that it calls by its name, as in db:5432; added to those that it has. A program also
+    /// needs the PORT, unless that is the port of the component or stands in its own variables
+    #[flag(Workload, 10, "[NAME=]COMPONENT[:PORT]", delimiter = ',')]
     uses: "uses" with(calls::read_uses) = Vec::new(),
+    /// Environment variable; added to those that it has
+    #[flag(Workload, 13, "NAME=VALUE", short = 'e')]
     env: "env" pairs(values::variable, |_| Ok(())) = BTreeMap::new(),
+    /// Setting or secret that it gets as a variable or a file (see `maelctl cfg`); added to those
+    /// that it has
+    #[flag(Workload, 14, "NAME[=VARIABLE|=/PATH|=./FILE]")]
     // Instances depend on the values of their settings; the fingerprint has a mark of these.
     cfg: live "cfg" with(settings::read) = Vec::new(),
+    /// Memory limit; an instance that uses more is killed
+    #[flag(Scaling, 11, "SIZE")]
     // Docker refuses to start a container with less than 6 MiB.
     memory_limit: "memory.limit" bytes(6 << 20..=MEMORY_MAX),
+    /// Memory that a node reserves for each instance, such as 128MiB
+    #[flag(Scaling, 10, "SIZE", long = "memory")]
     memory_reserve: "memory.reserve" bytes(0..=MEMORY_MAX)
         = memory_limit.map_or(MEMORY, |limit| limit.min(MEMORY)),
+    /// CPU limit in cores, such as 0.5 or 500m
+    #[flag(Scaling, 12, "CORES")]
     cpu: "cpu" parsed(values::cpu)
         => json!(cpu.map(|thousandths| f64::from(thousandths.get()) / 1000.0)),
+    /// Volume or path to mount; added to those that it has
+    #[flag(Containers, 5, "SRC:DST[:ro]", long = "volume", short = 'v')]
     volumes: "volumes" with(volumes::read) = Vec::new(),
+    /// Container network
+    #[flag(Containers, 20, "NAME")]
     network: "network" parsed(volumes::check_name),
+    /// Label; added to those that it has
+    #[flag(Containers, 23, "NAME=VALUE", long = "label", short = 'l')]
     labels: "labels" pairs(values::label, |_| Ok(())) = BTreeMap::new(),
 
+    /// Requests that one instance handles at once
+    #[flag(Scaling, 6, "N", long = "concurrency")]
     // 80 is Cloud Run's default. A process with an event loop or a thread pool can handle it, while
     // the earlier Maelstrom's default of 1 started a container for every second request. More than
     // the ephemeral ports of one address pair (about 28,000) gains nothing; the rest is room for
     // instances that hold streams.
     concurrency: live "concurrency.limit" whole(1..=100_000) = usual_concurrency(kind),
+    /// Requests per instance at which another instance starts
+    #[flag(Scaling, 9, "N")]
     // 70 %, as in Knative: the rest takes the events that arrive during a start.
     concurrency_target: live "concurrency.target" whole(1..=100_000)
         = at_least_one(u32::from(concurrency) * 70 / 100),
+    /// WebSockets and event streams that one instance may have beside its requests
+    #[flag(Scaling, 7, "N", long = "connections")]
     // WebSockets and event streams cost memory and no processor time. The ephemeral ports of one
     // address pair allow 28,000.
     connections: live "concurrency.connections" whole(1..=100_000) = at_least_one(10_000),
+    /// Whether a client gets the same instance again: `cookie` (from its first request on) or `none`
+    /// [default: once an answer concerns this client alone]
+    #[flag(Scaling, 8, "KIND")]
     affinity: live "affinity" choice() = Affinity::Auto,
+    /// Run at most one instance: `strict` (never two, even during a network partition) or
+    /// `best-effort`
+    #[flag(Scaling, 5, "KIND")]
     singleton: live "singleton" choice() = Singleton::No,
+    /// Run one instance on each node, or a job once on each
+    #[flag(Scaling, 4, "BOOL", long = "global", implicit_value = "true")]
     is_global: live "instances.global" flag() = false,
+    /// Instances that run even when idle
+    #[flag(Scaling, 1, "N", long = "min")]
     // None, so that an unused component costs nothing. No event starts a worker.
     min_instances: live "instances.min" whole(0..=INSTANCES)
         = u32::from(kind == Kind::Worker || (is_global && kind != Kind::Job)),
+    /// Maximum number of instances in the cluster
+    #[flag(Scaling, 2, "N", long = "max")]
     max_instances: live "instances.max" whole(1..=INSTANCES)
         = at_least_one(if is_global {
             INSTANCES
@@ -114,21 +176,32 @@ fields! { Component(name: ComponentName, workload: Workload, image_volumes: Vec<
             usual_maximum(kind, singleton, writes_to(&volumes, &image_volumes))
                 .max(min_instances)
         }),
+    /// Maximum number of instances on one node
+    #[flag(Scaling, 3, "N", long = "per-node")]
     max_per_node: live "instances.per_node" whole(1..=INSTANCES)
         = match fixed_port(&workload, named_port(kind, port, &env), &network) {
             None if !is_global => max_instances,
             None | Some(_) => NonZeroU32::MIN,
         },
+    /// Freeze an instance that is idle for this long; not for servers with worker processes, such
+    /// as gunicorn or Puma [default: never]
+    #[flag(Lifecycle, 2, "DURATION", long = "freeze-after")]
     // Only if the component asks for it: servers that watch their own workers (gunicorn, Puma) kill
     // them after a freeze, because they did not respond for so long.
     freeze_after: live "idle.freeze" unless("never", |field, e| field.duration(e, freeze_times(kind)))
         = (kind == Kind::Function).then_some(Duration::ZERO)
         => freeze_after.map_or_else(|| "never".into(), |time| time.written()),
+    /// Stop an instance that is idle for this long
+    #[flag(Lifecycle, 1, "DURATION", long = "idle")]
     // The earlier Maelstrom's default. Cloud Run keeps idle instances up to 15 minutes.
     idle_timeout: live "idle.stop" duration(IDLE)
         = if kind == Kind::Job { JOB_IDLE } else { Duration::from_secs(300) },
+    /// Longest time from the start of an instance until it is ready
+    #[flag(Lifecycle, 3, "DURATION")]
     // Slow programs (JVM, migrations at start, machine learning) take a minute on a busy machine.
     start_timeout: live "start_timeout" duration(TIMEOUTS) = START_TIMEOUT,
+    /// Longest time from a request to its response headers, including a cold start
+    #[flag(Lifecycle, 4, "DURATION")]
     // It must leave the handler time after a pull and a start, so 60 s would fail the first request
     // to a slow component. Knative, Cloud Run and the earlier Maelstrom use 300 s.
     request_timeout: live "request_timeout" duration(REQUEST_TIMEOUTS)
@@ -138,25 +211,41 @@ fields! { Component(name: ComponentName, workload: Workload, image_volumes: Vec<
             // An event may also wait for a start.
             Kind::Function => Duration::from_secs(300).max(event_timeout + Duration::from_secs(60)),
         },
+    /// Requests that may wait for an instance
+    #[flag(Scaling, 13, "N")]
     // A burst of 1,000 clients against a stopped component must be answered in full, and four such
     // bursts fit. A waiting event takes a few KiB, so a full queue takes some tens of MiB, and the
     // longest one 10 GB, more than a node should risk.
     queue_limit: live "queue" whole(0..=1_000_000) = 4_096,
+    /// Largest request body, such as 64MiB, or `unlimited`
+    #[flag(Scaling, 14, "SIZE")]
     // This protects the instance; the node has bounds of its own. It is twice Cloud Run's
     // 32 MiB, which covers forms and photographs; for uploads there is `unlimited`. A function holds
     // a whole event in memory and never got more than 6 MiB on AWS.
     max_body: live "max_body" unless("unlimited", |field, e| field.bytes(e, 0..=u64::MAX >> 1))
         = Some(if kind == Kind::Function { 6 << 20 } else { 64 << 20 })
         => max_body.map_or_else(|| "unlimited".into(), |most| most.written()),
+    /// Log each request, as `json` or `combined`; `maelctl logs NAME --access` prints the lines
+    #[flag(Scaling, 15, "FORMAT")]
     access_log: live "access_log" choice(),
+    /// `off` passes bodies on as they come, for a program that answers while it reads [default: on]
+    #[flag(Scaling, 16, "on|off")]
     buffer: live "buffer" switch() = true,
+    /// Job that runs before a change takes effect, such as a migration; if it fails, nothing changes
+    #[flag(Lifecycle, 13, "JOB")]
     before: live "before" parsed(values::component_name),
+    /// When a change replaces an instance: `start-first` (no downtime) or `stop-first` (the old one
+    /// ends before the new one starts)
+    #[flag(Lifecycle, 14, "ORDER")]
     restart_order: live "restart" choice()
         = usual_order(
             singleton,
             fixed_port(&workload, named_port(kind, port, &env), &network),
             writes_to(&volumes, &image_volumes),
         ),
+    /// Label that a node must have, or must not have: zone=a or disk!=hdd; replaces the one for the
+    /// same label
+    #[flag(Containers, 24, "CONDITION", long = "constraint")]
     constraints: live "constraints" with(values::constraints) = Vec::new(),
     ..log: LogOptions,
     ..stop: Stop,
@@ -165,13 +254,23 @@ fields! { Component(name: ComponentName, workload: Workload, image_volumes: Vec<
 }}
 
 fields! { Image(credentials: Option<Credentials>) {
+    /// Container image, such as nginx:1
+    #[flag(Workload, 1, "IMAGE", long = "image")]
     reference: "image.reference" parsed(values::image) = String::new(),
     pinned: "pinned" parsed(|text| values::digest(text, &reference)) = None
         => json!(pinned.map(|digest| format!("{reference}@{digest}"))),
+    /// Program and its arguments; with --image, replaces the command of the image
+    #[flag(Workload, 2, "'CMD ARGS'")]
     command: "command" command_line() = Vec::new(),
+    /// Replaces the entrypoint of the image
+    #[flag(Containers, 1, "'CMD ARGS'")]
     entrypoint: "entrypoint" command_line() = Vec::new(),
+    /// Run a small init process in front of the program, which ends what it leaves behind
+    #[flag(Containers, 2, "BOOL", implicit_value = "true")]
     // As in Docker and Compose: the init of an image (s6-overlay) must be process 1 itself.
     init: "init" flag() = false,
+    /// When to pull the image: `always`, `missing` or `never`
+    #[flag(Containers, 3, "WHEN")]
     pull: "pull" choice() = PullPolicy::Missing,
     ..container: Container,
 }}
@@ -183,41 +282,73 @@ fields! { Command {
 }}
 
 fields! { LogOptions {
+    /// Log driver of the container runtime
+    #[flag(Containers, 21, "NAME")]
     driver: "log.driver" parsed(values::log_driver),
+    /// Option of the log driver
+    #[flag(Containers, 22, "NAME=VALUE", long = "log-opt")]
     options: "log.options" pairs(|key| values::key(key, "an option name"), |_| Ok(()))
         = BTreeMap::new(),
 }}
 
 fields! { Stop {
+    /// Signal that asks an instance to stop, such as SIGTERM
+    #[flag(Lifecycle, 19, "SIGNAL")]
     // The signal that Docker, systemd and Kubernetes send.
     signal: "stop.signal" parsed(values::signal) = STOP_SIGNAL.to_owned(),
+    /// Time between that signal and the kill
+    #[flag(Lifecycle, 20, "DURATION")]
     // At most an hour, so that a drain ends.
     grace: "stop.grace" duration(Duration::ZERO..=HOUR),
 }}
 
 fields! { Health {
+    /// Health check: a GET of this path must return 2xx or 3xx [default: an accepted connection is
+    /// enough]
+    #[flag(Lifecycle, 6, "PATH")]
     path: live "health.path" parsed(address::target),
+    /// Host header of the health check [default: the host of its HTTP source, else localhost]
+    #[flag(Lifecycle, 7, "HOST")]
     host: live "health.host" parsed(values::health_host),
+    /// Header of the health check; may be given several times
+    #[flag(Lifecycle, 8, "NAME=VALUE", long = "health-header")]
     headers: live "health.headers" pairs(values::health_header, source::header_value)
         = BTreeMap::new(),
+    /// Command that checks an instance, run beside it: exit code 0 means that it is healthy
+    #[flag(Lifecycle, 9, "'CMD ARGS'")]
     command: live "health.command" command_line() = Vec::new(),
+    /// Time between two health checks
+    #[flag(Lifecycle, 10, "DURATION")]
     // The default of the earlier Maelstrom and Kubernetes. Ten checks a second already take
     // noticeable processor time of a small instance, and rarer ones than every hour protect no one.
     interval: live "health.interval" duration(Duration::from_millis(100)..=HOUR)
         = Duration::from_secs(10),
+    /// Timeout of one health check
+    #[flag(Lifecycle, 11, "DURATION")]
     // Kubernetes' 1 s kills instances that are busy or collect garbage.
     timeout: live "health.timeout" duration(*TIMEOUTS.start()..=HOUR) = Duration::from_secs(5),
+    /// Consecutive failures after which an instance is replaced
+    #[flag(Lifecycle, 12, "N")]
     // Kubernetes' default. The earlier Maelstrom's default of 1 replaced an instance after a single
     // lost response. With the shortest interval, 1,000 failures still take 100 s.
     failures: live "health.failures" whole(1..=1_000) = at_least_one(3),
 }}
 
 fields! { Rollout {
+    /// Order of the nodes in a rollout: `parallel`, `series` (one by one), or `series-first` (one
+    /// node, then all others)
+    #[flag(Lifecycle, 15, "ORDER")]
     order: live "rollout.order" choice() = RolloutOrder::SeriesFirst,
+    /// Whether to roll back a new definition that fails: `true` or `false`
+    #[flag(Lifecycle, 16, "BOOL", long = "rollback")]
     rollback: live "rollout.rollback" flag() = true,
+    /// Longest time until an instance of a new definition is ready; after it the rollout fails
+    #[flag(Lifecycle, 17, "DURATION")]
     // Kubernetes' `progressDeadlineSeconds`: enough to pull a large image and to start a slow
     // program several times.
     deadline: live "rollout.deadline" duration(TIMEOUTS) = Duration::from_secs(600),
+    /// How long the answers of a new definition are judged while an old instance stands by; 0s for not at all
+    #[flag(Lifecycle, 18, "DURATION")]
     // Long enough to judge at one request in ten seconds, and short enough that old code is soon gone.
     trial: live "rollout.trial" duration(Duration::ZERO..=Duration::from_secs(3600)) = Duration::from_secs(120),
 }}

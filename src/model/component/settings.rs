@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 use crate::model::cfg::{CfgName, CfgUse, Delivery, check_path, check_target};
 use crate::model::fields::Written;
 use crate::model::reader::{Errors, Field, Object};
+use crate::model::schema::{FieldSpec, FieldType};
 
 const FORM: &str =
     "a list of NAME, NAME=VARIABLE, NAME=/path or NAME=./file, or of objects with name, env, file";
@@ -45,5 +46,9 @@ impl Written for CfgUse {
             Delivery::File { path, .. } => Some(path),
         };
         json!({"name": self.name.as_str(), "env": self.to.variable(), "file": file})
+    }
+
+    fn field_type() -> FieldType {
+        FieldType::StringOrObject(["name", "env", "file"].map(FieldSpec::scalar).into())
     }
 }

@@ -1,6 +1,7 @@
 //! Tests that parse components and write them back. Knows nothing of other parts of the crate.
 
 use std::collections::BTreeMap;
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use proptest::prelude::*;
@@ -10,6 +11,7 @@ use super::*;
 use crate::model::cfg::Delivery;
 use crate::model::fields::Part;
 use crate::model::fields::tests::{given, paths};
+use crate::model::schema::tests::conforms;
 use crate::model::spelling::{ALIASES, SHORT};
 use crate::model::{DOCUMENT_MAX, FieldError, Invalid};
 
@@ -17,8 +19,14 @@ fn name() -> ComponentName {
     "api".parse().expect("a name")
 }
 
+/// Also checks the documents of every accepted definition against the JSON Schema.
 fn parse(doc: &Value) -> Result<Component, Invalid> {
-    Component::parse(&name(), doc)
+    static SCHEMA: LazyLock<Value> = LazyLock::new(Component::json_schema);
+    let component = Component::parse(&name(), doc)?;
+    for written in [component.to_doc(), component.redacted()] {
+        assert!(conforms(&SCHEMA, &written), "{written}");
+    }
+    Ok(component)
 }
 
 fn good(doc: Value) -> Component {

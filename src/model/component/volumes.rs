@@ -11,6 +11,7 @@ use crate::model::component::{CREATE, Volume, VolumeKind};
 use crate::model::fields::{Choice, Written};
 use crate::model::invalid::Refusal;
 use crate::model::reader::{Errors, Field, Object};
+use crate::model::schema::{FieldSpec, FieldType};
 
 const FORM: &str =
     "SOURCE:TARGET or SOURCE:TARGET:ro, where SOURCE is an absolute path or the name of a volume";
@@ -111,6 +112,13 @@ impl Written for Volume {
             doc["options"] = self.options.written();
         }
         doc
+    }
+
+    fn field_type() -> FieldType {
+        let mut fields = Vec::from(["source", "target", "options"].map(FieldSpec::scalar));
+        fields.push(FieldSpec::new("type", VolumeKind::field_type()));
+        fields.push(FieldSpec::new("read_only", FieldType::Boolean));
+        FieldType::StringOrObject(fields)
     }
 }
 

@@ -11,6 +11,7 @@ use crate::model::fields::Part;
 use crate::model::image::ImageRef;
 use crate::model::invalid::Refusal;
 use crate::model::reader::{Errors, MASK, Object};
+use crate::model::schema::{FieldSpec, Flag, Heading};
 
 impl Workload {
     pub(super) fn read(top: &Object<'_>, e: &mut Errors) -> Self {
@@ -98,6 +99,22 @@ impl Component {
 }
 
 impl Credentials {
+    pub(super) fn specs() -> Vec<FieldSpec> {
+        let username = FieldSpec {
+            help: "User name for the registry",
+            flag: Some(Flag {
+                heading: Heading::Containers,
+                position: 4,
+                value_name: "USER",
+                long: Some("username"),
+                ..Flag::default()
+            }),
+            ..FieldSpec::scalar("credentials.username")
+        };
+        // The password has no flag, because other users can read command lines.
+        vec![username, FieldSpec::scalar("credentials.password")]
+    }
+
     fn read(top: &Object<'_>, e: &mut Errors) -> Option<Self> {
         let all = top.get("credentials").secret();
         let username = top.get("credentials.username").secret();

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use crate::model::Refusal;
 use crate::model::cfg::CfgName;
-use crate::model::fields::fields;
+use crate::model::fields::{Written, fields};
 use crate::model::reader::{Errors, Field};
 
 /// The guards of one source. The default lets everybody in.
@@ -32,14 +32,19 @@ pub struct Guards {
 }
 
 fields! { Guards {
-    allow: "allow" with(networks) = Vec::new()
-        => allow.iter().map(ToString::to_string).collect::<Value>(),
+    allow: "allow" with(networks) = Vec::new(),
     basic_auth: "basic_auth" parsed(setting) => json!(basic_auth.as_ref().map(CfgName::as_str)),
     bearer_auth: "bearer_auth" parsed(setting) => json!(bearer_auth.as_ref().map(CfgName::as_str)),
     rate: "rate" parsed(Rate::parse) => json!(rate.map(|rate| rate.to_string())),
     hold: "hold" flag() = false,
     hsts: "hsts" duration(Duration::ZERO..=Duration::from_secs(730 * 24 * 3600)),
 }}
+
+impl Written for IpNet {
+    fn written(&self) -> Value {
+        self.to_string().into()
+    }
+}
 
 fn networks(field: &Field<'_>, e: &mut Errors) -> Vec<IpNet> {
     const FORM: &str = "networks and addresses such as 10.0.0.0/8 and 2001:db8::7";

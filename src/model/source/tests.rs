@@ -1,18 +1,27 @@
 //! Tests that parse event sources and write them back. Knows nothing of other parts of the crate.
 
+use std::sync::LazyLock;
+
 use proptest::prelude::*;
 use serde_json::{Value, json};
 
 use super::*;
 use crate::model::FieldError;
 use crate::model::fields::tests::{Given, given, paths};
+use crate::model::schema::tests::conforms;
 
 fn name() -> SourceName {
     "in".parse().expect("a name")
 }
 
+/// Also checks the documents of every accepted definition against the JSON Schema.
 fn parse(doc: &Value) -> Result<Source, Invalid> {
-    Source::parse(&name(), doc)
+    static SCHEMA: LazyLock<Value> = LazyLock::new(Source::json_schema);
+    let source = Source::parse(&name(), doc)?;
+    for written in [source.to_doc(), source.with_defaults()] {
+        assert!(conforms(&SCHEMA, &written), "{written}");
+    }
+    Ok(source)
 }
 
 fn good(doc: Value) -> Source {

@@ -8,13 +8,13 @@ use std::time::Duration;
 use maelstrom::admin::Code;
 use maelstrom::admin::api::{Expect, PutAnswer, PutQuery};
 use maelstrom::admin::client::{ClientError, Kind};
-use serde::Serialize;
 use serde_json::Value;
 
 use crate::cli::{self, Format};
+use crate::commands::comp::flags::FieldFlags;
 use crate::commands::comp::rollout;
 use crate::context::Context;
-use crate::document::{Document, PutFlags};
+use crate::document::{Document, PutFlags, is_merged_list};
 use crate::exit::{Exit, Failure};
 use crate::interrupt;
 use crate::names;
@@ -60,303 +60,7 @@ pub(crate) struct Args {
     #[arg(long, conflicts_with = "dry_run")]
     forget_files: bool,
     #[command(flatten)]
-    what: What,
-    #[command(flatten)]
-    scale: Scale,
-    #[command(flatten)]
-    life: Life,
-    #[command(flatten)]
-    container: Container,
-}
-
-#[derive(Debug, clap::Args, Serialize)]
-#[command(next_help_heading = "Image or program")]
-struct What {
-    /// Container image, such as nginx:1
-    #[arg(long)]
-    #[serde(rename = "image.reference")]
-    image: Option<String>,
-    /// Program and its arguments; with --image, replaces the command of the image
-    #[arg(long, value_name = "'CMD ARGS'")]
-    command: Option<String>,
-    /// What it does with events: `service` (a server that answers requests), `job` (a command that
-    /// is started for each event and ends), `function` (made for AWS Lambda) or `worker` (gets none,
-    /// and always runs) [default: service]
-    #[arg(long, value_name = "KIND")]
-    kind: Option<String>,
-    /// Handler of a function, such as app.handler; replaces the command of the image
-    #[arg(long, value_name = "NAME")]
-    handler: Option<String>,
-    /// Form in which a function gets HTTP requests: `2.0`, `1.0` or `alb` [default: 2.0]
-    #[arg(long, value_name = "FORMAT")]
-    events: Option<String>,
-    /// Component that gets the asynchronous events and scheduled runs that a function has failed to
-    /// handle
-    #[arg(long, value_name = "NAME")]
-    dead_letter: Option<String>,
-    /// Working directory
-    #[arg(long, value_name = "DIR", aliases = ["workdir", "working-dir"])]
-    cwd: Option<String>,
-    /// Port on which it listens [default: the exposed port of the image, or 8080; a program gets a
-    /// free port in the variable PORT]
-    #[arg(long)]
-    port: Option<u16>,
-    /// Whether a container gets its port in the variable PORT; if not, its port is the first that it opens
-    /// [default: true]
-    #[arg(long, value_name = "BOOL")]
-    port_variable: Option<String>,
-    /// Component that it calls by its name, as in db:5432; added to those that it has. A program also
-    /// needs the PORT, unless that is the port of the component or stands in its own variables
-    #[arg(long, value_name = "[NAME=]COMPONENT[:PORT]", value_delimiter = ',', add = names::components())]
-    uses: Vec<String>,
-    /// Further port that callers may reach; added to those that it has
-    #[arg(long, value_name = "PORT", value_delimiter = ',')]
-    expose: Vec<u16>,
-    /// What callers send to its port: `tcp` (bytes) or `http` (requests, each to any instance)
-    /// [default: http for a job, a function and with --health-path, else tcp]
-    #[arg(long, value_name = "NAME")]
-    protocol: Option<String>,
-    /// Environment variable; added to those that it has
-    #[arg(long = "env", short, value_name = "NAME=VALUE", value_parser = cli::pair)]
-    env: Vec<(String, String)>,
-    /// Setting or secret that it gets as a variable or a file (see `maelctl cfg`); added to those
-    /// that it has
-    #[arg(long = "cfg", value_name = "NAME[=VARIABLE|=/PATH|=./FILE]")]
-    cfg: Vec<String>,
-}
-
-#[derive(Debug, clap::Args, Serialize)]
-#[command(next_help_heading = "Resources and scaling")]
-struct Scale {
-    /// Instances that run even when idle
-    #[arg(long, value_name = "N")]
-    #[serde(rename = "instances.min")]
-    min: Option<u32>,
-    /// Maximum number of instances in the cluster
-    #[arg(long, value_name = "N")]
-    #[serde(rename = "instances.max")]
-    max: Option<u32>,
-    /// Maximum number of instances on one node
-    #[arg(long, value_name = "N")]
-    #[serde(rename = "instances.per_node")]
-    per_node: Option<u32>,
-    /// Run one instance on each node, or a job once on each
-    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
-    #[serde(rename = "instances.global")]
-    global: Option<String>,
-    /// Run at most one instance: `strict` (never two, even during a network partition) or
-    /// `best-effort`
-    #[arg(long, value_name = "KIND")]
-    singleton: Option<String>,
-    /// Requests that one instance handles at once
-    #[arg(long, value_name = "N")]
-    #[serde(rename = "concurrency.limit")]
-    concurrency: Option<u32>,
-    /// WebSockets and event streams that one instance may have beside its requests
-    #[arg(long, value_name = "N")]
-    #[serde(rename = "concurrency.connections")]
-    connections: Option<u32>,
-    /// Whether a client gets the same instance again: `cookie` (from its first request on) or `none`
-    /// [default: once an answer concerns this client alone]
-    #[arg(long, value_name = "KIND")]
-    affinity: Option<String>,
-    /// Requests per instance at which another instance starts
-    #[arg(long, value_name = "N")]
-    #[serde(rename = "concurrency.target")]
-    concurrency_target: Option<u32>,
-    /// Memory that a node reserves for each instance, such as 128MiB
-    #[arg(long, value_name = "SIZE")]
-    #[serde(rename = "memory.reserve")]
-    memory: Option<String>,
-    /// Memory limit; an instance that uses more is killed
-    #[arg(long, value_name = "SIZE")]
-    #[serde(rename = "memory.limit")]
-    memory_limit: Option<String>,
-    /// CPU limit in cores, such as 0.5 or 500m
-    #[arg(long, value_name = "CORES")]
-    cpu: Option<String>,
-    /// Requests that may wait for an instance
-    #[arg(long, value_name = "N")]
-    queue: Option<u32>,
-    /// Largest request body, such as 64MiB, or `unlimited`
-    #[arg(long, value_name = "SIZE")]
-    max_body: Option<String>,
-    /// Log each request, as `json` or `combined`; `maelctl logs NAME --access` prints the lines
-    #[arg(long, value_name = "FORMAT")]
-    access_log: Option<String>,
-    /// `off` passes bodies on as they come, for a program that answers while it reads [default: on]
-    #[arg(long, value_name = "on|off")]
-    buffer: Option<String>,
-}
-
-#[derive(Debug, clap::Args, Serialize)]
-#[command(next_help_heading = "Timeouts, health checks and rollouts")]
-struct Life {
-    /// Stop an instance that is idle for this long
-    #[arg(long, value_name = "DURATION")]
-    #[serde(rename = "idle.stop")]
-    idle: Option<String>,
-    /// Freeze an instance that is idle for this long; not for servers with worker processes, such
-    /// as gunicorn or Puma [default: never]
-    #[arg(long, value_name = "DURATION")]
-    #[serde(rename = "idle.freeze")]
-    freeze_after: Option<String>,
-    /// Longest time from the start of an instance until it is ready
-    #[arg(long, value_name = "DURATION")]
-    start_timeout: Option<String>,
-    /// Longest time from a request to its response headers, including a cold start
-    #[arg(long, value_name = "DURATION")]
-    request_timeout: Option<String>,
-    /// Longest time of a function for one event [default: 30s]
-    #[arg(long, value_name = "DURATION")]
-    event_timeout: Option<String>,
-    /// Health check: a GET of this path must return 2xx or 3xx [default: an accepted connection is
-    /// enough]
-    #[arg(long, value_name = "PATH")]
-    #[serde(rename = "health.path")]
-    health_path: Option<String>,
-    /// Host header of the health check [default: the host of its HTTP source, else localhost]
-    #[arg(long, value_name = "HOST")]
-    #[serde(rename = "health.host")]
-    health_host: Option<String>,
-    /// Header of the health check; may be given several times
-    #[arg(long = "health-header", value_name = "NAME=VALUE", value_parser = cli::pair)]
-    #[serde(rename = "health.headers")]
-    health_headers: Vec<(String, String)>,
-    /// Command that checks an instance, run beside it: exit code 0 means that it is healthy
-    #[arg(long, value_name = "'CMD ARGS'")]
-    #[serde(rename = "health.command")]
-    health_command: Option<String>,
-    /// Time between two health checks
-    #[arg(long, value_name = "DURATION")]
-    #[serde(rename = "health.interval")]
-    health_interval: Option<String>,
-    /// Timeout of one health check
-    #[arg(long, value_name = "DURATION")]
-    #[serde(rename = "health.timeout")]
-    health_timeout: Option<String>,
-    /// Consecutive failures after which an instance is replaced
-    #[arg(long, value_name = "N")]
-    #[serde(rename = "health.failures")]
-    health_failures: Option<u32>,
-    /// Job that runs before a change takes effect, such as a migration; if it fails, nothing changes
-    #[arg(long, value_name = "JOB")]
-    before: Option<String>,
-    /// When a change replaces an instance: `start-first` (no downtime) or `stop-first` (the old one
-    /// ends before the new one starts)
-    #[arg(long, value_name = "ORDER")]
-    restart: Option<String>,
-    /// Order of the nodes in a rollout: `parallel`, `series` (one by one), or `series-first` (one
-    /// node, then all others)
-    #[arg(long, value_name = "ORDER")]
-    #[serde(rename = "rollout.order")]
-    rollout_order: Option<String>,
-    /// Whether to roll back a new definition that fails: `true` or `false`
-    #[arg(long, value_name = "BOOL")]
-    #[serde(rename = "rollout.rollback")]
-    rollback: Option<String>,
-    /// Longest time until an instance of a new definition is ready; after it the rollout fails
-    #[arg(long, value_name = "DURATION")]
-    #[serde(rename = "rollout.deadline")]
-    rollout_deadline: Option<String>,
-    /// How long the answers of a new definition are judged while an old instance stands by; 0s for not at all
-    #[arg(long, value_name = "DURATION")]
-    #[serde(rename = "rollout.trial")]
-    rollout_trial: Option<String>,
-    /// Signal that asks an instance to stop, such as SIGTERM
-    #[arg(long, value_name = "SIGNAL")]
-    #[serde(rename = "stop.signal")]
-    stop_signal: Option<String>,
-    /// Time between that signal and the kill
-    #[arg(long, value_name = "DURATION")]
-    #[serde(rename = "stop.grace")]
-    stop_grace: Option<String>,
-}
-
-#[derive(Debug, clap::Args, Serialize)]
-#[command(next_help_heading = "Containers and placement")]
-struct Container {
-    /// Replaces the entrypoint of the image
-    #[arg(long, value_name = "'CMD ARGS'")]
-    entrypoint: Option<String>,
-    /// Run a small init process in front of the program, which ends what it leaves behind
-    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
-    init: Option<String>,
-    /// When to pull the image: `always`, `missing` or `never`
-    #[arg(long, value_name = "WHEN")]
-    pull: Option<String>,
-    /// User name for the registry
-    #[arg(long, value_name = "USER", requires = "password_stdin")]
-    #[serde(rename = "credentials.username")]
-    username: Option<String>,
-    /// Read the password for the registry from stdin
-    #[arg(long)]
-    #[serde(skip)]
-    password_stdin: bool,
-    /// Volume or path to mount; added to those that it has
-    #[arg(long = "volume", short, value_name = "SRC:DST[:ro]")]
-    volumes: Vec<String>,
-    /// Its user, by name or number. For a program also `own`, a user for it alone [default: that of the image; for
-    /// a program the owner of --cwd, or else `own`]
-    #[arg(long, value_name = "USER[:GROUP]")]
-    user: Option<String>,
-    /// Host name of the container
-    #[arg(long, value_name = "NAME")]
-    hostname: Option<String>,
-    /// Do not let it change the files of its image
-    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
-    read_only: Option<String>,
-    /// Give it all capabilities and all devices of its node
-    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
-    privileged: Option<String>,
-    /// Let it mount Docker's socket or the data directory of its node, and so control the whole cluster
-    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
-    host_access: Option<String>,
-    /// Linux capability that it gets, such as NET_ADMIN
-    #[arg(long, value_name = "NAME")]
-    cap_add: Vec<String>,
-    /// Linux capability that it loses, or ALL
-    #[arg(long, value_name = "NAME")]
-    cap_drop: Vec<String>,
-    /// Security option of Docker, such as no-new-privileges
-    #[arg(long, value_name = "OPTION")]
-    security_opt: Vec<String>,
-    /// Limit of a resource, such as nofile=4096:8192
-    #[arg(long = "ulimit", value_name = "NAME=SOFT[:HARD]", value_parser = cli::pair)]
-    ulimits: Vec<(String, String)>,
-    /// Kernel parameter of the container
-    #[arg(long = "sysctl", value_name = "NAME=VALUE", value_parser = cli::pair)]
-    sysctls: Vec<(String, String)>,
-    /// Size of /dev/shm, such as 256MiB
-    #[arg(long, value_name = "SIZE")]
-    shm_size: Option<String>,
-    /// Maximum number of processes and threads
-    #[arg(long, value_name = "N")]
-    pids_limit: Option<u32>,
-    /// Line for its hosts file
-    #[arg(long = "add-host", value_name = "NAME:ADDRESS")]
-    extra_hosts: Vec<String>,
-    /// Device of the node that it gets
-    #[arg(long = "device", value_name = "PATH[:PATH][:rwm]")]
-    devices: Vec<String>,
-    /// Container network
-    #[arg(long, value_name = "NAME")]
-    network: Option<String>,
-    /// Log driver of the container runtime
-    #[arg(long, value_name = "NAME")]
-    #[serde(rename = "log.driver")]
-    log_driver: Option<String>,
-    /// Option of the log driver
-    #[arg(long = "log-opt", value_name = "NAME=VALUE", value_parser = cli::pair)]
-    #[serde(rename = "log.options")]
-    log_options: Vec<(String, String)>,
-    /// Label; added to those that it has
-    #[arg(long = "label", short, value_name = "NAME=VALUE", value_parser = cli::pair)]
-    labels: Vec<(String, String)>,
-    /// Label that a node must have, or must not have: zone=a or disk!=hdd; replaces the one for the
-    /// same label
-    #[arg(long = "constraint", value_name = "CONDITION")]
-    constraints: Vec<String>,
+    fields: FieldFlags,
 }
 
 pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
@@ -409,7 +113,8 @@ pub(crate) async fn set(args: Args, context: &Context) -> Result<(), Failure> {
     let (name, dry_run, mut expect) = (args.name.clone(), args.put.dry_run, args.put.expect());
     let (wait, forgets) = (args.wait.then_some(args.time), args.forget_files);
     let mut changes = args.put.document()?;
-    let lists = args.lists();
+    let paths = args.fields.values.keys().copied();
+    let lists = Vec::from_iter(paths.filter(|path| is_merged_list(path)));
     if !lists.is_empty() {
         let current = context.client.component(&name).await?;
         changes.keep_lists(&current.definition, &lists);
@@ -512,28 +217,12 @@ async fn finish(
     rollout::wait(name, time, context).await
 }
 
-impl Args {
-    /// The lists of the definition for which there are flags.
-    fn lists(&self) -> Vec<&'static str> {
-        let lists = [
-            ("cfg", self.what.cfg.len()),
-            ("uses", self.what.uses.len()),
-            ("expose", self.what.expose.len()),
-            ("volumes", self.container.volumes.len()),
-            ("constraints", self.container.constraints.len()),
-        ];
-        let given = lists.into_iter().filter(|(_, flags)| *flags > 0);
-        given.map(|(name, _)| name).collect()
-    }
-}
-
 /// Changes a document as the flags say.
 fn document(args: Args, mut doc: Document) -> Result<Document, Failure> {
-    doc.set_all("", &args.what);
-    doc.set_all("", &args.scale);
-    doc.set_all("", &args.life);
-    doc.set_all("", &args.container);
-    if args.container.password_stdin {
+    for (path, value) in args.fields.values {
+        doc.set(path, value);
+    }
+    if args.fields.password_stdin {
         if args.put.reads_stdin() {
             return Err(
                 Failure::usage("--password-stdin and `-f -` cannot both read stdin")
@@ -617,6 +306,28 @@ mod tests {
                     "no flag sets {field}.{part}"
                 );
             }
+        }
+    }
+
+    #[test]
+    fn flags_have_short_options_aliases_and_typed_values() {
+        let parse = |flags: &str| Line::try_parse_from(format!("put api {flags}").split(' '));
+        let line = parse("-e A=1 -e B=2 -v a:/a --workdir /w --expose 81,82 --init --min 2");
+        let doc = document(line.expect("flags").args, Document::default()).expect("a document");
+        let expected = json!({
+            "env": {"A": "1", "B": "2"}, "volumes": ["a:/a"], "cwd": "/w", "expose": [81, 82],
+            "init": "true", "instances": {"min": 2},
+        });
+        assert_eq!(doc.into_value(), expected);
+        for (flags, message) in [
+            ("--port 70000", "70000 is not in 0..=65535"),
+            ("--min x", "invalid value 'x' for '--min <N>'"),
+            ("--min 1 --min 2", "cannot be used multiple times"),
+            ("--env A", "must be NAME=VALUE"),
+            ("--username u", "--password-stdin"),
+        ] {
+            let error = parse(flags).expect_err(flags).to_string();
+            assert!(error.contains(message), "{error}");
         }
     }
 

@@ -1,0 +1,226 @@
+//! Field metadata that `fields!` generates, and the JSON Schema derived from it. It is plain data, so that
+//! the model builds without clap and utoipa.
+//!
+//! The schema describes structure only. The parser also checks syntax and rules that span fields, and
+//! tolerates more spellings, such as `"80"` for `80`.
+
+use std::ops::RangeInclusive;
+
+use serde_json::{Value, json};
+
+use crate::model::fields::Written;
+use crate::model::spelling::{ALIASES, SHORT};
+
+/// One field of a definition.
+#[derive(Debug)]
+pub struct FieldSpec {
+    /// `NAME` or `GROUP.NAME`.
+    pub path: &'static str,
+    /// Empty if the field has no description.
+    pub help: &'static str,
+    pub value: FieldType,
+    pub flag: Option<Flag>,
+}
+
+/// The values that a field accepts.
+#[derive(Debug)]
+pub enum FieldType {
+    /// A string or number with its own syntax, such as a duration.
+    Scalar,
+    Integer(RangeInclusive<u32>),
+    Boolean,
+    /// A boolean, `on` or `off`.
+    Switch,
+    Enum(Vec<&'static str>),
+    /// A string with shell quoting, or a list of arguments.
+    CommandLine,
+    /// An object of scalars, or a list of `NAME=VALUE`.
+    Map,
+    List(Box<Self>),
+    Object(Vec<FieldSpec>),
+    /// An object that also has a short syntax.
+    StringOrObject(Vec<FieldSpec>),
+}
+
+/// The command-line flag that sets a field.
+#[derive(Debug, Default)]
+pub struct Flag {
+    pub heading: Heading,
+    /// Sort key under the heading, which need not be unique. Declaration order will not do, because it
+    /// follows the dependencies between defaults.
+    pub position: u8,
+    pub value_name: &'static str,
+    /// Defaults to the field's path in kebab-case.
+    pub long: Option<&'static str>,
+    pub short: Option<char>,
+    pub aliases: Vec<&'static str>,
+    /// Separates several values in one argument.
+    pub delimiter: Option<char>,
+    /// The value if the flag is given without `=VALUE`.
+    pub implicit_value: Option<&'static str>,
+}
+
+/// The sections of `--help`, in order.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, strum::Display)]
+pub enum Heading {
+    #[default]
+    #[strum(to_string = "Image or program")]
+    Workload,
+    #[strum(to_string = "Resources and scaling")]
+    Scaling,
+    #[strum(to_string = "Timeouts, health checks and rollouts")]
+    Lifecycle,
+    #[strum(to_string = "Containers and placement")]
+    Containers,
+}
+
+impl FieldSpec {
+    pub(super) fn new(path: &'static str, value: FieldType) -> Self {
+        Self {
+            path,
+            help: "",
+            value,
+            flag: None,
+        }
+    }
+
+    pub(super) fn scalar(path: &'static str) -> Self {
+        Self::new(path, FieldType::Scalar)
+    }
+}
+
+impl FieldType {
+    /// Infers the type of a struct member from an accessor, since `fields!` sees only its name.
+    pub(super) fn of<S, T: Written>(_member: fn(&S) -> &T) -> Self {
+        T::field_type()
+    }
+
+    /// Everything is nullable: `null` selects the default, and removes a value in a merge patch.
+    fn schema(&self) -> Value {
+        match self {
+            Self::Scalar => json!({"type": ["string", "number", "null"]}),
+            Self::Integer(range) => {
+                json!({"type": ["integer", "null"], "minimum": range.start(), "maximum": range.end()})
+            }
+            Self::Boolean => json!({"type": ["boolean", "null"]}),
+            Self::Switch => json!({"enum": [true, false, "on", "off", null]}),
+            Self::Enum(names) => {
+                json!({"enum": Vec::from_iter(names.iter().map(Some).chain([None]))})
+            }
+            Self::CommandLine => {
+                json!({"type": ["string", "array", "null"], "items": {"type": ["string", "number"]}})
+            }
+            Self::Map => json!({
+                "type": ["object", "array", "null"],
+                "additionalProperties": {"type": ["string", "number", "boolean", "null"]},
+                "items": {"type": "string"},
+            }),
+            Self::List(item) => json!({"type": ["array", "null"], "items": item.schema()}),
+            Self::Object(fields) => json!({"anyOf": [object(fields), {"type": "null"}]}),
+            Self::StringOrObject(fields) => json!({"anyOf": [object(fields), {"type": "string"}]}),
+        }
+    }
+}
+
+/// The JSON Schema of an object with these fields, including their aliases and short forms.
+pub(super) fn object(fields: &[FieldSpec]) -> Value {
+    let mut properties = json!({});
+    for field in fields {
+        let mut schema = field.value.schema();
+        if !field.help.is_empty() {
+            schema["description"] = field.help.into();
+        }
+        let aliases = ALIASES.iter().filter(|(path, _)| *path == field.path);
+        for path in aliases.map(|(_, alias)| *alias).chain([field.path]) {
+            let Some((name, part)) = path.split_once('.') else {
+                properties[path] = schema.clone();
+                continue;
+            };
+            let group = &mut properties[name];
+            if group.is_null() {
+                *group = FieldType::Object(Vec::new()).schema();
+            }
+            group["anyOf"][0]["properties"][part] = schema.clone();
+            if SHORT.contains(&(name, part)) {
+                group["anyOf"][1] = schema.clone();
+            }
+        }
+    }
+    json!({"type": "object", "properties": properties, "additionalProperties": false})
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use super::*;
+    use crate::model::{Component, Source};
+
+    /// Validates against the subset of JSON Schema that this module emits.
+    pub(in crate::model) fn conforms(schema: &Value, value: &Value) -> bool {
+        if let Some(accepts) = schema.as_bool() {
+            return accepts;
+        }
+        let has_type = |name: &Value| match value {
+            Value::Null => name == "null",
+            Value::Bool(_) => name == "boolean",
+            Value::Number(number) => name == "number" || (name == "integer" && !number.is_f64()),
+            Value::String(_) => name == "string",
+            Value::Array(_) => name == "array",
+            Value::Object(_) => name == "object",
+        };
+        let keywords = schema.as_object().expect("a schema");
+        keywords.iter().all(|(keyword, rule)| {
+            let mut options = rule.as_array().into_iter().flatten();
+            let mut members = value.as_object().into_iter().flatten();
+            let mut items = value.as_array().into_iter().flatten();
+            match keyword.as_str() {
+                "description" => true,
+                "type" => has_type(rule) || options.any(has_type),
+                "enum" => options.any(|option| option == value),
+                "anyOf" => options.any(|option| conforms(option, value)),
+                "minimum" => !value.is_number() || value.as_f64() >= rule.as_f64(),
+                "maximum" => !value.is_number() || value.as_f64() <= rule.as_f64(),
+                "items" => items.all(|item| conforms(rule, item)),
+                "properties" => members
+                    .all(|(name, member)| rule.get(name).is_none_or(|rule| conforms(rule, member))),
+                "additionalProperties" => members.all(|(name, member)| {
+                    schema["properties"].get(name).is_some() || conforms(rule, member)
+                }),
+                unknown => panic!("unsupported keyword {unknown}"),
+            }
+        })
+    }
+
+    #[test]
+    fn the_component_schema_agrees_with_the_parser() {
+        let (schema, name) = (Component::json_schema(), "api".parse().expect("a name"));
+        for (field, valid, invalid) in [
+            ("port", json!(80), json!(65_536)),
+            ("max", json!(3), json!(0)),
+            ("concurrency", json!(5), json!("many")),
+            ("memory", json!("1GiB"), json!({"limt": "1GiB"})),
+            ("stop", json!({"grace": "3s"}), json!("3s")),
+            ("singleton", json!("best-effort"), json!("no")),
+            ("affinity", json!("none"), json!("auto")),
+            ("buffer", json!("off"), json!("maybe")),
+            ("init", json!(true), json!(1)),
+            ("command", json!("serve --fast"), json!({})),
+            ("env", json!(["A=1"]), json!({"A": []})),
+            ("expose", json!([9090]), json!([0])),
+            ("volumes", json!(["data:/data"]), json!([{"type": "nfs"}])),
+            ("cfg", json!([{"name": "A"}]), json!([{"nam": "A"}])),
+        ] {
+            for (value, is_valid) in [(valid, true), (invalid, false)] {
+                let doc = json!({"image": "nginx:1", field: value});
+                assert_eq!(Component::parse(&name, &doc).is_ok(), is_valid, "{doc}");
+                assert_eq!(conforms(&schema, &doc), is_valid, "{doc}");
+            }
+        }
+    }
+
+    #[test]
+    fn the_source_schema_rejects_a_field_of_another_trigger() {
+        let doc = |trigger: &str| json!({"component": "api", trigger: {"schedule": "@daily"}});
+        assert!(conforms(&Source::json_schema(), &doc("cron")));
+        assert!(!conforms(&Source::json_schema(), &doc("http")));
+    }
+}
