@@ -14,5 +14,7 @@ pub(crate) mod clock;
 pub mod connections;
 #[cfg(feature = "daemon")]
 pub(crate) mod disk;
+#[cfg(feature = "client")]
+pub mod man;
 #[cfg(feature = "daemon")]
 pub mod telemetry;

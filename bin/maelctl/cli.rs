@@ -230,6 +230,21 @@ mod tests {
     }
 
     #[test]
+    fn a_nested_command_has_a_man_page_with_options_and_examples() {
+        let dir = tempfile::tempdir().expect("a directory");
+        maelstrom::base::man::generate(Cli::command(), dir.path()).expect("man pages");
+        let page = std::fs::read_to_string(dir.path().join("maelctl-comp-put.1")).expect("a page");
+        for part in [
+            "RESOURCES AND SCALING",
+            "CPU limit in cores",
+            ".SH EXAMPLES\n.nf\n",
+            "maelctl comp put hello",
+        ] {
+            assert!(page.contains(part), "{part}: {page}");
+        }
+    }
+
+    #[test]
     fn the_usage_line_of_an_error_has_no_global_options() {
         let words = [
             "maelctl",

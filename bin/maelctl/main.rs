@@ -5,6 +5,7 @@
 use std::process::ExitCode;
 
 use clap::{CommandFactory as _, Parser as _};
+use maelstrom::base::man;
 
 mod cli;
 mod commands;
@@ -33,6 +34,11 @@ fn main() -> ExitCode {
         Ok(true) => return Exit::Ok.into(),
         Ok(false) => {}
         Err(error) => error.exit(),
+    }
+    if let Some(dir) = std::env::var_os(man::VARIABLE) {
+        let written = man::generate(Cli::command(), dir.as_ref());
+        written.unwrap_or_else(|error| clap::Error::from(error).exit());
+        return ExitCode::SUCCESS;
     }
     let cli = Cli::try_parse().unwrap_or_else(|error| cli::without_global_options(error).exit());
     let format = cli.global.output;

@@ -15,6 +15,7 @@ use std::process::ExitCode;
 
 use anyhow::Context as _;
 use clap::{CommandFactory as _, Parser as _};
+use maelstrom::base::man;
 use maelstrom::daemon::{self, DaemonError, ServeError};
 use maelstrom::supervisor;
 
@@ -37,6 +38,11 @@ fn main() -> ExitCode {
         .var(COMPLETE)
         .completer("maelstromd")
         .complete();
+    if let Some(dir) = std::env::var_os(man::VARIABLE) {
+        let written = man::generate(Cli::command(), dir.as_ref());
+        written.unwrap_or_else(|error| clap::Error::from(error).exit());
+        return ExitCode::SUCCESS;
+    }
     let cli = Cli::parse();
     let result = match cli.command {
         Command::Hello => return hello::run(),
