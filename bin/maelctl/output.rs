@@ -2,6 +2,7 @@
 
 use std::fmt::{self, Display};
 
+use indicatif::{ProgressBar, ProgressStyle};
 use maelstrom::model::terminal::sanitized;
 pub(crate) use maelstrom::model::units::round_bytes as bytes;
 
@@ -93,6 +94,18 @@ impl<T> Display for Table<'_, T> {
         let lines: Vec<&str> = self.lines.iter().map(|line| line.trim_end()).collect();
         f.write_str(&lines.join("\n"))
     }
+}
+
+/// A progress bar for a transfer of `total` bytes, if known. It is hidden unless stderr is a terminal, and
+/// cleared on drop.
+pub(crate) fn transfer_bar(total: Option<u64>) -> ProgressBar {
+    let template = match total {
+        Some(_) => "{bytes} of {total_bytes} {wide_bar} {bytes_per_sec}, {eta} left",
+        None => "{msg}: {bytes}, {bytes_per_sec}",
+    };
+    let style = ProgressStyle::with_template(template);
+    let bar = total.map_or_else(ProgressBar::no_length, ProgressBar::new);
+    bar.with_style(style.unwrap_or_else(|_| ProgressStyle::default_bar()))
 }
 
 /// The text of a value, empty if there is none.

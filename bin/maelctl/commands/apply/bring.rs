@@ -2,7 +2,6 @@
 //! blobs that the cluster lacks are sent.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::{IsTerminal as _, Write as _};
 use std::path::PathBuf;
 
 use maelstrom::admin::Code;
@@ -14,6 +13,7 @@ use maelstrom::model::units::round_bytes;
 
 use crate::context::Context;
 use crate::exit::{Exit, Failure};
+use crate::output::transfer_bar;
 
 /// How often a blob is sent if its connection breaks, as it does when a laptop sleeps.
 const TRIES: u32 = 3;
@@ -213,9 +213,7 @@ impl Brought {
                 round_bytes(total)
             ));
         }
-        let (mut done, shows) = (0, std::io::stderr().is_terminal());
-        // Nobody would read an error of the terminal.
-        let show = |text: &str| _ = shows.then(|| write!(std::io::stderr(), "\r\x1b[K{text}"));
+        let (mut done, bar) = (0, transfer_bar(Some(total)));
         for blob in self
             .blobs
             .values()
@@ -225,13 +223,7 @@ impl Brought {
                 let file = blob
                     .open()
                     .map_err(|error| failed(format!("cannot read a temporary file: {error}")))?;
-                let progress = |sent| {
-                    show(&format!(
-                        "{} of {}",
-                        round_bytes(done + sent),
-                        round_bytes(total)
-                    ))
-                };
+                let progress = |sent| bar.set_position(done + sent);
                 let sent = context
                     .client
                     .put_blob(
@@ -240,14 +232,15 @@ impl Brought {
                         progress,
                     )
                     .await;
-                show("");
                 match sent {
                     Ok(()) => break,
                     // The node also gives up if no bytes come.
                     Err(ClientError::Refused(error)) if error.code != Code::Unavailable => {
                         return Err(ClientError::Refused(error).into());
                     }
-                    Err(error) if tries < TRIES => context.say(&format!("{error}; sending again")),
+                    Err(error) if tries < TRIES => {
+                        bar.suspend(|| context.say(&format!("{error}; sending again")));
+                    }
                     Err(error) => {
                         let hint = "nothing was changed; the next `maelctl apply` sends only what is still missing";
                         return Err(Failure::from(error).hint(hint));

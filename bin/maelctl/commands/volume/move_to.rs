@@ -4,10 +4,12 @@ use std::time::Duration;
 
 use maelstrom::admin::api::{Code, MoveState, MoveView};
 use maelstrom::admin::client::ClientError;
+use maelstrom::model::terminal::sanitized;
 use maelstrom::model::units::round_bytes;
 
 use crate::context::Context;
 use crate::exit::{Exit, Failure};
+use crate::output::transfer_bar;
 use crate::{cli, interrupt, names};
 
 /// Time between two requests.
@@ -63,15 +65,21 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
 /// Shows the progress of a move until it has ended or stalled.
 async fn watch(volume: &str, mut view: MoveView, context: &Context) -> Result<MoveView, Failure> {
     let (mut shown, mut requests) = (String::new(), 0);
+    let label = format!("copying to node {}", sanitized(&view.to));
+    let bar = transfer_bar(None).with_message(label.clone());
     loop {
         let text = match view.state {
             MoveState::Preparing => format!("preparing node {}", view.to),
             MoveState::Stopping if view.components.is_empty() => String::new(),
             MoveState::Stopping => format!("stopping {}", view.components.join(", ")),
+            MoveState::Copying if !bar.is_hidden() => {
+                bar.set_position(view.bytes.unwrap_or_else(|| bar.position()));
+                String::new()
+            }
             MoveState::Copying => {
                 requests += 1;
                 let bytes = view.bytes.filter(|_| requests % PROGRESS_EVERY == 1);
-                let text = |bytes| format!("copying to node {}: {}", view.to, round_bytes(bytes));
+                let text = |bytes| format!("{label}: {}", round_bytes(bytes));
                 bytes.map(text).unwrap_or_default()
             }
             MoveState::Stalled | MoveState::Failed | MoveState::Done => return Ok(view),
