@@ -26,7 +26,7 @@ mod variables;
 mod yaml;
 
 pub use blob::Blob;
-pub use docker::{Build, Docker, LocalImage};
+pub use docker::{Build, Docker, DockerError, LocalImage};
 pub use export::export;
 pub use notes::{Level, Note, Notes};
 pub use variables::read_env_file;

@@ -1,10 +1,13 @@
 //! The command line of `maelctl`: the options that all commands share. The flags of a command are
 //! in its own file.
 
+use anyhow::bail;
 use clap::error::{ContextKind, ContextValue};
 use clap::{Args, Parser, ValueEnum};
 use maelstrom::admin::api::Expect;
 use maelstrom::admin::client::Target;
+use maelstrom::base::id::{NameError, check_name};
+use maelstrom::model::Refusal;
 
 use crate::commands::Command;
 use crate::contexts::Access;
@@ -164,32 +167,30 @@ pub(crate) fn without_global_options(mut error: clap::Error) -> clap::Error {
 }
 
 /// Checks a name before a request is sent.
-pub(crate) fn name(text: &str) -> Result<String, String> {
-    maelstrom::base::id::check_name(text)
-        .map(|()| text.to_owned())
-        .map_err(|error| error.to_string())
+pub(crate) fn name(text: &str) -> Result<String, NameError> {
+    check_name(text).map(|()| text.to_owned())
 }
 
 /// Reads a duration such as `90s`.
-pub(crate) fn duration(text: &str) -> Result<std::time::Duration, String> {
-    maelstrom::model::units::parse_duration(text).map_err(|refusal| refusal.to_string())
+pub(crate) fn duration(text: &str) -> Result<std::time::Duration, Refusal> {
+    maelstrom::model::units::parse_duration(text)
 }
 
 /// Splits `NAME=VALUE`.
-pub(crate) fn pair(text: &str) -> Result<(String, String), String> {
+pub(crate) fn pair(text: &str) -> anyhow::Result<(String, String)> {
     match text.split_once('=') {
         Some((name, value)) if !name.is_empty() => Ok((name.to_owned(), value.to_owned())),
-        _ => Err("must be NAME=VALUE".to_owned()),
+        _ => bail!("must be NAME=VALUE"),
     }
 }
 
 /// Splits `NAME: VALUE`.
-pub(crate) fn header(text: &str) -> Result<(String, String), String> {
+pub(crate) fn header(text: &str) -> anyhow::Result<(String, String)> {
     match text.split_once(':') {
         Some((name, value)) if !name.trim().is_empty() => {
             Ok((name.trim().to_owned(), value.trim().to_owned()))
         }
-        _ => Err("must be 'NAME: VALUE'".to_owned()),
+        _ => bail!("must be 'NAME: VALUE'"),
     }
 }
 
@@ -261,9 +262,12 @@ mod tests {
 
     #[test]
     fn pairs_and_headers_are_split_at_the_first_sign() {
-        assert_eq!(pair("A=b=c"), Ok(("A".to_owned(), "b=c".to_owned())));
+        assert_eq!(pair("A=b=c").ok(), Some(("A".to_owned(), "b=c".to_owned())));
         assert!(pair("A").is_err() && pair("=a").is_err());
-        assert_eq!(header("x: a:b"), Ok(("x".to_owned(), "a:b".to_owned())));
+        assert_eq!(
+            header("x: a:b").ok(),
+            Some(("x".to_owned(), "a:b".to_owned()))
+        );
         assert!(header("x").is_err());
     }
 }

@@ -1,6 +1,6 @@
 //! The Docker beside `maelctl`: builds the images of a project, and saves them as blobs.
 //!
-//! It is used through the program `docker`, so that its contexts, builders and logins apply. Errors are sentences.
+//! It is used through the program `docker`, so that its contexts, builders and logins apply.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -32,6 +32,17 @@ const CREDENTIAL_SUFFIXES: [&str; 13] = [
     "_SECRET",
     "_TOKEN",
 ];
+
+/// Why an image could not be built or saved.
+#[derive(Debug, thiserror::Error)]
+pub enum DockerError {
+    #[error("cannot run docker on this machine: {0}")]
+    Spawn(io::Error),
+    #[error("`docker {command}` has failed\n{stderr}")]
+    Failed { command: String, stderr: String },
+    #[error("cannot keep the image in {dir}: {0}", dir = std::env::temp_dir().display())]
+    Archive(io::Error),
+}
 
 /// How an image is built.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -99,22 +110,19 @@ struct SavedIndex {
     layers: Vec<String>,
 }
 
-fn run(arguments: &[&str], change: impl FnOnce(&mut Command)) -> Result<Vec<u8>, String> {
+fn run(arguments: &[&str], change: impl FnOnce(&mut Command)) -> Result<Vec<u8>, DockerError> {
     let mut command = Command::new("docker");
     command.args(arguments).stdin(Stdio::null());
     change(&mut command);
-    let output = command
-        .output()
-        .map_err(|error| format!("cannot run docker on this machine: {error}"))?;
+    let output = command.output().map_err(DockerError::Spawn)?;
     let errors = String::from_utf8_lossy(&output.stderr);
     if output.status.success() {
         Ok(output.stdout)
     } else {
-        Err(
-            format!("`docker {}` has failed\n{}", arguments[0], errors.trim())
-                .trim()
-                .to_owned(),
-        )
+        Err(DockerError::Failed {
+            command: arguments[0].to_owned(),
+            stderr: errors.trim().to_owned(),
+        })
     }
 }
 
@@ -131,7 +139,12 @@ impl Docker {
     ///
     /// # Errors
     /// The build has failed.
-    pub fn build(&self, image: &str, build: &Build, processor: Option<&str>) -> Result<(), String> {
+    pub fn build(
+        &self,
+        image: &str,
+        build: &Build,
+        processor: Option<&str>,
+    ) -> Result<(), DockerError> {
         let own = run(&["version", "--format", "{{.Server.Arch}}"], |_| {})?;
         let other = processor.filter(|wanted| own.trim_ascii() != wanted.as_bytes());
         let platform = build
@@ -174,17 +187,11 @@ impl Docker {
     ///
     /// # Errors
     /// Docker has failed, or the folder for temporary files is full.
-    pub fn save(&self, image: &LocalImage) -> Result<(Digest, Vec<Blob>), String> {
-        let failed = |error| {
-            format!(
-                "cannot keep the image in {}: {error}",
-                std::env::temp_dir().display()
-            )
-        };
-        let file = tempfile::tempfile().map_err(failed)?;
-        let output = file.try_clone().map_err(failed)?;
+    pub fn save(&self, image: &LocalImage) -> Result<(Digest, Vec<Blob>), DockerError> {
+        let file = tempfile::tempfile().map_err(DockerError::Archive)?;
+        let output = file.try_clone().map_err(DockerError::Archive)?;
         run(&["save", &image.id], |command| _ = command.stdout(output))?;
-        let (manifest, blobs) = split(&Arc::new(file)).map_err(failed)?;
+        let (manifest, blobs) = split(&Arc::new(file)).map_err(DockerError::Archive)?;
         if let Some((dir, path)) = self.cache.as_ref().zip(self.cache_file(image)) {
             let sizes = blobs.iter().map(|blob| (blob.digest, blob.size)).collect();
             let saved = serde_json::to_vec(&Saved { manifest, sizes }).unwrap_or_default();

@@ -77,7 +77,7 @@ impl Node {
             let problem = if has_tab {
                 "the line is indented with a tab; YAML needs spaces"
             } else {
-                &problem
+                &problem.to_string()
             };
             notes.add(Level::Error, Some(&reader.place), problem);
         });
@@ -267,7 +267,32 @@ pub(super) fn read_text(path: &Path) -> std::io::Result<String> {
     }
 }
 
-/// Builds the tree from the events of the parser. Errors are sentences about `place`.
+/// Why a file is not a usable YAML document.
+#[derive(Debug, thiserror::Error)]
+enum ParseError {
+    #[error("{0}")]
+    Syntax(String),
+    #[error("this is no compose file, which begins with keys such as `services:`")]
+    NotAMap,
+    #[error("a second document begins here; put it into a file of its own")]
+    SecondDocument,
+    #[error("values are nested more than {DEPTH_MAX} levels deep")]
+    TooDeep,
+    #[error("an alias is inside its own anchor")]
+    RecursiveAlias,
+    #[error("the aliases repeat too much")]
+    AliasExpansion,
+    #[error("a key must be a text")]
+    NonScalarKey,
+    #[error("the key {0} is there a second time")]
+    DuplicateKey(String),
+    #[error("a key has no value")]
+    MissingValue,
+    #[error("<< needs a map, or a list of maps")]
+    InvalidMerge,
+}
+
+/// Builds the tree from the events of the parser. Errors refer to `place`.
 struct Reader<'a> {
     events: Parser<'a, StrInput<'a>>,
     place: Place,
@@ -277,11 +302,11 @@ struct Reader<'a> {
 
 impl<'a> Reader<'a> {
     /// The next event that is part of a value. `None` at the end of the file.
-    fn next(&mut self) -> Result<Option<Event<'a>>, String> {
+    fn next(&mut self) -> Result<Option<Event<'a>>, ParseError> {
         for found in self.events.by_ref() {
             let (event, span) = found.map_err(|error| {
                 self.place.line = error.marker().line();
-                error.info()
+                ParseError::Syntax(error.info())
             })?;
             if event.is_node() || matches!(event, Event::SequenceEnd | Event::MappingEnd) {
                 self.place.line = span.start.line();
@@ -291,37 +316,29 @@ impl<'a> Reader<'a> {
         Ok(None)
     }
 
-    fn document(&mut self) -> Result<Node, String> {
+    fn document(&mut self) -> Result<Node, ParseError> {
         let root = self.node(0)?.filter(Node::is_map);
-        let root =
-            root.ok_or("this is no compose file, which begins with keys such as `services:`")?;
+        let root = root.ok_or(ParseError::NotAMap)?;
         match self.next()? {
             None => Ok(root),
-            Some(_) => {
-                Err("a second document begins here; put it into a file of its own".to_owned())
-            }
+            Some(_) => Err(ParseError::SecondDocument),
         }
     }
 
     /// `None` at the end of a list or map.
-    fn node(&mut self, depth: usize) -> Result<Option<Node>, String> {
+    fn node(&mut self, depth: usize) -> Result<Option<Node>, ParseError> {
         let (event, place) = (self.next()?, self.place.clone());
         if depth > DEPTH_MAX {
-            return Err(format!(
-                "values are nested more than {DEPTH_MAX} levels deep"
-            ));
+            return Err(ParseError::TooDeep);
         }
         let Some(event) = event else {
             return Ok(None);
         };
         if let Some(id) = event.alias_id() {
-            let node = self
-                .anchors
-                .get(&id)
-                .ok_or("an alias is inside its own anchor")?;
+            let node = self.anchors.get(&id).ok_or(ParseError::RecursiveAlias)?;
             self.size += node.size();
             return if self.size > TREE_MAX || depth + node.depth() > DEPTH_MAX {
-                Err("the aliases repeat too much".to_owned())
+                Err(ParseError::AliasExpansion)
             } else {
                 Ok(Some(node.clone()))
             };
@@ -358,20 +375,20 @@ impl<'a> Reader<'a> {
         Ok(Some(node))
     }
 
-    fn entries(&mut self, depth: usize) -> Result<Vec<(String, Node)>, String> {
+    fn entries(&mut self, depth: usize) -> Result<Vec<(String, Node)>, ParseError> {
         let (mut entries, mut merged) = (Vec::new(), Vec::new());
         let mut keys = std::collections::BTreeSet::new();
         while let Some(key) = self.node(depth)? {
-            let name = key.text().ok_or("a key must be a text")?.to_owned();
+            let name = key.text().ok_or(ParseError::NonScalarKey)?.to_owned();
             if name != "<<" && !keys.insert(name.clone()) {
-                return Err(format!("the key {name} is there a second time"));
+                return Err(ParseError::DuplicateKey(name));
             }
-            let value = self.node(depth)?.ok_or("a key has no value")?;
+            let value = self.node(depth)?.ok_or(ParseError::MissingValue)?;
             match &*name {
                 "<<" if value.items().iter().all(Node::is_map) => {
                     merged.extend(value.items().iter().flat_map(Node::entries).cloned());
                 }
-                "<<" => return Err("<< needs a map, or a list of maps".to_owned()),
+                "<<" => return Err(ParseError::InvalidMerge),
                 _ => entries.push((
                     name,
                     Node {

@@ -250,6 +250,13 @@ impl fmt::Debug for SettingValue {
     }
 }
 
+/// A binary setting cannot be delivered as an environment variable.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("is not text, so it cannot be the environment variable {variable}; deliver it as a file")]
+pub struct NotTextError {
+    variable: String,
+}
+
 impl SettingValue {
     /// Adapts a value to its form. A variable loses the line feeds at its end, as with
     /// `$(cat FILE)` in a shell, and must be text.
@@ -257,18 +264,15 @@ impl SettingValue {
     /// # Errors
     /// The value is not text. The message continues a sentence about the setting and shows nothing
     /// of the value.
-    pub fn new(to: Delivery, value: &[u8]) -> Result<Self, String> {
+    pub fn new(to: Delivery, value: &[u8]) -> Result<Self, NotTextError> {
         let value = match &to {
             Delivery::File { .. } => value,
             Delivery::Variable(name) => {
                 let text = std::str::from_utf8(value)
                     .ok()
                     .filter(|text| !text.contains('\0'));
-                let text = text.ok_or_else(|| {
-                    format!(
-                        "is not text, so it cannot be the environment variable {name}; deliver it \
-                         as a file"
-                    )
+                let text = text.ok_or_else(|| NotTextError {
+                    variable: name.clone(),
                 })?;
                 text.trim_end_matches(['\r', '\n']).as_bytes()
             }
@@ -378,7 +382,9 @@ mod tests {
             b"a\n\xff\0"
         );
         for bad in [&b"hush\xff"[..], b"hush\0"] {
-            let error = SettingValue::new(variable(), bad).expect_err("no text");
+            let error = SettingValue::new(variable(), bad)
+                .expect_err("no text")
+                .to_string();
             assert!(
                 error.contains("as a file") && !error.contains("hush"),
                 "{error}"

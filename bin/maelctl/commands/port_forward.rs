@@ -3,6 +3,7 @@
 use std::net::Ipv4Addr;
 use std::num::NonZeroU16;
 
+use anyhow::Context as _;
 use maelstrom::admin::client::{Client, ClientError};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
@@ -38,11 +39,11 @@ pub(crate) struct Args {
     ports: (u16, NonZeroU16),
 }
 
-fn ports(text: &str) -> Result<(u16, NonZeroU16), String> {
+fn ports(text: &str) -> anyhow::Result<(u16, NonZeroU16)> {
     let (local, port) = text.split_once(':').unwrap_or((text, text));
     let local = if local.is_empty() { "0" } else { local };
     let ports = local.parse().ok().zip(port.parse().ok());
-    ports.ok_or_else(|| "use PORT, LOCAL:PORT or :PORT, with ports from 1 to 65535".to_owned())
+    ports.context("use PORT, LOCAL:PORT or :PORT, with ports from 1 to 65535")
 }
 
 pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {

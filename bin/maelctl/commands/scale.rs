@@ -24,8 +24,8 @@ pub(crate) struct Args {
 }
 
 /// What a number or a range changes in the definition.
-fn changes(text: &str) -> Result<Value, String> {
-    let wrong = |_| "must be a number such as 3, or a range such as 1-10".to_owned();
+fn changes(text: &str) -> anyhow::Result<Value> {
+    let wrong = |_| anyhow::anyhow!("must be a number such as 3, or a range such as 1-10");
     let (min, max) = text.split_once('-').unwrap_or((text, text));
     let (min, max): (u32, u32) = (min.parse().map_err(wrong)?, max.parse().map_err(wrong)?);
     Ok(if (min, max) == (0, 0) {

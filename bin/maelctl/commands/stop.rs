@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 use maelstrom::admin::Code;
 use maelstrom::admin::api::{Change, InstanceView, PutAnswer};
 use maelstrom::admin::client::ClientError;
-use maelstrom::base::id::InstanceId;
+use maelstrom::base::id::{InstanceId, NameError};
 
 use crate::cli;
 use crate::commands::comp;
@@ -49,7 +49,7 @@ pub(crate) struct Start {
 }
 
 /// The ID of an instance is longer than the name of its component.
-pub(super) fn name_or_instance(text: &str) -> Result<String, String> {
+pub(super) fn name_or_instance(text: &str) -> Result<String, NameError> {
     match text.parse::<InstanceId>() {
         Ok(id) => Ok(id.into()),
         Err(_) => cli::name(text),

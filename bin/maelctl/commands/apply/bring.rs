@@ -29,7 +29,8 @@ pub(super) struct Brought {
     folders: BTreeMap<String, PathBuf>,
 }
 
-fn failed(text: String) -> Failure {
+fn failed(error: impl ToString) -> Failure {
+    let text = error.to_string();
     let (first, rest) = text.split_once('\n').unwrap_or((&text, ""));
     let failure = Failure::new(Exit::Failure, first);
     if rest.is_empty() {
