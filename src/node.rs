@@ -232,7 +232,6 @@ impl Node {
         let has_left = known.is_newcomer && !known.is_joining && !known.others.is_empty();
         known.is_joining = is_joining;
         known.is_newcomer |= is_newcomer;
-        known.met.get_or_insert_with(|| known.others.clone());
         if known.is_newcomer {
             leases = leases.newcomer(has_left, now.mono);
         }

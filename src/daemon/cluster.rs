@@ -38,9 +38,6 @@ pub(crate) const ADDRESS: &str = "address";
 /// The note in the store with the nodes that belong to the cluster.
 pub(crate) const KNOWN: &str = "known";
 
-/// The note in the store with [`KnownNodes::met`] and [`KnownNodes::grants_after`].
-pub(crate) const KNOWN_MORE: &str = "known-more";
-
 /// The note in the store with [`Members::names`].
 pub(crate) const NAMES: &str = "names";
 

@@ -31,18 +31,14 @@ pub struct KnownNodes {
     /// until the votes that it gave have expired.
     pub voters: BTreeSet<NodeId>,
     /// The other nodes do not count this one among the voters yet, because it is new or has just returned.
-    #[serde(default)]
     pub is_newcomer: bool,
     /// This node has neither created the cluster nor heard from a member. Other empty nodes do not count.
     pub is_joining: bool,
     /// Nodes that were alive at the same time as this one, also those that were removed since: this
-    /// machine is another one, even if it has volumes of the same names. Only `None` in a data
-    /// directory of a release that did not store it; then [`super::Node`] takes `others`.
-    #[serde(skip)]
-    pub met: Option<BTreeSet<NodeId>>,
+    /// machine is another one, even if it has volumes of the same names.
+    pub met: BTreeSet<NodeId>,
     /// This node grants only planned times after this one: the others may have granted earlier ones
     /// without it.
-    #[serde(skip)]
     pub grants_after: Wall,
 }
 
@@ -85,7 +81,7 @@ impl KnownNodes {
         connected: impl IntoIterator<Item = NodeId>,
         now: Mono,
     ) {
-        let met = self.met.get_or_insert_default();
+        let met = &mut self.met;
         met.extend(connected);
         let is_sure = |member: &&Member| member.since.after(MEETING) < now;
         let live = membership.live_members().filter(is_sure);
@@ -158,7 +154,7 @@ mod tests {
             let mut known = KnownNodes::default();
             known.meet(&states, connected.iter().copied().map(NodeId), now);
             known.meet(&membership(&[(2, State::Down)]), [], late);
-            nodes(&known.met.expect("known"))
+            nodes(&known.met)
         };
         assert!(met_by(&[], Mono(2)).is_empty(), "it may have died just now");
         assert_eq!(met_by(&[], late), [2]);

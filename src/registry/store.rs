@@ -32,10 +32,10 @@ mod file;
 pub use error::StoreError;
 
 /// The format of the file. It is increased when older releases could no longer read the file.
-pub const FORMAT: u64 = 3;
+pub const FORMAT: u64 = 4;
 
-/// The format before it, which is not converted: no release had it.
-const LAST_FORMAT: u64 = 2;
+/// The last format with a different checksum. Recognised only to reject it as incompatible instead of corrupt.
+const OLD_CHECKSUM_FORMAT: u64 = 2;
 
 /// How long to wait for the lock of a process that was killed. The process keeps the lock until its last
 /// thread has returned from the disk, which on a busy machine is after the next daemon has started.
@@ -181,7 +181,7 @@ impl Store {
             return Ok(());
         }
         let found = text.lines().nth(1).and_then(|line| line.parse().ok());
-        match found.unwrap_or(LAST_FORMAT) {
+        match found.unwrap_or(OLD_CHECKSUM_FORMAT) {
             FORMAT => Ok(()),
             found => Err(StoreError::Format {
                 path: Self::database(dir),

@@ -131,7 +131,7 @@ fn a_file_of_a_newer_release_is_refused_and_left_as_it_is() {
         let error = Store::open(dir.path(), 1, Wall(0))
             .expect_err("newer")
             .to_string();
-        let expected = "was written by a newer maelstromd (format 7, this one knows 3): \
+        let expected = "was written by a newer maelstromd (format 7, this one knows 4): \
                         use that version, or start with an empty --data-dir";
         assert!(error.ends_with(expected), "{error}");
     }

@@ -12,9 +12,7 @@ use crate::crdt::Registry;
 use crate::crdt::replica::SyncState;
 use crate::daemon::DaemonError;
 use crate::daemon::cluster::identity::IdentityError;
-use crate::daemon::cluster::{
-    ADDRESS, KNOWN, KNOWN_MORE, NAMES, PEERS, copied, identity, join, join_token,
-};
+use crate::daemon::cluster::{ADDRESS, KNOWN, NAMES, PEERS, copied, identity, join, join_token};
 use crate::daemon::config::Config;
 use crate::node::KnownNodes;
 use crate::pki::keyring::{self, Keyring};
@@ -49,15 +47,6 @@ pub(crate) struct SavedState {
     pub(crate) is_newcomer: bool,
 }
 
-/// Also reads the format without `is_joining`: a node that forgot its voters would be a majority alone.
-fn read_known(store: &mut Store) -> Result<KnownNodes, StoreError> {
-    let mut known: KnownNodes = identity::read(store, KNOWN)?;
-    if known == KnownNodes::default() {
-        (known.others, known.voters, known.is_newcomer) = identity::read(store, KNOWN)?;
-    }
-    Ok(known)
-}
-
 impl SavedState {
     /// Opens the data directory, whose lock guarantees that no other daemon uses it. If the registry is
     /// damaged and other nodes have it too, the file is put aside, and the node joins them again. So
@@ -82,7 +71,7 @@ impl SavedState {
             Ok(mut opened) => {
                 // If the volumes were copied too, they are not those of the original.
                 if let Some(original) = original {
-                    opened.known.met.get_or_insert_default().insert(original);
+                    opened.known.met.insert(original);
                 }
                 return Ok(opened);
             }
@@ -154,7 +143,6 @@ impl SavedState {
             })?,
             None => SyncState::default(),
         };
-        let (met, grants_after) = identity::read(&mut store, KNOWN_MORE)?;
         Ok(Self {
             node: loaded.node,
             epoch: loaded.epoch,
@@ -163,11 +151,7 @@ impl SavedState {
             secret,
             synced,
             seeds,
-            known: KnownNodes {
-                met,
-                grants_after,
-                ..read_known(&mut store)?
-            },
+            known: identity::read(&mut store, KNOWN)?,
             names: identity::read(&mut store, NAMES)?,
             last_own: identity::read(&mut store, ADDRESS)?,
             is_newcomer: token.is_some() && is_unused,

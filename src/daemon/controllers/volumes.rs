@@ -99,14 +99,7 @@ async fn former_nodes(
     homes: &HomeFinder,
     volumes: &BTreeSet<String>,
 ) -> BTreeSet<NodeId> {
-    let met = homes
-        .cluster
-        .members
-        .load()
-        .known
-        .met
-        .clone()
-        .unwrap_or_default();
+    let met = homes.cluster.members.load().known.met.clone();
     let found = {
         let definitions = catalog.read();
         formerly(

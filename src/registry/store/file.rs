@@ -15,7 +15,7 @@ use crate::crdt::registry::Change;
 use crate::crdt::row::{Key, Register};
 use crate::crdt::tree;
 use crate::registry::store::error::StoreError;
-use crate::registry::store::{FORMAT, LAST_FORMAT, Loaded, Quarantined, SYNCED};
+use crate::registry::store::{FORMAT, Loaded, OLD_CHECKSUM_FORMAT, Quarantined, SYNCED};
 
 type Bytes = &'static [u8];
 
@@ -159,13 +159,13 @@ pub(super) fn copy(
 
 /// Refuses a file of another format, which must not be taken for a damaged one and put aside.
 fn check_format(meta: &impl ReadableTable<&'static str, Bytes>) -> Result<(), Failure> {
-    // The checksums of the last format were made with another hash.
     let stored = meta.get("format")?;
-    let is_last = stored.is_some_and(|bytes| bytes.value().ends_with(&LAST_FORMAT.to_le_bytes()));
+    let is_last =
+        stored.is_some_and(|bytes| bytes.value().ends_with(&OLD_CHECKSUM_FORMAT.to_le_bytes()));
     match number(meta, "format") {
         Ok(FORMAT) => Ok(()),
         Ok(found) => Err(Failure::Format(found)),
-        Err(_) if is_last => Err(Failure::Format(LAST_FORMAT)),
+        Err(_) if is_last => Err(Failure::Format(OLD_CHECKSUM_FORMAT)),
         Err(damage) => Err(damage),
     }
 }

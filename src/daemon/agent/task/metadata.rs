@@ -10,7 +10,7 @@ use tokio::sync::{mpsc, watch};
 use super::Message;
 use crate::base::id::NodeId;
 use crate::base::telemetry;
-use crate::daemon::cluster::{KNOWN, KNOWN_MORE, NAMES, PEERS, join_token};
+use crate::daemon::cluster::{KNOWN, NAMES, PEERS, join_token};
 use crate::node::KnownNodes;
 use crate::registry::writer::RegistryWriter;
 
@@ -38,10 +38,6 @@ impl Notes {
             while changes.changed().await.is_ok() {
                 let notes = changes.borrow_and_update().clone();
                 if notes.known != stored.known {
-                    // This note first: once `KNOWN` says that this node is no newcomer, it grants planned
-                    // times, and must know which ones it may not grant.
-                    let more = (&notes.known.met, notes.known.grants_after);
-                    writer.note(KNOWN_MORE, &more).await;
                     writer.note(KNOWN, &notes.known).await;
                     tracing::debug!(
                         voter = !notes.known.is_newcomer,
