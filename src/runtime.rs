@@ -174,8 +174,6 @@ pub struct Found {
     pub version: String,
     pub started: Started,
     pub frozen: bool,
-    /// The volumes without a name that hold its data, by path: an earlier release has started it.
-    pub volumes: BTreeMap<String, String>,
 }
 
 /// What a node has under the name of a volume. Ordered by how much that proves.

@@ -131,8 +131,7 @@ impl Revisions {
         Self::default().with(fingerprint, at)
     }
 
-    /// Adds the current definition if it is missing: a node of an earlier release may have written
-    /// it.
+    /// Adds the current definition if it is missing.
     #[must_use]
     pub fn with(mut self, fingerprint: String, at: Wall) -> Self {
         if self.newest_of(&fingerprint).is_none() {

@@ -310,7 +310,7 @@ pub struct Command {
     pub argv: Vec<String>,
     /// Working directory; `None` for the instance's own scratch directory.
     pub cwd: Option<String>,
-    /// `None`, in a definition of an earlier release, is the user of the daemon.
+    /// The API fills in a default. `None` is the user of the daemon.
     pub user: Option<User>,
 }
 

@@ -46,31 +46,24 @@ pub struct NodeInfo {
     /// `docker` or `process`.
     pub runtime: String,
     /// The node takes no new work.
-    #[serde(default)]
     pub draining: bool,
     /// The mode that an operator has set.
-    #[serde(default)]
     pub mode: NodeMode,
     /// While the node is drained, it keeps what no other node can run.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub keeps_bound: bool,
     /// The runtime does not answer: the node keeps its instances and gets no new ones.
-    #[serde(default)]
     pub is_runtime_lost: bool,
     /// Whether partitions of event sources can be assigned to the node. It must have listened to
     /// the others first, and its disk must work.
-    #[serde(default)]
     pub serves_sources: bool,
     /// The disk does not work, but the node would still serve event sources if no other node can.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lacks_disk: bool,
     /// Bytes that can be allocated to instances.
-    #[serde(default)]
     pub memory: u64,
-    #[serde(default)]
     pub labels: BTreeMap<String, String>,
     /// The images on the node, by their [`image_mark`].
-    #[serde(default)]
     pub images: BTreeSet<u32>,
     /// The named volumes on the node, as many as there is room for.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
@@ -124,9 +117,7 @@ pub struct InstanceStatus {
     pub id: String,
     pub state: InstanceState,
     pub version: String,
-    #[serde(default)]
     pub address: Option<String>,
-    #[serde(default)]
     pub handle: String,
     /// Milliseconds since the epoch.
     pub started: u64,
@@ -145,17 +136,14 @@ pub struct ComponentLoad {
     /// wait, else 0. For a job it is their number. [`StatusView::events`] may know more.
     pub min_events: u32,
     /// How many of the ready instances have WebSockets or event streams open.
-    #[serde(default)]
     pub connected: u32,
     /// The memory that an instance was seen to use, in bytes.
-    #[serde(default)]
     pub used_memory: u64,
     pub instances: Vec<InstanceStatus>,
     /// What keeps the node from reaching its target.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub waits_for: Option<String>,
     /// The last failed start, unless one has succeeded since.
-    #[serde(default)]
     pub failure: Option<StartFailure>,
     /// The current revision has answered, so the node sends the owner a [`TrialReport`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -172,7 +160,6 @@ pub struct StartFailure {
     pub phase: Phase,
     pub problem: String,
     /// Milliseconds since the epoch.
-    #[serde(default)]
     pub at: u64,
 }
 

@@ -11,7 +11,7 @@ use crate::base::id::ComponentName;
 use crate::model::Component;
 use crate::model::component::{Credentials, Image, Workload};
 
-/// Begins a password that is encrypted. Earlier releases have stored them as they are.
+/// Begins a password that is encrypted. Distinguishes it from the plaintext that a client submits.
 const SEALED: &str = "sealed:";
 
 fn login(component: &Component) -> Option<&Credentials> {

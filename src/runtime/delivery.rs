@@ -48,7 +48,6 @@ pub enum EndSignal {
 pub async fn ask(address: SocketAddr, id: &str, end: Option<EndSignal>) -> Option<JobState> {
     let exchanged = async {
         let mut request = http::Request::get("/").header(HOST, LOCALHOST);
-        // Supervisors of earlier releases take this for the question whether they have an event.
         request = request.header(TAKEN, id);
         if let Some(signal) = end {
             request = request.header(

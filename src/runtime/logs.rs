@@ -273,10 +273,6 @@ impl LogBook {
             .mode(0o700)
             .create(&dir)?;
         let running = retention::stored_running_time(&dir);
-        for name in segments::list(&dir)? {
-            // Most logs have no such file.
-            _ = Segments::new(&dir, &name).convert_previous(running);
-        }
         let shared = Shared {
             dir,
             retention,

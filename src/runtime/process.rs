@@ -749,7 +749,6 @@ impl Running {
                 handle: self.record.pid.to_string(),
             },
             frozen: self.frozen.load(Ordering::Acquire),
-            volumes: BTreeMap::new(),
         }
     }
 }

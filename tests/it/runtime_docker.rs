@@ -650,33 +650,6 @@ async fn a_leftover_container_of_ours_with_the_same_name_is_replaced() {
 
 #[tokio::test]
 #[ignore = "requires Docker"]
-async fn the_volume_of_a_container_from_an_earlier_release_outlives_it() {
-    let node = Node::new().await;
-    let id = node.spec(|_| {}).id;
-    let labels = json!({
-        "maelstrom.node": node.owner.node.to_string(), "maelstrom.cluster": node.owner.cluster.to_string(),
-        "maelstrom.instance": id.to_string(), "maelstrom.port": "8080", "maelstrom.version": "v1",
-    });
-    let body = json!({
-        "Image": node.bench.image.name, "Labels": labels, "Volumes": {"/data": {}},
-    });
-    let path = format!("/containers/create?name=maelstrom-{id}");
-    let container = image::json("POST", &path, Some(&body))["Id"].clone();
-    let container = container.as_str().expect("an id");
-    image::json("POST", &format!("/containers/{container}/start"), None);
-    let found = node.runtime.adopt().await.expect("adopted");
-    let volumes = &found.first().expect("the container").volumes;
-    assert_eq!(volumes.keys().collect::<Vec<_>>(), ["/data"]);
-    let stopped = node.runtime.stop(&id, "SIGTERM", Duration::from_secs(2));
-    stopped.await.expect("stopped");
-    let volume = &volumes["/data"];
-    let uses = node.runtime.volume_uses().await.expect("a list");
-    assert_eq!(uses.get(volume), Some(&false));
-    node.runtime.remove_volume(volume).await.expect("removed");
-}
-
-#[tokio::test]
-#[ignore = "requires Docker"]
 async fn containers_of_a_removed_node_are_removed_and_those_of_other_nodes_stay() {
     let node = Node::new().await;
     let left_by = |gone: NodeId| {

@@ -1,6 +1,5 @@
 //! Opens the runtime, and reports to the node task what it finds out about instances.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,14 +9,13 @@ use super::instance_worker::WorkerContext;
 use super::sessions;
 use super::task::{InfoChange, Message};
 use crate::activation::Fact;
-use crate::base::id::{ComponentName, InstanceId};
+use crate::base::id::InstanceId;
 use crate::base::telemetry;
-use crate::base::time::{Backoff, Mono};
+use crate::base::time::Mono;
 use crate::daemon::DaemonError;
 use crate::daemon::config::{Config, RuntimeChoice};
 use crate::daemon::lifecycle::standalone;
 use crate::proxy::components::Components as _;
-use crate::registry::edit::EditError;
 use crate::runtime::docker::DockerRuntime;
 use crate::runtime::logs::{LogBook, Retention};
 use crate::runtime::process::ProcessRuntime;
@@ -25,10 +23,6 @@ use crate::runtime::{Found, Owner, Runtime, RuntimeEvent};
 
 /// The pause between attempts to list the instances of a runtime that is reachable again.
 const ADOPT_RETRY: Duration = Duration::from_secs(2);
-
-/// The pauses between attempts to store which volumes have data. The disk may be full, or the registry
-/// busy after a start.
-const DECLARE_RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
 
 /// How many runtime events can be queued. Each becomes one message to the node task.
 const RUNTIME_EVENTS: usize = 1024;
@@ -124,37 +118,6 @@ pub(crate) fn adopted(found: Vec<Found>, used_until: Mono) -> Vec<(InstanceId, F
     };
     let found = found.into_iter();
     found.map(|found| (found.id.clone(), fact(found))).collect()
-}
-
-/// The volumes without a name in which instances of an earlier release have the data of their
-/// components.
-pub(crate) fn earlier_volumes(found: &[Found]) -> Vec<(ComponentName, BTreeMap<String, String>)> {
-    let with = found.iter().filter(|found| !found.volumes.is_empty());
-    with.map(|found| (found.id.component(), found.volumes.clone()))
-        .collect()
-}
-
-/// Keeps these volumes for their components.
-pub(crate) async fn declare_volumes(
-    volumes: Vec<(ComponentName, BTreeMap<String, String>)>,
-    worker_context: Arc<WorkerContext>,
-) {
-    for (name, volumes) in volumes {
-        for failures in 1.. {
-            match worker_context.declare_volumes(&name, volumes.clone()).await {
-                Ok(()) => break,
-                Err(EditError::Disk(_) | EditError::Busy) => {}
-                Err(error) => {
-                    tracing::warn!(
-                        component = %name, ?volumes, %error,
-                        "the next instance will not find the data of this one, which stay in these volumes"
-                    );
-                    break;
-                }
-            }
-            tokio::time::sleep(DECLARE_RETRY.pause(failures, fastrand::u64(..))).await;
-        }
-    }
 }
 
 /// Reports the events of the runtime to the node task.

@@ -132,7 +132,6 @@ pub(crate) fn start(
         clock,
         &mut rng,
     );
-    let earlier_volumes = runtime_events::earlier_volumes(&runtime.found);
     let shared_until = clock.mono().after(runtime.shared_for);
     let adopted = runtime_events::adopted(runtime.found, shared_until);
     node.adopt(adopted, clock.now());
@@ -221,8 +220,6 @@ pub(crate) fn start(
     services.log_startup(config);
 
     let workers = services.worker_context(config, runtime.owner);
-    let declare = runtime_events::declare_volumes(earlier_volumes, Arc::clone(&workers));
-    telemetry::spawn("earlier volumes", declare);
     let follow = runtime_events::follow_runtime(runtime.events, Arc::clone(&workers));
     telemetry::spawn_critical("runtime events", follow);
     services

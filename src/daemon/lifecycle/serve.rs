@@ -125,7 +125,7 @@ async fn run(config: Config) -> Result<(), ServeError> {
                     tell_systemd(NotifyState::Status("checking the new program"));
                     let preparation = async {
                         check_successor(&sockets).await?;
-                        let (input, _) = sockets.share().map_err(|error| error.to_string())?;
+                        let input = sockets.share().map_err(|error| error.to_string())?;
                         daemon.make_room().await;
                         Ok::<_, String>(input)
                     };
@@ -253,7 +253,7 @@ fn program() -> PathBuf {
 
 /// Has the successor check whether it could start. The error is what it printed.
 async fn check_successor(sockets: &Sockets) -> Result<(), String> {
-    let (input, receipt) = sockets.share().map_err(|error| error.to_string())?;
+    let input = sockets.share().map_err(|error| error.to_string())?;
     let mut command = tokio::process::Command::new(program());
     command
         .args(std::env::args_os().skip(1))
@@ -268,14 +268,10 @@ async fn check_successor(sockets: &Sockets) -> Result<(), String> {
         )
     })?;
     let output = output.map_err(|error| format!("{}: {error}", program().display()))?;
-    // It holds the other end of the socket.
-    drop(command);
     if !output.status.success() {
         let text = String::from_utf8_lossy(&output.stderr);
         Err(text.trim().trim_start_matches("error: ").to_owned())
-    } else if receipt.is_read() {
-        Ok(())
     } else {
-        Err("it is too old to take over the ports; stop the node and start it again".to_owned())
+        Ok(())
     }
 }

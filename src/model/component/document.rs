@@ -56,14 +56,13 @@ impl Component {
             let mut component = Self::checked(name, image_volumes, top, e);
             let usual = component.kind.usual_grace();
             component.stop.grace.take_if(|grace| *grace == usual);
-            component.check_port_variable(e);
             check_size(&component.to_doc(), e);
             Some(component)
         })
     }
 
     /// Parses a stored definition that [`Self::parse`] accepted before. Checks everything again
-    /// except the size, because a start may parse a hundred thousand definitions, and `PORT`.
+    /// except the size, because a start may parse a hundred thousand definitions.
     ///
     /// # Errors
     /// As [`Self::parse`].
@@ -89,6 +88,7 @@ impl Component {
         component.is_max_set = is_image && top.get("instances.max").is_given();
         component.is_restart_set = is_image && top.get("restart").is_given();
         component.check(top, e);
+        component.check_port_variable(e);
         component
     }
 

@@ -113,7 +113,7 @@ impl Component {
     }
 
     /// The same component, with the constraint `node=NAME` of an earlier definition if both have a
-    /// volume in common. Nodes of the release before know no other homes.
+    /// volume in common. Omitting the constraint must not separate a component from its data.
     #[must_use]
     pub fn bound_like(&self, before: &Self) -> Self {
         let mut bound = self.clone();
@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn a_put_keeps_the_constraint_of_the_release_before() {
+    fn a_put_keeps_the_node_constraint_while_a_volume_remains() {
         let before = database(&json!({"constraints": ["node=n1"]}));
         let named = |definition| {
             let bound = database(&definition).bound_like(&before);

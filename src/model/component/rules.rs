@@ -78,8 +78,7 @@ impl Component {
         }
     }
 
-    /// Refuses a `PORT` on which no server can listen. Earlier releases stored such definitions, so this
-    /// is only for new ones.
+    /// Refuses a `PORT` on which no server can listen.
     pub(super) fn check_port_variable(&self, e: &mut Errors) {
         let value = self.env.get(PORT_VARIABLE);
         let is_wrong = |value: &String| value.parse::<NonZeroU16>().is_err();

@@ -209,11 +209,7 @@ fn a_port_in_the_environment_counts_like_the_field() {
             let error = refused(doc.clone());
             assert_eq!(error.field, "env.PORT", "{error}");
             assert!(error.allowed.contains("1 to 65535"), "{error}");
-            // A release that did not check it may have stored this.
-            assert!(
-                Component::parse_stored(&name(), &doc, &[])
-                    .is_ok_and(|old| old.named_port().is_none())
-            );
+            assert!(Component::parse_stored(&name(), &doc, &[]).is_err());
         }
     }
     // The port of a database, say.

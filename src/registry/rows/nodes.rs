@@ -21,12 +21,9 @@ pub(crate) type NodeModes = BTreeMap<NodeId, NodeRow>;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub(crate) struct NodeRow {
     /// The node was removed for good.
-    #[serde(default)]
     removed: bool,
     /// When that was. Join tokens of before have ended.
-    #[serde(default)]
     removed_at: Wall,
-    #[serde(default)]
     pub(crate) mode: NodeMode,
     /// While the node is drained, it keeps what no other node can run.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -158,7 +155,6 @@ mod tests {
     use crate::base::time::Wall;
     use crate::crdt::row::Dot;
     use crate::crdt::{Expect, Hlc, Key, Merged, Registry};
-    use crate::registry::rows::ROW_FORMAT;
 
     fn removed_nodes(registry: &Registry) -> BTreeSet<NodeId> {
         Definitions::of(registry).nodes.removed()
@@ -170,28 +166,6 @@ mod tests {
 
     fn registry() -> Registry {
         Registry::restore(NodeId(1), Hlc(1), [])
-    }
-
-    #[test]
-    fn a_row_of_the_release_before_still_says_that_its_node_was_removed_and_nothing_else() {
-        let mut registry = registry();
-        let old = Row {
-            format: ROW_FORMAT,
-            bytes: b"{\"removed\":true}".as_slice().into(),
-        };
-        registry
-            .put(
-                Kind::NODE,
-                &NodeId(7).to_string(),
-                old,
-                Expect::Any,
-                Wall(1),
-            )
-            .expect("written");
-        assert_eq!(
-            (removed_nodes(&registry), node_modes(&registry)),
-            ([NodeId(7)].into(), NodeModes::new())
-        );
     }
 
     #[test]

@@ -111,7 +111,6 @@ pub(crate) fn change(
     Edit::new(move |definitions, now| {
         definitions.sources.require(&name)?;
         let before = definitions.ledger(&name);
-        // A release that did not record runs may have written the schedule.
         let mut ledger = before.clone().unwrap_or_else(|| Ledger::starting_at(now));
         change(&mut ledger);
         if before.as_ref() == Some(&ledger) {

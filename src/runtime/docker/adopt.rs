@@ -10,7 +10,7 @@ use super::create::{LABEL_CLUSTER, LABEL_NODE, LABEL_PORT, LABEL_VERSION};
 use super::ending::{remove_with_retries, report};
 use super::events::{instance_of, is_running, list, list_labelled};
 use super::instance::{Frozen, Instance};
-use super::{Shared, capture, create, volumes};
+use super::{Shared, capture, create};
 use crate::base::id::InstanceId;
 use crate::base::time::Wall;
 use crate::runtime::{Found, Started};
@@ -71,7 +71,6 @@ pub(super) async fn adopt(shared: &Arc<Shared>) -> Result<Vec<Found>, CallError>
             version: label(LABEL_VERSION).unwrap_or_default(),
             started,
             frozen,
-            volumes: volumes::of_earlier_release(&inspected),
         });
     }
     shared.files.sweep(|id| shared.table.contains(id));

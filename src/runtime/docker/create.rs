@@ -35,10 +35,6 @@ pub const LABEL_VERSION: &str = "maelstrom.version";
 /// without its definition.
 pub const LABEL_PORT: &str = "maelstrom.port";
 
-/// The label of containers whose volumes without a name are their own and go with them. Those of the
-/// release before have none, and hold the data of their component in such volumes.
-pub(super) const LABEL_VOLUMES: &str = "maelstrom.volumes";
-
 /// The reported address of a container that ended before it had one: port 1 of the loopback
 /// interface (tcpmux), which nobody uses, so that connections are refused at once. The event of its
 /// end is on its way.
@@ -408,7 +404,6 @@ fn labels<'a>(
         (LABEL_INSTANCE, spec.id.to_string()),
         (LABEL_VERSION, spec.version.clone()),
         (LABEL_PORT, port.to_string()),
-        (LABEL_VOLUMES, "own".to_owned()),
     ];
     let users = spec
         .component

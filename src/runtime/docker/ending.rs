@@ -16,7 +16,7 @@ use super::create::{LABEL_CLUSTER, LABEL_NODE, container_name};
 use super::instance::Instance;
 use super::retry::Retry;
 use super::signals::{self, Listeners};
-use super::{Shared, thaw, volumes};
+use super::{Shared, thaw};
 use crate::base::id::InstanceId;
 use crate::base::time::Backoff;
 use crate::model::component::STOP_SIGNAL;
@@ -280,17 +280,9 @@ async fn wait(shared: &Arc<Shared>, instance: Option<&Arc<Instance>>, container:
 /// Removes a container, kills it if it still runs, and waits until it is gone. A missing container
 /// is not an error.
 pub(super) async fn remove(shared: &Shared, container: &str) -> Result<(), CallError> {
-    let found = match shared.client.inspect(container).await {
-        Err(error) if error.is_missing() => return Ok(()),
-        found => found.unwrap_or_default(),
-    };
-    let kept = volumes::of_earlier_release(&found);
-    if !kept.is_empty() {
-        tracing::info!(container, volumes = ?kept, "keeping the volumes of a container of an earlier release");
-    }
     let options = RemoveContainerOptionsBuilder::new()
         .force(true)
-        .v(volumes::goes_with_container(&found))
+        .v(true)
         .build();
     let call = shared.client.call("remove", SLOW, async |docker| {
         docker.remove_container(container, Some(options)).await

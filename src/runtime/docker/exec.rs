@@ -1,5 +1,5 @@
 //! Starts the supervisor of a session in a container. It is copied there first, so that this works in
-//! every container, also in one that an earlier release has started. A read-only container takes no copy,
+//! every container. A read-only container takes no copy,
 //! and has the supervisor mounted.
 //!
 //! Docker's own terminals are not used: Docker lets a process run on when its client is gone.

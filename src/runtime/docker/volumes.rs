@@ -5,13 +5,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bollard::models::ContainerInspectResponse;
 use bollard::query_parameters::{
     ListContainersOptionsBuilder, ListVolumesOptions, RemoveVolumeOptions,
 };
 
 use super::client::{CallError, Client, SLOW};
-use super::create::{LABEL_CLUSTER, LABEL_VOLUMES, SUPERVISOR};
+use super::create::LABEL_CLUSTER;
 use super::events::instance_of;
 use crate::base::hash::hash64;
 use crate::base::id::{ClusterId, ComponentName};
@@ -153,29 +152,6 @@ fn volume_name(cluster: ClusterId, component: &ComponentName, path: &str) -> Str
     let cluster = cluster.to_string();
     let cluster: String = cluster.chars().take(6).collect();
     format!("maelstrom-{cluster}-{component}{short}{mark}")
-}
-
-/// The volumes without a name that hold the data of a component, by path: its container was started by
-/// a release that did not keep them.
-pub(super) fn of_earlier_release(found: &ContainerInspectResponse) -> BTreeMap<String, String> {
-    if goes_with_container(found) || found.path.as_deref() == Some(SUPERVISOR) {
-        return BTreeMap::new();
-    }
-    let mounts = found.mounts.iter().flatten();
-    let volume = |mount: &bollard::models::MountPoint| {
-        let (name, path) = (mount.name.clone()?, mount.destination.clone()?);
-        (is_anonymous(&name) && is_kept(&path)).then_some((path, name))
-    };
-    mounts.filter_map(volume).collect()
-}
-
-/// Whether the volumes without a name are the container's own, and are removed with it.
-pub(super) fn goes_with_container(found: &ContainerInspectResponse) -> bool {
-    let labels = found
-        .config
-        .as_ref()
-        .and_then(|config| config.labels.as_ref());
-    labels.is_some_and(|labels| labels.contains_key(LABEL_VOLUMES))
 }
 
 /// Whether Docker has made up this name.

@@ -127,22 +127,15 @@ impl Segments {
     /// Compresses the lines of the current file, and empties it. The file itself stays, because during an
     /// upgrade two daemons have it open.
     pub(super) fn seal(&self, running: Duration) -> io::Result<()> {
-        self.compress(&self.current, running)?;
+        self.compress(running)?;
         OpenOptions::new()
             .write(true)
             .open(&self.current)?
             .set_len(0)
     }
 
-    /// Compresses the second file of text that earlier versions kept.
-    pub(super) fn convert_previous(&self, running: Duration) -> io::Result<()> {
-        let previous = self.current.with_added_extension("1");
-        self.compress(&previous, running)?;
-        fs::remove_file(previous)
-    }
-
-    fn compress(&self, from: &Path, running: Duration) -> io::Result<()> {
-        let text = fs::read(from)?;
+    fn compress(&self, running: Duration) -> io::Result<()> {
+        let text = fs::read(&self.current)?;
         let times = decode(&text).map(|line| (line.at, line.at));
         let Some((first, last)) = times.reduce(|a, b| (a.0.min(b.0), a.1.max(b.1))) else {
             return Ok(());

@@ -178,8 +178,7 @@ pub struct Outcome {
     /// The end of the response body.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub output: Option<String>,
-    /// An operator ended the attempt, so the run is not tried again. Not a status of its own, because
-    /// the release before could not read that.
+    /// An operator ended the attempt, so the run is not tried again.
     #[serde(default, skip_serializing_if = "is_false")]
     pub is_stopped: bool,
 }

@@ -41,8 +41,7 @@ fn callees(component: &Component) -> impl Iterator<Item = &ComponentName> {
 }
 
 impl ApiContext {
-    /// Completes a definition that the caller has sent: a program gets its user, and a password is encrypted. A
-    /// program of an earlier release keeps the user of its node, because its files belong to that user.
+    /// Completes a definition that the caller has sent: a program gets its user, and a password is encrypted.
     pub(in crate::daemon::api) fn complete(&self, new: &mut Component) -> Result<(), ApiError> {
         let old = self.catalog.read().component(&new.name).cloned();
         let old = old.as_ref().map(|old| &*old.value);
@@ -53,15 +52,7 @@ impl ApiContext {
         }) = &mut new.workload
         {
             *user = match (old.and_then(program), Caller::current()?.role()) {
-                (
-                    Some(
-                        old @ Command {
-                            user: None | Some(User::Own),
-                            ..
-                        },
-                    ),
-                    _,
-                ) => old.user.clone(),
+                (Some(old), _) if old.user == Some(User::Own) => Some(User::Own),
                 (Some(old), Role::View | Role::Deploy)
                     if old.user != Some(User::Auto) || old.cwd == *cwd =>
                 {

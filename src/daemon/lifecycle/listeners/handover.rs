@@ -19,16 +19,15 @@ const SOCKETS_MAX: usize = 253;
 const LIST_MAX: usize = 32 * 1024;
 
 impl Sockets {
-    /// The standard input for a process that is to have copies of all sockets, and what tells whether
-    /// it took them.
-    pub(crate) fn share(&self) -> io::Result<(OwnedFd, Receipt)> {
+    /// The standard input for a process that is to have copies of all sockets.
+    pub(crate) fn share(&self) -> io::Result<OwnedFd> {
         let (other_end, input) = net::socketpair(
             AddressFamily::UNIX,
             SocketType::SEQPACKET,
             SocketFlags::CLOEXEC,
             None,
         )?;
-        let sources = self.sources.lock();
+        let sources = self.sources.open.lock();
         let all = || self.open.iter().chain(&*sources).take(SOCKETS_MAX);
         let list = all().map(|open| (&open.flag, &open.address));
         let list = serde_json::to_vec(&list.collect::<Vec<_>>())?;
@@ -40,19 +39,7 @@ impl Sockets {
         }
         let list = [IoSlice::new(&list)];
         net::sendmsg(&other_end, &list, &mut rights, SendFlags::empty())?;
-        Ok((input, Receipt(other_end)))
-    }
-}
-
-/// Tells whether a process that has ended had read its sockets.
-#[derive(Debug)]
-pub(crate) struct Receipt(OwnedFd);
-
-impl Receipt {
-    pub(crate) fn is_read(&self) -> bool {
-        // The system reports a reset if a message was left.
-        let end = net::recv(&self.0, &mut [0; 1], RecvFlags::DONTWAIT);
-        end.err() != Some(rustix::io::Errno::CONNRESET)
+        Ok(input)
     }
 }
 
@@ -60,7 +47,7 @@ impl Receipt {
 pub(super) fn given() -> io::Result<Vec<Open>> {
     let input = io::stdin();
     let open = if sockopt::socket_acceptconn(&input).unwrap_or(false) {
-        // From a predecessor that gives away no other one, or from systemd (`StandardInput=socket`).
+        // From systemd (`StandardInput=socket`).
         let listener = std::net::TcpListener::from(input.as_fd().try_clone_to_owned()?);
         listener.set_nonblocking(true)?;
         vec![Open {

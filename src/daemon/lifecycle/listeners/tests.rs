@@ -1,7 +1,6 @@
 //! Tests of the listening sockets and of their way to a successor.
 
 use std::net::Ipv4Addr;
-use std::process::Command;
 
 use rustix::net::sockopt;
 
@@ -33,7 +32,7 @@ fn sockets() -> Sockets {
 #[test]
 fn a_process_gets_the_sockets_with_the_settings_that_they_come_from() {
     let sockets = sockets();
-    let (input, _) = sockets.share().expect("shared");
+    let input = sockets.share().expect("shared");
     let received = receive(&input).expect("received");
     let known = |open: &Open| {
         let port = net::getsockname(&open.socket).expect("bound");
@@ -81,12 +80,4 @@ fn two_flags_may_have_one_port_only_at_different_addresses() {
         let checked = check_distinct(&both);
         assert_eq!(checked.is_ok(), is_allowed, "{http} and {metrics}");
     }
-}
-
-#[test]
-fn a_program_that_leaves_the_sockets_unread_is_noticed() {
-    let (input, receipt) = sockets().share().expect("shared");
-    let status = Command::new("true").stdin(input).status();
-    assert!(status.expect("it runs").success());
-    assert!(!receipt.is_read());
 }
