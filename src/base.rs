@@ -16,5 +16,7 @@ pub mod connections;
 pub(crate) mod disk;
 #[cfg(feature = "client")]
 pub mod man;
+#[cfg(feature = "client")]
+pub(crate) mod tcp_table;
 #[cfg(feature = "daemon")]
 pub mod telemetry;

@@ -8,6 +8,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use procfs::{FromRead as _, ProcessCGroups};
+
 /// How long a freeze may take. The kernel freezes a few hundred processes in well under a
 /// millisecond; a process in uninterruptible IO takes as long as its disk.
 const SETTLE: Duration = Duration::from_secs(2);
@@ -55,13 +57,8 @@ impl Freezer {
     /// `groups` is the text of `/proc/PID/cgroup`.
     fn from_groups(groups: &str, container: &str, root: &Path) -> Option<Self> {
         let mut unified = None;
-        for line in groups.lines() {
-            let mut parts = line.splitn(3, ':');
-            let (Some(number), Some(controllers), Some(path)) =
-                (parts.next(), parts.next(), parts.next())
-            else {
-                continue;
-            };
+        for group in ProcessCGroups::from_read(groups.as_bytes()).ok()? {
+            let path = group.pathname;
             if container.is_empty() || !path.contains(container) || path.contains("..") {
                 continue;
             }
@@ -71,13 +68,10 @@ impl Freezer {
                 path[at..].find('/').map_or(path.len(), |slash| at + slash)
             });
             let path = path[..end].trim_start_matches('/');
-            if controllers
-                .split(',')
-                .any(|controller| controller == "freezer")
-            {
+            if group.controllers.iter().any(|name| name == "freezer") {
                 return Some(Self::of(&root.join("freezer").join(path), false));
             }
-            if number == "0" && controllers.is_empty() {
+            if group.hierarchy == 0 {
                 unified = Some(Self::of(&root.join(path), true));
             }
         }

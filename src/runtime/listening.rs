@@ -7,14 +7,14 @@ mod sock_diag;
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::io::{self, BufRead as _};
+use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::RawFd;
 
+use procfs::process::{FDTarget, Process};
 use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
 
-/// The state `TCP_LISTEN` in `/proc/net/tcp`.
-const LISTEN: &str = "0A";
+use crate::base::tcp_table;
 
 /// Docker's DNS resolver, which listens inside containers on user-defined networks.
 const RESOLVER: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 11));
@@ -25,7 +25,7 @@ struct Listener {
     address: SocketAddr,
     /// Connections that the system has opened and the program has not accepted yet.
     queued: u32,
-    inode: String,
+    inode: u64,
     /// The ID of the user who opened it.
     user: u32,
     /// Whether it is bound to the loopback interface. `/proc` does not tell.
@@ -46,7 +46,7 @@ impl Listener {
 /// The addresses on which these processes listen. Processes that are gone, or that we may not
 /// inspect, have none.
 pub(super) fn of_processes(pids: &[Pid]) -> Vec<SocketAddr> {
-    let inodes: BTreeSet<String> = pids.iter().flat_map(sockets).collect();
+    let inodes: BTreeSet<u64> = pids.iter().flat_map(sockets).collect();
     listeners(None)
         .into_iter()
         .filter(|listener| inodes.contains(&listener.inode))
@@ -63,7 +63,7 @@ pub(super) fn restrict_to_loopback(port: u16, pids: impl FnOnce() -> Vec<Pid>) -
     let is_open =
         |one: &Listener| one.address.port() == port && one.reached_at().ip().is_unspecified();
     let open = listeners(None).into_iter().filter(is_open);
-    let mut open: BTreeSet<String> = open.map(|one| one.inode).collect();
+    let mut open: BTreeSet<u64> = open.map(|one| one.inode).collect();
     if open.is_empty() {
         return Ok(());
     }
@@ -75,7 +75,7 @@ pub(super) fn restrict_to_loopback(port: u16, pids: impl FnOnce() -> Vec<Pid>) -
             let process = pidfd_open(pid, PidfdFlags::empty())?;
             let socket = pidfd_getfd(process, number, PidfdGetfdFlags::empty())?;
             // The process may have used the number for another socket meanwhile.
-            if rustix::fs::fstat(&socket)?.st_ino.to_string() == inode {
+            if rustix::fs::fstat(&socket)?.st_ino == inode {
                 socket2::Socket::from(socket).bind_device(Some(b"lo"))?;
             }
         }
@@ -111,7 +111,7 @@ pub(super) fn check_owner(
     if there.is_empty() {
         return Ok(());
     }
-    let own: BTreeSet<String> = pids().iter().flat_map(sockets).collect();
+    let own: BTreeSet<u64> = pids().iter().flat_map(sockets).collect();
     match there.iter().find(|one| !own.contains(&one.inode)) {
         Some(Listener { user, .. }) => Err(format!(
             "a program of user {user} listens on {address}, and it is not this instance"
@@ -157,70 +157,31 @@ fn listeners(pid: Option<i64>) -> Vec<Listener> {
 }
 
 /// The inodes of the sockets that a process has open.
-fn sockets(pid: &Pid) -> impl Iterator<Item = String> + use<> {
+fn sockets(pid: &Pid) -> impl Iterator<Item = u64> + use<> {
     descriptors(*pid).map(|(_, inode)| inode)
 }
 
 /// The number and the inode of each socket that a process has open.
-fn descriptors(pid: Pid) -> impl Iterator<Item = (RawFd, String)> {
-    let entries = fs::read_dir(format!("/proc/{}/fd", pid.as_raw_nonzero()));
-    entries.into_iter().flatten().flatten().filter_map(|entry| {
-        let link = fs::read_link(entry.path()).ok()?;
-        let inode = link.to_str()?.strip_prefix("socket:[")?.strip_suffix(']')?;
-        Some((entry.file_name().to_str()?.parse().ok()?, inode.to_owned()))
+fn descriptors(pid: Pid) -> impl Iterator<Item = (RawFd, u64)> {
+    let open = Process::new(pid.as_raw_pid()).and_then(|process| process.fd());
+    open.into_iter().flatten().flatten().filter_map(|info| {
+        let FDTarget::Socket(inode) = info.target else {
+            return None;
+        };
+        Some((info.fd, inode))
     })
 }
 
-/// The listening sockets according to `/proc`. They come first in these files, after a line of titles.
-/// Reading on would make the system walk over all connections, which takes tens of milliseconds on a
-/// busy node.
+/// The listening sockets according to `/proc`.
 fn table(pid: &str) -> Vec<Listener> {
-    let files = ["tcp", "tcp6"].map(|name| fs::File::open(format!("/proc/{pid}/net/{name}")));
-    let lines = files
-        .into_iter()
-        .flatten()
-        .map(|file| io::BufReader::new(file).lines().map_while(Result::ok));
-    lines
-        .flat_map(|lines| lines.skip(1).map_while(|line| listener(&line)))
-        .collect()
-}
-
-/// The socket in one line of `/proc/net/tcp` or `tcp6`, if it is a listening one.
-fn listener(line: &str) -> Option<Listener> {
-    let mut fields = line.split_ascii_whitespace();
-    let (address, port) = fields.nth(1)?.split_once(':')?;
-    if fields.nth(1)? != LISTEN {
-        return None;
-    }
-    let (_, queued) = fields.next()?.split_once(':')?;
-    let queued = u32::from_str_radix(queued, 16).ok()?;
-    let user = fields.nth(2)?.parse().ok()?;
-    let inode = fields.nth(1)?.to_owned();
-    // The address consists of 32-bit words in native byte order.
-    let words: Option<Vec<u8>> = (0..address.len() / 8)
-        .map(|at| {
-            u32::from_str_radix(address.get(at * 8..at * 8 + 8)?, 16)
-                .ok()
-                .map(u32::to_ne_bytes)
-        })
-        .try_fold(Vec::new(), |mut bytes, word| {
-            bytes.extend(word?);
-            Some(bytes)
-        });
-    let words = words?;
-    let ip = match words.len() {
-        4 => IpAddr::from(<[u8; 4]>::try_from(words).ok()?),
-        16 => IpAddr::from(<[u8; 16]>::try_from(words).ok()?),
-        _ => return None,
-    };
-    let address = SocketAddr::new(ip, u16::from_str_radix(port, 16).ok()?);
-    Some(Listener {
-        address,
-        queued,
-        inode,
-        user,
+    let sockets = tcp_table::listeners(pid).into_iter().flatten();
+    Vec::from_iter(sockets.map(|socket| Listener {
+        address: socket.local_address,
+        queued: socket.rx_queue,
+        inode: socket.inode,
+        user: socket.uid,
         is_on_loopback: false,
-    })
+    }))
 }
 
 /// What to do about an instance that does not answer yet.

@@ -413,7 +413,9 @@ impl Inner {
         pid: Pid,
     ) -> Result<Started, RuntimeError> {
         let raw = pid.as_raw_nonzero().get();
-        let start = tree::stat(raw).map(|stat| stat.start).unwrap_or_default();
+        let start = tree::stat(raw)
+            .map(|stat| stat.starttime)
+            .unwrap_or_default();
         let record = Record {
             id: spec.id.clone(),
             version: spec.version.clone(),

@@ -2,21 +2,19 @@
 
 use std::path::Path;
 
+use procfs::{Current as _, FromRead as _, Meminfo, ProcessCGroups};
+
 use crate::admin::api::NodeMemory;
 
 /// `reserved`: the bytes that instances have reserved. `None` if the system does not say.
 pub(crate) fn memory(reserved: u64) -> Option<NodeMemory> {
-    let text = std::fs::read_to_string("/proc/meminfo").ok()?;
-    let field = |name: &str| {
-        let line = text.lines().find(|line| line.starts_with(name))?;
-        Some(line.split_whitespace().nth(1)?.parse::<u64>().ok()? * 1024)
-    };
+    let machine = Meminfo::current().ok()?;
     // The daemon's own limit, as in a container or a systemd slice, also holds for its instances.
     let limit = cgroup_limit(Path::new("/sys/fs/cgroup"), "/proc/self/cgroup");
-    let total = field("MemTotal:")?.min(limit.unwrap_or(u64::MAX));
+    let total = machine.mem_total.min(limit.unwrap_or(u64::MAX));
     Some(NodeMemory {
         total,
-        available: field("MemAvailable:")?.min(total),
+        available: machine.mem_available?.min(total),
         reserved,
     })
 }
@@ -24,17 +22,14 @@ pub(crate) fn memory(reserved: u64) -> Option<NodeMemory> {
 /// The lowest memory limit of the control groups that this process is in, in bytes. `root` is where
 /// they are mounted, `own` the file that lists them.
 fn cgroup_limit(root: &Path, own: &str) -> Option<u64> {
-    let own = std::fs::read_to_string(own).ok()?;
-    let limits = own.lines().flat_map(|line| {
-        let mut parts = line.splitn(3, ':');
-        let (controllers, path) = (parts.nth(1).unwrap_or_default(), parts.next());
-        let (mount, file) = match controllers {
-            "" => (root.to_owned(), "memory.max"),
-            "memory" => (root.join("memory"), "memory.limit_in_bytes"),
+    let own = ProcessCGroups::from_file(own).ok()?;
+    let limits = own.into_iter().flat_map(|group| {
+        let (mount, file) = match &group.controllers[..] {
+            [] => (root.to_owned(), "memory.max"),
+            [name] if name == "memory" => (root.join("memory"), "memory.limit_in_bytes"),
             _ => return Vec::new(),
         };
-        let path = path.unwrap_or_default().trim_start_matches('/');
-        let groups = mount.join(path);
+        let groups = mount.join(group.pathname.trim_start_matches('/'));
         let groups = groups
             .ancestors()
             .take_while(|group| group.starts_with(&mount));

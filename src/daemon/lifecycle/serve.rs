@@ -211,11 +211,8 @@ async fn start_successor(input: OwnedFd) -> Result<u32, ServeError> {
 /// clean-up.
 async fn until_it_can_be_stopped(id: u32) {
     let catches = || {
-        let status = std::fs::read_to_string(format!("/proc/{id}/status")).ok()?;
-        let caught = status
-            .lines()
-            .find_map(|line| line.strip_prefix("SigCgt:"))?;
-        Some(u64::from_str_radix(caught.trim(), 16).ok()? & (1 << (Signal::TERM.as_raw() - 1)) != 0)
+        let process = procfs::process::Process::new(id.cast_signed()).ok()?;
+        Some(process.status().ok()?.sigcgt & (1 << (Signal::TERM.as_raw() - 1)) != 0)
     };
     for _ in 0..5000 {
         if catches() != Some(false) {

@@ -280,11 +280,8 @@ impl Monitor {
         let used = used.tv_sec as f64 + used.tv_nsec as f64 / 1e9;
         text.metric("process_cpu_seconds_total", "Processor time of the daemon.")
             .sample("", used);
-        let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-        let resident = status
-            .lines()
-            .find_map(|line| line.strip_prefix("VmRSS:")?.split_whitespace().next());
-        if let Some(kibibytes) = resident.and_then(|number| number.parse::<u64>().ok()) {
+        let status = procfs::process::Process::myself().and_then(|own| own.status());
+        if let Some(kibibytes) = status.ok().and_then(|status| status.vmrss) {
             text.metric("process_resident_memory_bytes", "Memory of the daemon.")
                 .sample("", kibibytes * 1024);
         }

@@ -7,6 +7,8 @@
 use std::fs;
 use std::time::Duration;
 
+use procfs::FromRead as _;
+use procfs::process::Status;
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::runtime::process::tree;
@@ -100,7 +102,7 @@ impl Process {
     fn read(pid: i32, signal: Signal) -> Option<Self> {
         // A signal for which a process waits does not show as blocked during that time.
         let waited = waits_for_signals(pid);
-        let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
+        let status = Status::from_file(format!("/proc/{pid}/status")).ok()?;
         let waits = waited || waits_for_signals(pid);
         Some(Self {
             is_first: is_first(&status),
@@ -120,37 +122,28 @@ fn waits_for_signals(pid: i32) -> bool {
     call.map_or(true, waits)
 }
 
-fn field<'a>(status: &'a str, name: &str) -> Option<&'a str> {
-    status.lines().find_map(|line| line.strip_prefix(name))
-}
-
 /// Whether a process is the first one of a namespace within ours. So the id of a process on another
 /// machine is never taken for one here.
-fn is_first(status: &str) -> bool {
-    let ids = field(status, "NSpid:").map(|ids| ids.split_ascii_whitespace().skip(1));
-    ids.is_some_and(|ids| ids.last() == Some("1"))
+fn is_first(status: &Status) -> bool {
+    matches!(status.nspid.as_deref(), Some([_, .., 1]))
 }
 
 /// Whether a process has a handler for a signal, blocks it, or has chosen to ignore it. `mysqld` blocks
 /// its signals, and one of its threads takes them from the kernel.
-fn handles(status: &str, signal: Signal) -> bool {
+fn handles(status: &Status, signal: Signal) -> bool {
     let bit = 1_u64 << (signal.as_raw() - 1);
-    ["SigCgt:", "SigBlk:", "SigIgn:"].iter().any(|name| {
-        let mask = field(status, name).map(|mask| u64::from_str_radix(mask.trim(), 16));
-        // What cannot be read may be a handler.
-        !mask.is_some_and(|mask| mask.is_ok_and(|mask| mask & bit == 0))
-    })
+    (status.sigcgt | status.sigblk | status.sigign) & bit != 0
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn status_of(ids: &str, blocked: u64, ignored: u64, caught: u64) -> String {
-        format!(
-            "Name:\tserver\nNSpid:\t{ids}\nSigBlk:\t{blocked:016x}\nSigIgn:\t{ignored:016x}\n\
-             SigCgt:\t{caught:016x}\n"
-        )
+    fn status_of(ids: &str, blocked: u64, ignored: u64, caught: u64) -> Status {
+        let mut status = Status::from_file("/proc/self/status").expect("our own status");
+        status.nspid = ids.split('\t').map(|id| id.parse().ok()).collect();
+        (status.sigblk, status.sigign, status.sigcgt) = (blocked, ignored, caught);
+        status
     }
 
     #[test]
@@ -164,9 +157,8 @@ mod tests {
             (0, term, 0, true),
         ] {
             let status = status_of("812\t1", blocked, ignored, caught);
-            assert_eq!(handles(&status, Signal::TERM), expected, "{status}");
+            assert_eq!(handles(&status, Signal::TERM), expected, "{status:?}");
         }
-        assert!(handles("Name:\tserver\n", Signal::TERM));
     }
 
     #[test]

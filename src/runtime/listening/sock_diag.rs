@@ -73,7 +73,7 @@ fn ask(family: u8, socket_id: SocketId) -> io::Result<Vec<Listener>> {
                 found.push(Listener {
                     address: SocketAddr::new(id.source_address, id.source_port),
                     queued: header.recv_queue,
-                    inode: header.inode.to_string(),
+                    inode: header.inode.into(),
                     user: header.uid,
                     is_on_loopback: id.interface_id == LOOPBACK,
                 });

@@ -10,6 +10,10 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use procfs::process::MountInfo;
+use procfs::{FromRead as _, ProcessCGroups};
+
+use super::tree;
 use crate::base::id::{InstanceId, NodeId};
 use crate::runtime::freezer::{Freezer, write};
 
@@ -157,15 +161,9 @@ impl Group {
     /// Moves a process and all that it has started so far. What it starts later is in the group anyway.
     pub(super) fn add_tree(&self, pid: i32) -> io::Result<()> {
         self.add(pid)?;
-        let tasks = fs::read_dir(format!("/proc/{pid}/task"))
-            .into_iter()
-            .flatten();
-        for task in tasks.flatten() {
-            let children = fs::read_to_string(task.path().join("children")).unwrap_or_default();
-            for child in children.split_ascii_whitespace().flat_map(str::parse) {
-                // It may have ended meanwhile.
-                _ = self.add_tree(child);
-            }
+        for child in tree::children(pid) {
+            // It may have ended meanwhile.
+            _ = self.add_tree(child);
         }
         Ok(())
     }
@@ -294,49 +292,27 @@ struct Mount {
 /// Reads the hierarchies from `/proc/self/mountinfo`, and our own group in each from
 /// `/proc/self/cgroup`.
 fn mounts(mountinfo: &str, own: &str) -> Vec<Mount> {
-    let mut found = Vec::new();
-    for line in mountinfo.lines() {
-        let Some((left, right)) = line.split_once(" - ") else {
-            continue;
-        };
-        let left: Vec<&str> = left.split(' ').collect();
-        let right: Vec<&str> = right.split(' ').collect();
-        let (&[_, _, _, root, point, ..], &[kind, _, options, ..]) =
-            (left.as_slice(), right.as_slice())
-        else {
-            continue;
-        };
-        if kind != "cgroup" && kind != "cgroup2" {
-            continue;
-        }
-        let is_v2 = kind == "cgroup2";
-        let controllers: Vec<String> = options.split(',').map(str::to_owned).collect();
-        let own = own.lines().find_map(|line| {
-            let mut parts = line.splitn(3, ':').skip(1);
-            let (names, path) = (parts.next()?, parts.next()?);
-            let ours = if is_v2 {
-                names.is_empty()
-            } else {
-                names
-                    .split(',')
-                    .any(|name| controllers.iter().any(|one| one == name))
-            };
-            // In a container without a cgroup namespace, the hierarchy is mounted at the
-            // container's group.
-            ours.then(|| {
-                path.strip_prefix(root)
-                    .unwrap_or(path)
-                    .trim_start_matches('/')
-            })
+    let groups = ProcessCGroups::from_read(own.as_bytes()).map_or(Vec::new(), |all| all.0);
+    let mounts = mountinfo.lines().flat_map(MountInfo::from_line);
+    let mounts = mounts.filter(|mount| matches!(&*mount.fs_type, "cgroup" | "cgroup2"));
+    Vec::from_iter(mounts.map(|mount| {
+        let is_v2 = mount.fs_type == "cgroup2";
+        let controllers = Vec::from_iter(mount.super_options.into_keys());
+        let own = groups.iter().find(|group| match group.controllers.first() {
+            Some(name) => controllers.contains(name),
+            None => is_v2,
         });
-        found.push(Mount {
+        let path = own.map_or("", |group| &group.pathname);
+        // In a container without a cgroup namespace, the hierarchy is mounted at the
+        // container's group.
+        let path = path.strip_prefix(&mount.root).unwrap_or(path);
+        Mount {
             is_v2,
             controllers,
-            point: point.into(),
-            own: own.unwrap_or_default().into(),
-        });
-    }
-    found
+            point: mount.mount_point,
+            own: path.trim_start_matches('/').into(),
+        }
+    }))
 }
 
 /// Creates `maelstrom/<node>` in our own group, or else at the top. In our own group, limits of the

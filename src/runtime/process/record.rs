@@ -47,7 +47,7 @@ impl Record {
         let Some(stat) = tree::stat(self.pid) else {
             return false;
         };
-        let same = stat.start == self.start && stat.group == self.pid && stat.state != 'Z';
+        let same = stat.starttime == self.start && stat.pgrp == self.pid && stat.state != 'Z';
         same && tree::instance_env(self.pid)
             .is_none_or(|(id, owner)| id == self.id && owner == self.owner)
     }

@@ -11,6 +11,8 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::time::Duration;
 
+use procfs::FromRead as _;
+use procfs::process::{LimitValue, Process, Stat};
 use rustix::process::{Pid, PidfdFlags, Resource, Rlimit, Signal, WaitId, WaitIdOptions};
 
 use super::cgroup::Group;
@@ -24,44 +26,18 @@ use crate::runtime::Owner;
 /// the kernel.
 const KILL_ROUNDS: u64 = 20;
 
-/// The fields of `/proc/<pid>/stat` that are used here.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::runtime) struct Stat {
-    /// One letter; `Z` is a zombie.
-    pub(in crate::runtime) state: char,
-    /// Process group.
-    pub(super) group: i32,
-    /// The processor time that it and its children that have ended have used, in clock ticks.
-    pub(super) processor: u64,
-    /// Clock ticks from boot to the start of the process. Together with the pid this identifies a
-    /// process until the next boot.
-    pub(super) start: u64,
-}
-
 /// Reads the state of a process; `None` if it does not exist.
 pub(in crate::runtime) fn stat(pid: i32) -> Option<Stat> {
-    parse_stat(&fs::read_to_string(format!("/proc/{pid}/stat")).ok()?)
-}
-
-fn parse_stat(text: &str) -> Option<Stat> {
-    // The name in parentheses may contain anything, closing parentheses too.
-    let mut fields = text[text.rfind(')')? + 1..].split_ascii_whitespace();
-    let state = fields.next()?.chars().next()?;
-    let group = fields.nth(1)?.parse().ok()?;
-    let times = fields.by_ref().skip(8).take(4);
-    let processor = times.filter_map(|ticks| ticks.parse::<u64>().ok()).sum();
-    Some(Stat {
-        state,
-        group,
-        processor,
-        start: fields.nth(4)?.parse().ok()?,
-    })
+    // Called for every process of the machine, so it avoids the extra open of `Process::new`.
+    Stat::from_file(format!("/proc/{pid}/stat")).ok()
 }
 
 /// What these processes use. Memory that several of them share is counted once.
 pub(super) fn usage(pids: &[i32]) -> Usage {
     let ticks = pids.iter().filter_map(|pid| stat(*pid));
-    let ticks: u64 = ticks.map(|stat| stat.processor).sum();
+    let total =
+        |stat: Stat| (stat.utime + stat.stime).saturating_add_signed(stat.cutime + stat.cstime);
+    let ticks: u64 = ticks.map(total).sum();
     let memory = pids.iter().filter_map(|pid| proportional_memory(*pid));
     Usage {
         // The kernel counts 100 to a second on all systems that we support.
@@ -72,10 +48,9 @@ pub(super) fn usage(pids: &[i32]) -> Usage {
 
 /// The memory of a process in bytes; of what it shares with others, its part.
 fn proportional_memory(pid: i32) -> Option<u64> {
-    let text = fs::read_to_string(format!("/proc/{pid}/smaps_rollup")).ok()?;
-    let line = text.lines().find_map(|line| line.strip_prefix("Pss:"))?;
-    let kib: u64 = line.split_ascii_whitespace().next()?.parse().ok()?;
-    Some(kib << 10)
+    let rollup = Process::new(pid).ok()?.smaps_rollup().ok()?;
+    let total = rollup.memory_map_rollup.0.first()?;
+    total.extension.map.get("Pss").copied()
 }
 
 /// A process, its children, their children and so on.
@@ -91,33 +66,22 @@ pub(in crate::runtime) fn with_descendants(pid: i32) -> Vec<i32> {
 
 /// The processes that a process has started.
 pub(in crate::runtime) fn children(pid: i32) -> Vec<i32> {
-    let mut found = Vec::new();
     // Each thread has children of its own.
-    let threads = fs::read_dir(format!("/proc/{pid}/task"));
-    for thread in threads.into_iter().flatten().flatten() {
-        let children = fs::read_to_string(thread.path().join("children")).unwrap_or_default();
-        found.extend(
-            children
-                .split(' ')
-                .filter_map(|pid| pid.trim().parse::<i32>().ok()),
-        );
-    }
-    found
+    let threads = Process::new(pid).and_then(|process| process.tasks());
+    let threads = threads.into_iter().flatten().flatten();
+    let children = threads.flat_map(|thread| thread.children().unwrap_or_default());
+    children.map(u32::cast_signed).collect()
 }
 
 /// How many processes of this machine the kernel has killed since its boot for lack of memory.
 pub(super) fn out_of_memory_kills() -> u64 {
-    let text = fs::read_to_string("/proc/vmstat").unwrap_or_default();
-    let count = text.lines().find_map(|line| line.strip_prefix("oom_kill "));
-    count.and_then(|count| count.parse().ok()).unwrap_or(0)
+    let counters = procfs::vmstat().unwrap_or_default();
+    counters.get("oom_kill").map_or(0, |n| n.unsigned_abs())
 }
 
 /// Identifies the current boot, to which pids and start times belong.
 pub(super) fn boot_id() -> String {
-    fs::read_to_string("/proc/sys/kernel/random/boot_id")
-        .unwrap_or_default()
-        .trim()
-        .to_owned()
+    procfs::sys::kernel::random::boot_id().unwrap_or_default()
 }
 
 /// The instance and owner that the environment of a process names. `None` if the variables are
@@ -178,12 +142,9 @@ pub(super) fn set_mark(pid: Pid, id: &InstanceId) {
 }
 
 fn has_mark(pid: i32, id: &InstanceId) -> bool {
-    let limits = fs::read_to_string(format!("/proc/{pid}/limits")).unwrap_or_default();
-    let limit = limits
-        .lines()
-        .find_map(|line| line.strip_prefix("Max realtime timeout"));
-    let current = limit.and_then(|rest| rest.split_ascii_whitespace().next());
-    current.and_then(|number| number.parse().ok()) == Some(mark(id))
+    let limits = Process::new(pid).and_then(|process| process.limits());
+    let limit = limits.map(|limits| limits.max_realtime_timeout.soft_limit);
+    matches!(limit, Ok(LimitValue::Value(value)) if value == mark(id))
 }
 
 /// How to recognise the processes of an instance.
@@ -209,14 +170,14 @@ impl Tree<'_> {
             in_cgroup.contains(&pid)
                 || self
                     .group
-                    .is_some_and(|group| stat.group == group.as_raw_nonzero().get())
+                    .is_some_and(|group| stat.pgrp == group.as_raw_nonzero().get())
                 || instance_env(pid).is_some_and(|(id, of)| id == *self.id && of == *self.owner)
                 || (in_cgroup.is_empty() && has_mark(pid, self.id))
         };
         let living = all().into_iter().filter(|pid| {
             stat(*pid).is_some_and(|stat| {
                 !matches!(stat.state, 'Z' | 'X')
-                    && stat.start >= self.since
+                    && stat.starttime >= self.since
                     && is_member(*pid, stat)
             })
         });
@@ -260,7 +221,7 @@ pub(super) fn open(pid: Pid, start: u64) -> Option<std::os::fd::OwnedFd> {
     // Checked after the handle was opened: if the start time still matches, the handle is on that
     // process.
     let stat = stat(pid.as_raw_nonzero().get())?;
-    (stat.start == start && stat.state != 'Z').then_some(handle)
+    (stat.starttime == start && stat.state != 'Z').then_some(handle)
 }
 
 /// Parses the name of a signal, with or without `SIG`. Only accepts signals that can ask a program
@@ -287,26 +248,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_program_name_with_parentheses_does_not_confuse_the_fields() {
-        let text = "12 (a) b) (c) S 1 77 5 0 -1 4194560 1 2 3 4 5 6 7 8 20 0 1 0 123456 999 1";
-        assert_eq!(
-            parse_stat(text),
-            Some(Stat {
-                state: 'S',
-                group: 77,
-                processor: 5 + 6 + 7 + 8,
-                start: 123_456
-            })
-        );
-    }
-
-    #[test]
     fn the_start_time_of_a_process_does_not_change() {
         let own = rustix::process::getpid().as_raw_nonzero().get();
         assert!(
-            stat(own).is_some_and(
-                |one| one.start > 0 && Some(one.start) == stat(own).map(|two| two.start)
-            )
+            stat(own).is_some_and(|one| one.starttime > 0
+                && Some(one.starttime) == stat(own).map(|two| two.starttime))
         );
         assert!(!all().contains(&own));
     }
@@ -336,7 +282,7 @@ mod tests {
             name.is_ok_and(|name| name.trim() == "sleep")
                 && instance_env(pid.as_raw_nonzero().get()).is_none()
                 && stat(pid.as_raw_nonzero().get())
-                    .is_some_and(|stat| stat.group == pid.as_raw_nonzero().get())
+                    .is_some_and(|stat| stat.pgrp == pid.as_raw_nonzero().get())
         };
         while !tree.members().iter().any(is_helper) {
             std::thread::sleep(Duration::from_millis(10));
