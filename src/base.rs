@@ -8,6 +8,8 @@ pub mod rng;
 pub mod time;
 pub mod wire;
 
+#[cfg(feature = "client")]
+pub mod atomic_file;
 #[cfg(feature = "daemon")]
 pub(crate) mod clock;
 #[cfg(feature = "daemon")]

@@ -1,11 +1,12 @@
 //! The clusters that a user has given names, in a file of that user.
 
 use std::collections::BTreeMap;
-use std::io::{ErrorKind, Write as _};
+use std::io::ErrorKind;
 use std::path::PathBuf;
 
 use maelstrom::admin::api::ApiToken;
 use maelstrom::admin::client::Target;
+use maelstrom::base::atomic_file::{self, Durability};
 use serde::{Deserialize, Serialize};
 
 use crate::exit::{Exit, Failure};
@@ -122,9 +123,8 @@ impl Contexts {
         })?;
         let written = path.parent().map_or(Ok(()), |dir| {
             std::fs::create_dir_all(dir)?;
-            let mut new = tempfile::NamedTempFile::new_in(dir)?;
-            writeln!(new, "{:#}", serde_json::json!(self))?;
-            new.persist(&path).map(drop).map_err(std::io::Error::from)
+            let text = format!("{:#}\n", serde_json::json!(self));
+            atomic_file::write(&path, text.as_bytes(), Durability::Synced)
         });
         written.map_err(|error| {
             Failure::new(

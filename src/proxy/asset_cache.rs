@@ -21,6 +21,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::body::Body;
 use super::headers::{REQUEST_ID, has_token};
+use crate::base::atomic_file::{self, Durability};
 use crate::base::hash::Hash64;
 use crate::base::id::ComponentName;
 use crate::base::telemetry;
@@ -160,13 +161,9 @@ impl FileCopy {
         self.body
             .iter()
             .for_each(|part| bytes.extend_from_slice(part));
-        let (path, temporary) = (
-            self.files.dir.join(&self.name),
-            self.files.dir.join(format!("{}.new", self.name)),
-        );
         fs::create_dir_all(&self.files.dir)?;
-        fs::write(&temporary, &bytes)?;
-        fs::rename(temporary, path)?;
+        let path = self.files.dir.join(&self.name);
+        atomic_file::write(&path, &bytes, Durability::Buffered)?;
         self.files.names().insert(self.name, self.head.at);
         let length = bytes.len() as u64;
         if self.files.written.fetch_add(length, Ordering::Relaxed) + length > COUNT_EVERY {

@@ -13,6 +13,7 @@ use std::{fs, io};
 use serde::{Deserialize, Serialize};
 
 use super::InstanceSpec;
+use crate::base::atomic_file::{self, Durability};
 use crate::base::hash::hash64;
 use crate::base::id::ComponentName;
 use crate::model::component::{Kind, Use, Workload};
@@ -171,9 +172,8 @@ impl Names {
             fs::set_permissions(folder.join(HOSTS), readable)?;
         }
         // Last and in one step: the daemon serves the folders that have it.
-        let new = folder.join("new");
-        fs::write(&new, serde_json::to_vec(self)?)?;
-        fs::rename(new, folder.join(RECORD))
+        let bytes = serde_json::to_vec(self)?;
+        atomic_file::write(&folder.join(RECORD), &bytes, Durability::Buffered)
     }
 
     /// The record in the folder of an instance. `None` if the instance has ended.

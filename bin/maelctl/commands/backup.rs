@@ -1,12 +1,11 @@
 //! `maelctl backup`: saves what the cluster knows to a file.
 
 use std::collections::BTreeSet;
-use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write as _};
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
 use maelstrom::admin::client::BodyStream;
+use maelstrom::base::atomic_file::{self, Durability};
 
 use crate::context::Context;
 use crate::exit::{Exit, Failure};
@@ -72,33 +71,9 @@ async fn save(body: &mut BodyStream, path: &Path) -> Result<(), Failure> {
         let text = format!("cannot write {}: {error}", path.display());
         Failure::new(Exit::Failure, text)
     };
-    let mut new = path.as_os_str().to_owned();
-    new.push(format!(".{}.tmp", std::process::id()));
-    let new = PathBuf::from(new);
-    let mut options = OpenOptions::new();
-    let file = options.write(true).create_new(true).mode(0o600).open(&new);
-    let mut file = file.map_err(failed)?;
-    let saved = async {
-        while let Some(part) = body.next().await? {
-            file.write_all(&part).map_err(failed)?;
-        }
-        file.sync_all()
-            .and_then(|()| fs::rename(&new, path))
-            .and_then(|()| sync_folder(path))
-            .map_err(failed)
-    };
-    let saved = saved.await;
-    if saved.is_err() {
-        // What is there has secrets, and is of no use.
-        let _ = fs::remove_file(&new);
+    let file = atomic_file::stage(path).map_err(failed)?;
+    while let Some(part) = body.next().await? {
+        file.as_file().write_all(&part).map_err(failed)?;
     }
-    saved
-}
-
-/// Makes the new name durable.
-fn sync_folder(path: &Path) -> io::Result<()> {
-    let folder = path
-        .parent()
-        .filter(|folder| !folder.as_os_str().is_empty());
-    File::open(folder.unwrap_or_else(|| Path::new(".")))?.sync_all()
+    atomic_file::commit(file, path, Durability::Synced).map_err(failed)
 }

@@ -10,6 +10,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::Services;
 use super::task::{InfoChange, Message};
+use crate::base::atomic_file::{self, Durability};
 use crate::base::disk::on_disk;
 use crate::base::id::ComponentName;
 use crate::base::time::{Backoff, Mono};
@@ -82,12 +83,7 @@ impl Services {
     /// Writes the runs to the disk, and tells the other nodes of them.
     async fn publish_runs(&self, ran: &BTreeMap<ComponentName, GlobalRun>, file: PathBuf) {
         let bytes = serde_json::to_vec(ran).unwrap_or_default();
-        let written = on_disk(move || {
-            let new = file.with_extension("new");
-            std::fs::write(&new, bytes)?;
-            std::fs::File::open(&new)?.sync_all()?;
-            std::fs::rename(new, file)
-        });
+        let written = on_disk(move || atomic_file::write(&file, &bytes, Durability::Synced));
         if let Some(Err(error)) = written.await {
             tracing::warn!(%error, "global jobs will run again after a restart of this daemon");
         }

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 
+use crate::base::atomic_file::{self, Durability};
 use crate::base::clock;
 use crate::daemon::DaemonError;
 use crate::transport::join::{JoinToken, Ticket};
@@ -81,21 +82,11 @@ pub(crate) fn replace_secret(
 
 /// A file that has the token already is left alone, because the disk may be full.
 pub(super) fn write(data_dir: &Path, name: &str, token: &Token) -> std::io::Result<()> {
-    use std::io::Write as _;
-    use std::os::unix::fs::OpenOptionsExt as _;
     let (path, text) = (data_dir.join(name), format!("{token}\n"));
     if std::fs::read_to_string(&path).is_ok_and(|written| written == text) {
         return Ok(());
     }
-    let new = data_dir.join(format!("{name}.new"));
-    let mut file = std::fs::OpenOptions::new()
-        .write(true)
-        .create(true)
-        .truncate(true)
-        .mode(0o600)
-        .open(&new)?;
-    file.write_all(text.as_bytes())?;
-    std::fs::rename(new, path)
+    atomic_file::write(&path, text.as_bytes(), Durability::Synced)
 }
 
 /// The cluster to which the node of a data directory belonged, with the addresses of the other nodes as
@@ -109,10 +100,8 @@ pub(crate) fn last_cluster(data_dir: &Path) -> Option<Token> {
 
 /// Writes the addresses of the other nodes next to the join token.
 pub(crate) fn write_peers(data_dir: &Path, peers: &[SocketAddr]) -> std::io::Result<()> {
-    let new = data_dir.join(format!("{PEERS}.new"));
-    let lines = peers.iter().map(|peer| format!("{peer}\n"));
-    std::fs::write(&new, lines.collect::<String>())?;
-    std::fs::rename(new, data_dir.join(PEERS))
+    let text = String::from_iter(peers.iter().map(|peer| format!("{peer}\n")));
+    atomic_file::write(&data_dir.join(PEERS), text.as_bytes(), Durability::Buffered)
 }
 
 #[cfg(test)]

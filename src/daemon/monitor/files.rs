@@ -12,6 +12,7 @@ use std::path::PathBuf;
 use parking_lot::Mutex;
 
 use crate::admin::api::{ProblemView, Usage};
+use crate::base::atomic_file::{self, Durability};
 use crate::base::time::Wall;
 use crate::observe::metrics::blocks::{Block, FORMAT, HOUR_MS, Range, Step};
 
@@ -167,9 +168,8 @@ impl Files {
 
     pub(super) fn save_problems(&self, problems: &[ProblemView]) -> io::Result<()> {
         fs::create_dir_all(&self.dir)?;
-        let new = self.dir.join("problems.new");
-        fs::write(&new, serde_json::to_vec(problems)?)?;
-        fs::rename(new, self.dir.join(PROBLEMS))
+        let bytes = serde_json::to_vec(problems)?;
+        atomic_file::write(&self.dir.join(PROBLEMS), &bytes, Durability::Buffered)
     }
 
     /// How full the file system is, as `df` counts: without the blocks that are kept for root.

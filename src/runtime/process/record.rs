@@ -8,15 +8,16 @@
 //! interrupted start.
 
 use std::fs;
-use std::io::{self, Read as _, Write as _};
+use std::io::{self, Read as _};
 use std::net::SocketAddr;
-use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _, chown, symlink};
+use std::os::unix::fs::{DirBuilderExt as _, chown, symlink};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{Mode, OFlags};
 use serde::{Deserialize, Serialize};
 
 use super::{account, tree};
+use crate::base::atomic_file::{self, Durability};
 use crate::base::id::InstanceId;
 use crate::runtime::Owner;
 use crate::supervisor::user::Account;
@@ -121,15 +122,8 @@ impl InstanceDir {
 
     /// Writes the record atomically.
     pub(super) fn write(&self, record: &Record) -> io::Result<()> {
-        let temporary = self.0.join("record.new");
-        let mut file = fs::OpenOptions::new()
-            .write(true)
-            .create(true)
-            .truncate(true)
-            .mode(0o600)
-            .open(&temporary)?;
-        file.write_all(&serde_json::to_vec(record)?)?;
-        fs::rename(temporary, self.0.join("record"))
+        let bytes = serde_json::to_vec(record)?;
+        atomic_file::write(&self.0.join("record"), &bytes, Durability::Buffered)
     }
 
     /// The record, if there is a complete one.
