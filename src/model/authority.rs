@@ -39,7 +39,6 @@ impl Authority {
 
     /// The name for which a client asks the admin API, if it trusts this authority.
     pub fn api_name(&self) -> String {
-        let label = String::from_iter(self.0[..8].iter().map(|byte| format!("{byte:02x}")));
-        format!("a{label}.{API_DOMAIN}")
+        format!("a{}.{API_DOMAIN}", hex::encode(&self.0[..8]))
     }
 }

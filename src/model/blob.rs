@@ -28,20 +28,14 @@ pub struct Digest(pub [u8; 32]);
 impl Digest {
     /// The 64 digits.
     pub fn hex(&self) -> String {
-        self.0.iter().map(|byte| format!("{byte:02x}")).collect()
+        hex::encode(self.0)
     }
 
     /// Parses the result of [`Self::hex`].
     pub fn from_hex(digits: &str) -> Option<Self> {
-        let is_digit = |b: u8| b.is_ascii_digit() || (b'a'..=b'f').contains(&b);
-        if digits.len() != 64 || !digits.bytes().all(is_digit) {
-            return None;
-        }
-        let mut bytes = [0; 32];
-        for (index, byte) in bytes.iter_mut().enumerate() {
-            *byte = u8::from_str_radix(&digits[2 * index..][..2], 16).ok()?;
-        }
-        Some(Self(bytes))
+        let digest = Self(hex::FromHex::from_hex(digits).ok()?);
+        // Only lowercase is canonical.
+        (digest.hex() == digits).then_some(digest)
     }
 }
 
