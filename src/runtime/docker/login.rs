@@ -4,14 +4,11 @@
 //! Knows nothing of pulls.
 
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
 use std::time::Duration;
 
-use base64::Engine as _;
-use base64::prelude::BASE64_STANDARD;
 use bollard::auth::DockerCredentials;
-use serde_json::Value;
-use tokio::io::AsyncWriteExt as _;
+use docker_credential::{CredentialRetrievalError, DockerCredential};
+use tokio::sync::{Semaphore, oneshot};
 
 use super::pull::Reference;
 use crate::base::disk::on_disk;
@@ -20,11 +17,11 @@ use crate::model::component::Image;
 /// The name under which `docker login` stores the login for Docker Hub.
 const HUB: &str = "https://index.docker.io/v1/";
 
-/// The user name with which a credential helper returns a token instead of a password.
-const TOKEN: &str = "<token>";
-
 /// How long a credential helper may take. One that asks a cloud for a new password takes a second.
 const HELPER: Duration = Duration::from_secs(5);
+
+/// Bounds the threads that hung credential helpers can hold: the library cannot cancel a lookup.
+static LOOKUPS: Semaphore = Semaphore::const_new(32);
 
 /// A login, and whose it is.
 #[derive(Clone)]
@@ -76,88 +73,40 @@ async fn of_node(dir: &Path, registry: &str) -> Option<DockerCredentials> {
     let file = dir.join("config.json");
     // Most nodes have no such file.
     let text = on_disk(move || std::fs::read(file).ok()).await??;
-    let config: Value = serde_json::from_slice(&text)
-        .inspect_err(|error| tracing::warn!(?dir, %error, "cannot read config.json of Docker"))
-        .ok()?;
-    match stored(&config, registry)? {
-        Stored::Here(login) => Some(login),
-        Stored::Helper(name, server) => {
-            let asked = ask(&name, &server);
-            let answer = tokio::time::timeout(HELPER, asked).await;
-            if !matches!(answer, Ok(Some(_))) {
-                tracing::debug!(helper = name, server, "no login from a credential helper");
-            }
-            answer.ok().flatten()
-        }
-    }
+    let lookup = async {
+        let permit = LOOKUPS.acquire().await.ok()?;
+        let (registry, (reply, response)) = (registry.to_owned(), oneshot::channel());
+        // Not on the blocking pool, where a hung helper would delay shutdown.
+        let thread = std::thread::Builder::new().spawn(move || {
+            let _permit = permit;
+            _ = reply.send(stored(&text, &registry));
+        });
+        thread.ok()?;
+        response.await.ok()?
+    };
+    let found = tokio::time::timeout(HELPER, lookup).await;
+    found
+        .inspect_err(|_| tracing::warn!(registry, "the credential helper timed out"))
+        .ok()?
 }
 
-/// Where a login is.
-#[derive(Debug, PartialEq)]
-enum Stored {
-    Here(DockerCredentials),
-    /// The name of a credential helper, and that of the registry for it.
-    Helper(String, String),
-}
-
-/// Finds a registry in the settings of the `docker` command.
-fn stored(config: &Value, registry: &str) -> Option<Stored> {
+/// Looks up a registry in Docker's `config.json`. Blocks while a credential helper runs.
+fn stored(config: &[u8], registry: &str) -> Option<DockerCredentials> {
     let server = if registry == "docker.io" {
         HUB
     } else {
         registry
     };
-    let helper = config["credHelpers"][server].as_str();
-    let helper = helper.or_else(|| config["credsStore"].as_str());
-    if let Some(helper) = helper.filter(|name| !name.is_empty()) {
-        return Some(Stored::Helper(helper.to_owned(), server.to_owned()));
+    match docker_credential::get_credential_from_reader(config, server) {
+        Ok(DockerCredential::IdentityToken(secret)) => return Some(token(&secret)),
+        Ok(DockerCredential::UsernamePassword(user, secret)) => return Some(login(&user, &secret)),
+        Err(CredentialRetrievalError::ConfigReadError) => {
+            tracing::warn!("cannot read config.json of Docker")
+        }
+        // The error may contain the helper's output, and with it a secret.
+        Err(_) => tracing::debug!(server, "no stored login"),
     }
-    let all = config["auths"].as_object()?;
-    // Old versions of Docker wrote addresses such as https://r.example/v2/.
-    let host = |name: &str| {
-        let name = name.split_once("://").map_or(name, |(_, name)| name);
-        name.split('/').next().map(str::to_owned)
-    };
-    let entry = all.get(server).or_else(|| {
-        let mut others = all.iter();
-        others.find_map(|(name, entry)| (host(name) == host(server)).then_some(entry))
-    })?;
-    if let Some(given) = entry["identitytoken"]
-        .as_str()
-        .filter(|one| !one.is_empty())
-    {
-        return Some(Stored::Here(token(given)));
-    }
-    let pair = BASE64_STANDARD.decode(entry["auth"].as_str()?).ok()?;
-    let pair = String::from_utf8(pair).ok()?;
-    let (username, password) = pair.split_once(':')?;
-    Some(Stored::Here(login(username, password)))
-}
-
-/// Asks a credential helper, which gets the name of the registry as its input.
-async fn ask(helper: &str, server: &str) -> Option<DockerCredentials> {
-    let mut command = tokio::process::Command::new(format!("docker-credential-{helper}"));
-    command.arg("get").kill_on_drop(true);
-    command.stdin(Stdio::piped()).stdout(Stdio::piped());
-    command.stderr(Stdio::null());
-    if let Some(home) = std::env::home_dir() {
-        command.env("HOME", home);
-    }
-    let mut helper = command.spawn().ok()?;
-    // Closed at the end of this statement, which ends the input.
-    helper
-        .stdin
-        .take()?
-        .write_all(server.as_bytes())
-        .await
-        .ok()?;
-    let output = helper.wait_with_output().await.ok()?;
-    let answer: Value = serde_json::from_slice(&output.stdout).ok()?;
-    let secret = answer["Secret"].as_str()?;
-    match answer["Username"].as_str()? {
-        TOKEN => Some(token(secret)),
-        username => Some(login(username, secret)),
-    }
+    None
 }
 
 #[cfg(test)]
@@ -166,8 +115,8 @@ mod tests {
 
     use super::*;
 
-    #[test]
-    fn a_login_is_found_as_the_docker_command_finds_it() {
+    #[tokio::test]
+    async fn a_login_is_found_as_the_docker_command_finds_it() {
         let config = json!({"auths": {
             HUB: {"auth": "aHViOnB3"},
             "r.example:5000": {"auth": "bWU6YTpi"},
@@ -175,6 +124,8 @@ mod tests {
             "t.example": {"auth": "", "identitytoken": "long"},
             "empty.example": {},
         }});
+        let dir = tempfile::tempdir().expect("a directory");
+        std::fs::write(dir.path().join("config.json"), config.to_string()).expect("written");
         for (registry, expected) in [
             ("docker.io", Some(login("hub", "pw"))),
             ("r.example:5000", Some(login("me", "a:b"))),
@@ -183,20 +134,12 @@ mod tests {
             ("empty.example", None),
             ("r.example", None),
         ] {
-            assert_eq!(
-                stored(&config, registry),
-                expected.map(Stored::Here),
-                "{registry}"
-            );
+            assert_eq!(of_node(dir.path(), registry).await, expected, "{registry}");
         }
-        let helpers = json!({"credsStore": "pass", "credHelpers": {"r.example": "ecr-login"}});
-        for (registry, helper, server) in [
-            ("r.example", "ecr-login", "r.example"),
-            ("docker.io", "pass", HUB),
-        ] {
-            let expected = Stored::Helper(helper.to_owned(), server.to_owned());
-            assert_eq!(stored(&helpers, registry), Some(expected));
-        }
-        assert_eq!(stored(&json!({}), "docker.io"), None);
+        // A registry's helper takes precedence over its inline login, even if the helper fails.
+        let mut config = config;
+        config["credHelpers"] = json!({HUB: "not-installed"});
+        assert_eq!(stored(config.to_string().as_bytes(), "docker.io"), None);
+        assert_eq!(stored(b"{}", "docker.io"), None);
     }
 }
