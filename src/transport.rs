@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use ring::rand::SecureRandom as _;
 use tokio::sync::{Semaphore, mpsc};
 use tokio_util::task::TaskTracker;
@@ -130,18 +130,6 @@ impl Drop for Asking<'_> {
 }
 
 impl Inner {
-    fn table(&self) -> MutexGuard<'_, Table> {
-        self.table.lock()
-    }
-
-    fn configs(&self) -> MutexGuard<'_, Configs> {
-        self.configs.lock()
-    }
-
-    fn data_links(&self) -> MutexGuard<'_, Vec<DataLink>> {
-        self.data_links.lock()
-    }
-
     fn hello(&self) -> Hello {
         self.hello.lock().clone()
     }
@@ -167,7 +155,7 @@ impl Inner {
 
     /// Whether there is no direct way to a node. If so, it is dialled again in the background.
     fn is_cut_off(self: &Arc<Self>, node: NodeId, address: SocketAddr) -> bool {
-        let mut table = self.table();
+        let mut table = self.table.lock();
         let is_cut_off = table.is_out_of_reach(node);
         if is_cut_off {
             // If it fails, a later caller tries again.
@@ -178,7 +166,8 @@ impl Inner {
 
     fn each_link(&self, node: NodeId, mut act: impl FnMut(&link::Link)) {
         let links = self
-            .table()
+            .table
+            .lock()
             .peers
             .get(&node)
             .map(|peer| peer.links.clone())
@@ -275,7 +264,7 @@ impl Transport {
         address: SocketAddr,
         deadline: Duration,
     ) -> Result<PeerInfo, DialError> {
-        if self.0.table().stopping {
+        if self.0.table.lock().stopping {
             return Err(DialError::Stopping);
         }
         let dialled = tokio::time::timeout(deadline, self.0.dial(address, None)).await;
@@ -293,7 +282,7 @@ impl Transport {
         deadline: Duration,
     ) -> Result<(), DialError> {
         let _asking = Asking::new(&self.0.asking);
-        let config = self.0.configs().client(Kind::Data);
+        let config = self.0.configs.lock().client(Kind::Data);
         let connected = self.0.connect(config, address, None);
         let connected = tokio::time::timeout(deadline, connected).await;
         let (connection, _) = connected.unwrap_or(Err(DialError::TimedOut))?;
@@ -304,14 +293,14 @@ impl Transport {
     /// Sets which nodes are alive, with the start and the address of each. A process that comes with
     /// the ID of one of them is only let in if that one does not answer.
     pub fn set_members(&self, members: BTreeMap<NodeId, (u64, SocketAddr)>) {
-        self.0.table().members = members;
+        self.0.table.lock().members = members;
     }
 
     /// Sends a datagram without waiting. If there is no connection, one is made, and meanwhile the
     /// last four datagrams are kept. Returns false if the datagram is certainly lost: it is too
     /// large, or no connection can be made now.
     pub fn send_datagram(&self, node: NodeId, address: SocketAddr, bytes: Bytes) -> bool {
-        let mut table = self.0.table();
+        let mut table = self.0.table.lock();
         if let Some(link) = table.current(node).cloned() {
             drop(table);
             link.expect_answer();
@@ -333,7 +322,7 @@ impl Transport {
             return Err(PushError::TooLong(bytes.len()));
         }
         let room = {
-            let mut table = self.0.table();
+            let mut table = self.0.table.lock();
             if table.current(node).is_none() {
                 self.0.start_dial(&mut table, node, address)?;
             }
@@ -397,12 +386,12 @@ impl Transport {
 
     /// Refuses a node from now on and closes its connections, with the reason.
     pub fn ban(&self, node: NodeId) {
-        self.0.table().banned.insert(node);
+        self.0.table.lock().banned.insert(node);
         self.close_banned(node);
     }
 
     pub fn set_banned(&self, banned: BTreeSet<NodeId>) {
-        self.0.table().banned.clone_from(&banned);
+        self.0.table.lock().banned.clone_from(&banned);
         banned.into_iter().for_each(|node| self.close_banned(node));
     }
 
@@ -422,7 +411,7 @@ impl Transport {
     }
 
     fn close_data(&self, node: NodeId, code: Code) {
-        self.0.data_links().retain(|link| {
+        self.0.data_links.lock().retain(|link| {
             if link.node == node {
                 link.connection.close(code.number(), b"");
             }
@@ -432,8 +421,8 @@ impl Transport {
 
     /// Closes the connections of all nodes but these.
     pub fn close_others(&self, is_kept: impl Fn(NodeId) -> bool) {
-        let mut nodes = BTreeSet::from_iter(self.0.table().connected());
-        nodes.extend(self.0.data_links().iter().map(|link| link.node));
+        let mut nodes = BTreeSet::from_iter(self.0.table.lock().connected());
+        nodes.extend(self.0.data_links.lock().iter().map(|link| link.node));
         nodes
             .into_iter()
             .filter(|node| !is_kept(*node))
@@ -469,7 +458,8 @@ impl Transport {
     #[must_use]
     pub fn rtt(&self, node: NodeId) -> Option<Duration> {
         self.0
-            .table()
+            .table
+            .lock()
             .current(node)
             .map(|link| link.connection.rtt())
     }
@@ -477,7 +467,7 @@ impl Transport {
     /// The largest datagram that fits all open connections, at least [`DATAGRAM_MIN`].
     #[must_use]
     pub fn datagram_max(&self) -> usize {
-        let table = self.0.table();
+        let table = self.0.table.lock();
         let links = table.peers.values().flat_map(|peer| &peer.links);
         let least = links
             .filter_map(|link| link.connection.max_datagram_size())
@@ -490,7 +480,8 @@ impl Transport {
     pub fn connections(&self) -> Vec<ConnectionView> {
         let links: Vec<_> = self
             .0
-            .table()
+            .table
+            .lock()
             .peers
             .values()
             .flat_map(|peer| peer.links.clone())
@@ -499,7 +490,7 @@ impl Transport {
         let mut views: Vec<_> = control
             .map(|link| ConnectionView::new(link.peer.node, &link.connection, Kind::Control))
             .collect();
-        let data = self.0.data_links();
+        let data = self.0.data_links.lock();
         let data = data
             .iter()
             .filter(|link| link.connection.close_reason().is_none());
@@ -541,9 +532,9 @@ impl Transport {
     /// Sends everything that was accepted, tells all peers that this node leaves, and waits until
     /// they know or `deadline` has passed. Nothing is sent afterwards.
     pub async fn goodbye(&self, deadline: Duration) {
-        self.0.table().stopping = true;
+        self.0.table.lock().stopping = true;
         let sent = async {
-            while !self.0.table().is_sent() {
+            while !self.0.table.lock().is_sent() {
                 tokio::time::sleep(SENT_EVERY).await;
             }
         };
@@ -596,7 +587,7 @@ impl Transport {
         self.0
             .endpoint
             .set_server_config(Some(configs.server.clone()));
-        *self.0.configs() = configs;
+        *self.0.configs.lock() = configs;
         Ok(())
     }
 }

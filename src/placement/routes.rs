@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed};
 use std::time::Duration;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 use crate::base::id::{ComponentName, NodeId};
 use crate::base::time::Mono;
@@ -44,7 +44,7 @@ pub struct Outstanding(Arc<Route>);
 impl Routes {
     /// A request is forwarded to `node`.
     pub fn begin(&self, component: &ComponentName, node: NodeId) -> Outstanding {
-        let mut table = self.table();
+        let mut table = self.0.lock();
         let by_node = table.routes.entry(component.clone()).or_default();
         let route = by_node.entry(node).or_default();
         route.outstanding.fetch_add(1, Relaxed);
@@ -53,7 +53,7 @@ impl Routes {
 
     /// Estimates the events in flight and waiting on `node`; 0 if nothing was forwarded there recently.
     pub fn load(&self, component: &ComponentName, node: NodeId) -> u32 {
-        let table = self.table();
+        let table = self.0.lock();
         let route = table
             .routes
             .get(component)
@@ -66,7 +66,7 @@ impl Routes {
 
     /// Forgets old loads and unused routes. To be called in every turn of the node.
     pub fn expire(&self, now: Mono) {
-        let mut table = self.table();
+        let mut table = self.0.lock();
         if now < table.next_expiry {
             return;
         }
@@ -81,10 +81,6 @@ impl Routes {
             });
             !by_node.is_empty()
         });
-    }
-
-    fn table(&self) -> MutexGuard<'_, Table> {
-        self.0.lock()
     }
 }
 
@@ -123,6 +119,6 @@ mod tests {
         assert_eq!([0, 0, 1].map(after), [6, 6, 1]);
         drop(slow);
         assert_eq!(after(2), 0);
-        assert!(routes.table().routes.is_empty());
+        assert!(routes.0.lock().routes.is_empty());
     }
 }

@@ -15,7 +15,7 @@ use std::{fs, io};
 use bytes::Bytes;
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use http::{Method, Response, StatusCode, request};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -164,7 +164,7 @@ impl FileCopy {
         fs::create_dir_all(&self.files.dir)?;
         let path = self.files.dir.join(&self.name);
         atomic_file::write(&path, &bytes, Durability::Buffered)?;
-        self.files.names().insert(self.name, self.head.at);
+        self.files.names.lock().insert(self.name, self.head.at);
         let length = bytes.len() as u64;
         if self.files.written.fetch_add(length, Ordering::Relaxed) + length > COUNT_EVERY {
             self.files.clean();
@@ -185,11 +185,6 @@ impl KeptFiles {
         };
         files.clean();
         Arc::new(files)
-    }
-
-    fn names(&self) -> MutexGuard<'_, BTreeMap<String, u64>> {
-        // Each change is a single insert, remove or replacement.
-        self.names.lock()
     }
 
     /// Removes old files, and the oldest ones if all together are too large.
@@ -218,7 +213,7 @@ impl KeptFiles {
             let age = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
             (name, now.saturating_sub(age))
         };
-        *self.names() = kept.into_iter().map(written).collect();
+        *self.names.lock() = kept.into_iter().map(written).collect();
     }
 
     /// Removes the files of a component.
@@ -227,7 +222,7 @@ impl KeptFiles {
             name.rsplit_once('.')
                 .is_some_and(|(of, _)| of == component.as_str())
         };
-        let mut names = self.names();
+        let mut names = self.names.lock();
         for (name, _) in names.extract_if(.., is_of) {
             _ = fs::remove_file(self.dir.join(name));
         }
@@ -252,7 +247,7 @@ impl KeptFiles {
         let name = request.name(coding);
         let now = (self.wall)().0;
         let is_new = |at: &u64| u128::from(now.saturating_sub(*at)) < AGE_MAX.as_millis() / 2;
-        if self.names().get(&name).is_some_and(is_new) {
+        if self.names.lock().get(&name).is_some_and(is_new) {
             return response;
         }
         let Ok(permit) = Arc::clone(&self.copies).try_acquire_owned() else {
@@ -280,7 +275,7 @@ impl KeptFiles {
     /// The kept answer to a request, if there is one.
     pub(super) async fn find(self: &Arc<Self>, request: &FileRequest) -> Option<Response<Body>> {
         let is_kept = |coding: &&&str| {
-            request.accepts(coding) && self.names().contains_key(&request.name(coding))
+            request.accepts(coding) && self.names.lock().contains_key(&request.name(coding))
         };
         let coding = *CODINGS.iter().find(is_kept)?;
         let (path, key) = (self.dir.join(request.name(coding)), request.key(coding));
@@ -420,13 +415,13 @@ mod tests {
             vec![FOREVER, ("content-encoding", "unknown")],
         ] {
             pass(&files, &app, response(&headers)).await;
-            assert!(files.names().is_empty(), "{headers:?}");
+            assert!(files.names.lock().is_empty(), "{headers:?}");
         }
         assert!(request("/app.js", &[("authorization", "Basic x")]).is_none());
         let alice = request("/app.js", &[("cookie", "session=alice")]).expect("a file");
         pass(&files, &alice, response(&[("cache-control", "immutable")])).await;
-        assert!(files.names().is_empty(), "it may be for her alone");
+        assert!(files.names.lock().is_empty(), "it may be for her alone");
         pass(&files, &alice, response(&[FOREVER])).await;
-        assert_eq!(files.names().len(), 1, "it is public");
+        assert_eq!(files.names.lock().len(), 1, "it is public");
     }
 }

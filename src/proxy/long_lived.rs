@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use crate::activation::endpoints::{Endpoint, Grace};
@@ -52,16 +52,11 @@ impl Registered {
 
 impl Drop for Registered {
     fn drop(&mut self) {
-        self.all.lock().remove(&self.number);
+        self.all.open.lock().remove(&self.number);
     }
 }
 
 impl LongLived {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, Open>> {
-        // Each change is a single insert or remove, so a panic leaves the map consistent.
-        self.open.lock()
-    }
-
     /// Registers a connection that switched its protocol.
     pub(crate) fn tunnel(self: &Arc<Self>, endpoint: &Arc<Endpoint>) -> Registered {
         self.register(endpoint, None)
@@ -87,7 +82,7 @@ impl LongLived {
             grace: Grace::default(),
             end: end.clone(),
         };
-        self.lock().insert(number, open);
+        self.open.lock().insert(number, open);
         Registered {
             all: Arc::clone(self),
             number,
@@ -98,7 +93,7 @@ impl LongLived {
 
     /// Closes what has been open for long enough. Call it about once a second.
     pub(crate) fn sweep(&self, now: Mono) {
-        for open in self.lock().values_mut() {
+        for open in self.open.lock().values_mut() {
             let frames = open.frames.as_ref().map(|all| all.load(Ordering::Relaxed));
             if open.grace.is_over(&open.endpoint, frames, now) {
                 open.end.cancel();
@@ -128,7 +123,7 @@ mod tests {
         (0..1000).for_each(|second| all.sweep(at(second)));
         assert!(!socket.end.is_cancelled() && !events.end.is_cancelled());
         drop((socket, events));
-        assert!(all.lock().is_empty());
+        assert!(all.open.lock().is_empty());
     }
 
     #[test]

@@ -12,7 +12,7 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use hyper::client::conn::http2;
 use hyper_util::rt::TokioIo;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 use crate::base::id::InstanceId;
 use crate::base::telemetry;
@@ -149,7 +149,7 @@ impl Pool {
         self.instances
             .load()
             .values()
-            .map(|pool| pool.lock().idle.len())
+            .map(|pool| pool.state.lock().idle.len())
             .sum()
     }
 }
@@ -169,15 +169,10 @@ fn nanos(time: Duration) -> u64 {
 }
 
 impl InstancePool {
-    fn lock(&self) -> MutexGuard<'_, State> {
-        // A push or a pop leaves the list consistent even if a panic came in between.
-        self.state.lock()
-    }
-
     /// Takes an idle connection that the instance has probably not closed yet.
     pub(crate) fn check_out(&self, now: Mono) -> Option<Box<Upstream>> {
         let idle_max = Duration::from_nanos(self.idle_max.load(Ordering::Relaxed));
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let found = state.idle.pop()?.upstream;
         if now.since(found.answered) <= idle_max {
             return Some(found);
@@ -199,7 +194,7 @@ impl InstancePool {
     /// See [`Pool::pause`].
     pub(crate) fn pause(self: &Arc<Self>) -> PoolPause {
         self.guards.fetch_add(1, Ordering::AcqRel);
-        let idle = std::mem::take(&mut self.lock().idle);
+        let idle = std::mem::take(&mut self.state.lock().idle);
         drop(idle);
         PoolPause(Arc::clone(self))
     }
@@ -213,7 +208,7 @@ impl InstancePool {
     /// A new connection got a response. If another one is idle, the instance handles several at
     /// once.
     pub(crate) fn learn(&self) {
-        if self.may_be_serial() && !self.lock().idle.is_empty() {
+        if self.may_be_serial() && !self.state.lock().idle.is_empty() {
             self.is_parallel.store(true, Ordering::Relaxed);
         }
     }
@@ -223,7 +218,7 @@ impl InstancePool {
         if self.guards.load(Ordering::Acquire) > 0 || !upstream.settle() {
             return;
         }
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if !state.closed && state.idle.len() < self.capacity {
             let since = state.sweep;
             state.idle.push(IdleConnection { upstream, since });
@@ -231,7 +226,7 @@ impl InstancePool {
     }
 
     fn close(&self) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.closed = true;
         let idle = std::mem::take(&mut state.idle);
         drop(state);
@@ -243,7 +238,7 @@ impl InstancePool {
 
     /// True if no connection is left and nobody uses this pool.
     fn sweep(self: &Arc<Self>) -> bool {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let now = state.sweep;
         state.sweep += 1;
         let old = state

@@ -110,18 +110,14 @@ impl Catalog {
             rows::announce(self, key, &mut components);
         }
         if !components.is_empty() {
-            self.changed().extend(components);
+            self.changed.lock().extend(components);
             self.has_changed.notify_one();
         }
     }
 
-    fn changed(&self) -> MutexGuard<'_, BTreeSet<ComponentName>> {
-        self.changed.lock()
-    }
-
     /// The components that were announced since the last call.
     pub(crate) fn take_changed(&self) -> BTreeSet<ComponentName> {
-        std::mem::take(&mut *self.changed())
+        std::mem::take(&mut *self.changed.lock())
     }
 
     /// Waits until components were announced.

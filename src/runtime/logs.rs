@@ -179,8 +179,8 @@ impl Log {
     }
 
     fn write(&self, lines: impl IntoIterator<Item = Line>) -> MutexGuard<'_, Stored> {
-        let mut stored = lock(&self.stored);
-        let mut waiting = lock(&self.waiting);
+        let mut stored = self.stored.lock();
+        let mut waiting = self.waiting.lock();
         let earlier = std::mem::take(&mut waiting.lines);
         let lost = std::mem::take(&mut waiting.lost);
         waiting.bytes = 0;
@@ -214,7 +214,7 @@ impl Stored {
             ready.insert(0, gap);
         }
         let shared = &log.shared;
-        let running = *lock(&shared.running);
+        let running = *shared.running.lock();
         match self.segments.write(&ready, running, shared.retention.bytes) {
             Ok(()) => self.lost = 0,
             Err(error) => {
@@ -228,7 +228,10 @@ impl Stored {
             }
         }
         let write = shared.writes.fetch_add(1, Ordering::SeqCst) + 1;
-        lock(&shared.followers).retain(|follower| follower.send(&log.name, write, &ready));
+        shared
+            .followers
+            .lock()
+            .retain(|follower| follower.send(&log.name, write, &ready));
     }
 }
 
@@ -246,11 +249,6 @@ pub struct LogBook {
 struct OpenLogs {
     logs: BTreeMap<LogName, Arc<Log>>,
     uses: u64,
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // A panic during a write leaves at most a torn line, which readers tolerate.
-    mutex.lock()
 }
 
 impl LogBook {
@@ -356,7 +354,7 @@ impl LogBook {
 
     fn write_soon(&self, name: &LogName, line: Line) {
         let log = self.log(name);
-        let mut waiting = lock(&log.waiting);
+        let mut waiting = log.waiting.lock();
         let is_full = match name.kind {
             LogKind::Output => waiting.lines.len() >= WAITING_MAX,
             LogKind::Access | LogKind::Events => waiting.bytes >= RECORDS_WAITING_MAX,
@@ -417,13 +415,13 @@ impl LogBook {
 
     /// Writes the lines that wait for the disk. For the end of the daemon.
     pub fn flush(&self) {
-        let logs: Vec<Arc<Log>> = lock(&self.logs).logs.values().cloned().collect();
+        let logs: Vec<Arc<Log>> = self.logs.lock().logs.values().cloned().collect();
         logs.iter().for_each(|log| drop(log.stored()));
     }
 
     /// The log of this name. Closes another one if too many are open.
     fn log(&self, name: &LogName) -> Arc<Log> {
-        let mut open = lock(&self.logs);
+        let mut open = self.logs.lock();
         open.uses += 1;
         let used = open.uses;
         let log = open.logs.entry(name.clone()).or_insert_with(|| {
@@ -442,7 +440,7 @@ impl LogBook {
             open.close_oldest(&log);
         }
         drop(open);
-        lock(&log.waiting).used = used;
+        log.waiting.lock().used = used;
         log
     }
 }
@@ -455,7 +453,7 @@ impl OpenLogs {
             if Arc::ptr_eq(log, except) || Arc::strong_count(log) > 1 {
                 return None;
             }
-            let waiting = lock(&log.waiting);
+            let waiting = log.waiting.lock();
             waiting.lines.is_empty().then_some(waiting.used)
         };
         let oldest = self

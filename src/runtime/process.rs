@@ -103,10 +103,6 @@ struct Inner {
     detached: CancellationToken,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock()
-}
-
 /// An instance whose end has not been handled yet.
 #[derive(Debug)]
 struct Running {
@@ -129,13 +125,13 @@ struct Leader(Mutex<Option<Pid>>);
 
 impl Leader {
     fn pid(&self) -> Option<Pid> {
-        *lock(&self.0)
+        *self.0.lock()
     }
 
     /// Signals the process group, if it still exists.
     fn signal(&self, signal: Signal) {
         // Locked, so that nobody waits for the process in between.
-        let pid = lock(&self.0);
+        let pid = self.0.lock();
         if let Some(pid) = *pid {
             _ = rustix::process::kill_process_group(pid, signal);
         }
@@ -143,7 +139,7 @@ impl Leader {
 
     /// Signals the process alone, if it still exists.
     fn signal_alone(&self, signal: Signal) {
-        let pid = lock(&self.0);
+        let pid = self.0.lock();
         if let Some(pid) = *pid {
             _ = rustix::process::kill_process(pid, signal);
         }
@@ -152,7 +148,7 @@ impl Leader {
     /// How the process ended, which it has. `None` for an adopted one: it is not our child, so
     /// another process is told.
     fn wait(&self, handle: BorrowedFd<'_>) -> Option<WaitIdStatus> {
-        let mut pid = lock(&self.0);
+        let mut pid = self.0.lock();
         *pid = None;
         rustix::process::waitid(WaitId::PidFd(handle), WaitIdOptions::EXITED).ok()?
     }
@@ -228,12 +224,8 @@ impl ProcessRuntime {
 }
 
 impl Inner {
-    fn running(&self) -> MutexGuard<'_, BTreeMap<InstanceId, Arc<Running>>> {
-        lock(&self.running)
-    }
-
     fn get(&self, id: &InstanceId) -> Option<Arc<Running>> {
-        self.running().get(id).cloned()
+        self.running.lock().get(id).cloned()
     }
 
     fn note(&self, id: &InstanceId, text: impl Into<String>) {
@@ -255,7 +247,8 @@ impl Inner {
         let (wanted, login) = (command::command_of(component)?, self.login(component)?);
         let user = login.as_ref().map(|login| &login.account);
         let used_ports = self
-            .running()
+            .running
+            .lock()
             .values()
             .map(|running| running.record.address.port())
             .collect();
@@ -465,7 +458,7 @@ impl Inner {
             joined: CancellationToken::new(),
             gone: CancellationToken::new(),
         });
-        self.running().insert(id, Arc::clone(&running));
+        self.running.lock().insert(id, Arc::clone(&running));
         telemetry::spawn_supervised(
             "process",
             Arc::clone(self).follow(running, handle, capture, adopted.is_none()),
@@ -495,7 +488,7 @@ impl Inner {
         let capture = Arc::new(Mutex::new(capture));
         let drain = |last| {
             let capture = Arc::clone(&capture);
-            on_disk(move || lock(&capture).drain(last))
+            on_disk(move || capture.lock().drain(last))
         };
         let mut pause = POLL_BUSY;
         loop {
@@ -504,7 +497,7 @@ impl Inner {
                     () = self.logs.asked() => {}
                     () = tokio::time::sleep(pause) => {}
                 }
-                let is_behind = lock(&capture).is_behind();
+                let is_behind = capture.lock().is_behind();
                 is_behind && drain(false).await == Some(true)
             };
             let has_more = tokio::select! {
@@ -524,13 +517,13 @@ impl Inner {
         let exit = tokio::task::spawn_blocking(move || this.end(&ended, &handle)).await;
         let ended = Arc::clone(&running);
         let clear = on_disk(move || {
-            while lock(&capture).drain(true) {}
+            while capture.lock().drain(true) {}
             ended.home.clear();
         });
         // If the disk hangs, the end is reported without the last lines, and the rest follows later.
         let _ = tokio::time::timeout(LAST_OUTPUT_TIMEOUT, clear).await;
         let id = running.record.id.clone();
-        self.running().remove(&id);
+        self.running.lock().remove(&id);
         running.gone.cancel();
         // Fails if the daemon is stopping and nobody listens any more.
         let exit = RuntimeEvent::Exited(id, exit.unwrap_or_default());
@@ -671,7 +664,7 @@ impl Inner {
             }
         }
         self.files.sweep(|id| self.get(id).is_some());
-        let running = self.running();
+        let running = self.running.lock();
         Ok(running
             .values()
             .filter(|running| !running.gone.is_cancelled())

@@ -226,7 +226,7 @@ async fn dial(
         return Ok(found);
     }
     {
-        let table = inner.table();
+        let table = inner.table.lock();
         if table.stopping {
             return Err(DialError::Stopping);
         }
@@ -242,10 +242,11 @@ async fn dial(
     // Packets of the control connection pass in both directions, whoever opened it, also through a
     // router that forwards no port. The advertised address may be wrong, or out of reach from here.
     let proven = inner
-        .table()
+        .table
+        .lock()
         .current(node)
         .map(|link| link.connection.remote_address());
-    let config = inner.configs().client(kind);
+    let config = inner.configs.lock().client(kind);
     let (connection, _) = inner
         .connect(config, proven.unwrap_or(address), Some(node))
         .await?;
@@ -256,7 +257,7 @@ async fn dial(
 /// The latest connection of a kind to a node. It does not check whether that has ended, because the check
 /// waits for a lock that the connection's own work needs.
 fn find(inner: &Inner, node: NodeId, kind: Kind) -> Option<(Connection, Arc<Usage>)> {
-    let links = inner.data_links();
+    let links = inner.data_links.lock();
     links
         .iter()
         .rev()
@@ -283,7 +284,7 @@ pub(super) fn register(
         .is_unreachable
         .store(false, Ordering::Relaxed);
     let usage = Arc::<Usage>::default();
-    inner.data_links().push(DataLink {
+    inner.data_links.lock().push(DataLink {
         node,
         kind,
         connection: connection.clone(),
@@ -320,7 +321,8 @@ pub(super) fn register(
                 .store(true, Ordering::Relaxed);
         }
         inner
-            .data_links()
+            .data_links
+            .lock()
             .retain(|link| link.connection.stable_id() != connection.stable_id());
     });
     usage

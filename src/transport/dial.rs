@@ -57,7 +57,7 @@ impl Inner {
         address: SocketAddr,
     ) -> Result<Arc<Link>, DialError> {
         let mut dial = {
-            let mut table = self.table();
+            let mut table = self.table.lock();
             if let Some(link) = table.current(node) {
                 return Ok(Arc::clone(link));
             }
@@ -69,7 +69,8 @@ impl Inner {
             .map_err(|_| DialError::Stopping)?
             .clone();
         outcome.unwrap_or(Err(DialError::Stopping))?;
-        self.table()
+        self.table
+            .lock()
             .current(node)
             .cloned()
             .ok_or_else(|| DialError::Failed("the connection ended at once".to_owned()))
@@ -117,12 +118,13 @@ impl Inner {
         let dialled = tokio::time::timeout(HANDSHAKE_TIMEOUT, self.dial(address, Some(node))).await;
         let result = dialled.unwrap_or(Err(DialError::TimedOut)).map(|_| ());
         let pause = self
-            .table()
+            .table
+            .lock()
             .dialled(node, result.as_ref().err(), self.random());
         let _ = outcome.send(Some(result));
         if let Some(pause) = pause {
             tokio::time::sleep(pause).await;
-            self.table().end_backoff(node);
+            self.table.lock().end_backoff(node);
         }
     }
 
@@ -132,7 +134,7 @@ impl Inner {
         address: SocketAddr,
         expected: Option<NodeId>,
     ) -> Result<PeerInfo, DialError> {
-        let config = self.configs().client(Kind::Control);
+        let config = self.configs.lock().client(Kind::Control);
         let (connection, peer) = self.connect(config, address, expected).await?;
         if self.is_taken(&peer).await {
             return Err(hello::refuse_copy(&connection));
@@ -220,7 +222,7 @@ impl Inner {
             }
         };
         {
-            let mut table = self.table();
+            let mut table = self.table.lock();
             if table.banned.contains(&node) {
                 link.end(
                     Code::Banned,
@@ -272,7 +274,8 @@ impl Inner {
     async fn retire(self: Arc<Self>, link: Arc<Link>) {
         tokio::time::sleep(LINGER).await;
         let in_use = self
-            .table()
+            .table
+            .lock()
             .current(link.peer.node)
             .is_some_and(|current| Arc::ptr_eq(current, &link));
         if !in_use && link.is_open() {
@@ -291,7 +294,7 @@ impl Inner {
             self.report_refusal(&DialError::of(&reason), link.peer.seen);
         }
         let room = self.events.reserve().await.ok();
-        let mut table = self.table();
+        let mut table = self.table.lock();
         if table.remove(&link) {
             let how = link.ending();
             tracing::debug!(node = %link.peer.node, "no connection any more: {how}");
@@ -346,7 +349,7 @@ impl Inner {
             });
         }
         // Otherwise quinn's driver has died, and no peer can reach this node.
-        if self.table().stopping {
+        if self.table.lock().stopping {
             guard.allow_exit();
         }
     }
@@ -355,7 +358,7 @@ impl Inner {
     /// it. So a copy of a data directory never takes the place of the original, and a node that was
     /// started again, or on another machine, is let in when its last process is gone.
     async fn is_taken(self: &Arc<Self>, claimant: &PeerInfo) -> bool {
-        let Some(address) = self.table().holder(claimant) else {
+        let Some(address) = self.table.lock().holder(claimant) else {
             return false;
         };
         // Any node answers it, also one of another release.
@@ -364,7 +367,7 @@ impl Inner {
         let answer = transport.call(claimant.node, address, question, HOLDER_TIMEOUT);
         let is_alive = answer.await.is_ok();
         // The call may have reached the claimant itself.
-        let table = self.table();
+        let table = self.table.lock();
         let answering = table.current(claimant.node);
         is_alive && answering.is_none_or(|link| link.peer.start != claimant.start)
     }
@@ -392,7 +395,7 @@ impl Inner {
             }
             Some(_) | None => Kind::Control,
         };
-        let is_banned = |node| self.table().banned.contains(&node);
+        let is_banned = |node| self.table.lock().banned.contains(&node);
         let own = self.hello();
         let is_asking = self.asking.load(Ordering::Relaxed) > 0;
         let heard = hello::hear(&connection, &own, is_banned, is_asking, began, &*self.clock);

@@ -151,7 +151,7 @@ async fn search(
     address: SocketAddr,
     mut detour: OwnedMutexGuard<Detour>,
 ) -> Option<NodeId> {
-    let mut peers = inner.table().connected();
+    let mut peers = inner.table.lock().connected();
     peers.retain(|peer| *peer != node);
     if peers.len() > ASKED {
         let first = inner.random() as usize % peers.len();
@@ -200,7 +200,7 @@ async fn to_relay(
     node: NodeId,
     address: SocketAddr,
 ) -> Option<DataStream> {
-    let at = inner.table().current(relay)?.peer.address;
+    let at = inner.table.lock().current(relay)?.peer.address;
     begin(inner, (relay, at), &head(purpose, node, address)).await
 }
 
@@ -256,7 +256,7 @@ async fn relay(inner: Arc<Inner>, peer: NodeId, mut from: DataStream) {
                 refuse(from);
             }
         }
-        Some((Purpose::CallOf, node, _)) if !inner.table().banned.contains(&node) => {
+        Some((Purpose::CallOf, node, _)) if !inner.table.lock().banned.contains(&node) => {
             take_call(&inner, node, from).await
         }
         Some((Purpose::CallOf, ..)) | None => refuse(from),

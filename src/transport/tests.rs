@@ -31,7 +31,7 @@ fn node(id: u64) -> (Transport, Receiver<Incoming>) {
 
 /// A connection after the TLS handshake, without a hello.
 async fn raw(from: &Transport, to: &Transport) -> Connection {
-    let config = from.0.configs().client(Kind::Control);
+    let config = from.0.configs.lock().client(Kind::Control);
     let connecting = from
         .0
         .endpoint
@@ -42,7 +42,7 @@ async fn raw(from: &Transport, to: &Transport) -> Connection {
 
 /// A connection after the exchange of hellos.
 async fn introduced(from: &Transport, to: &Transport) -> Connection {
-    let config = from.0.configs().client(Kind::Control);
+    let config = from.0.configs.lock().client(Kind::Control);
     from.0
         .connect(config, to.local_addr(), None)
         .await

@@ -48,7 +48,7 @@ const CHECK_AFTER: [Duration; 3] = [
 pub(super) async fn keep(inner: Arc<Inner>, node: NodeId) {
     let mut failures = 0;
     loop {
-        let target = inner.table().current(node).and_then(|link| {
+        let target = inner.table.lock().current(node).and_then(|link| {
             let port = link.peer.hello.http;
             (port != 0).then(|| SocketAddr::new(link.peer.seen.ip(), port))
         });
@@ -101,7 +101,7 @@ async fn until_ended(stream: &TcpStream) {
 async fn check_process(inner: &Inner, node: NodeId) {
     for wait in CHECK_AFTER {
         tokio::time::sleep(wait).await;
-        let Some(link) = inner.table().current(node).cloned() else {
+        let Some(link) = inner.table.lock().current(node).cloned() else {
             return;
         };
         if inner.rejecting.is_closed(link.peer.seen).await {

@@ -5,7 +5,7 @@ use std::fmt;
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::Arc;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 /// What limits count as one client: an IPv4 address, or the /64 of an IPv6 address, because one
 /// subscriber has all of that.
@@ -68,11 +68,7 @@ impl Share {
 
     /// What all clients have together.
     pub fn used(&self) -> u64 {
-        self.lock().all
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Used> {
-        self.used.lock()
+        self.used.lock().all
     }
 }
 
@@ -87,7 +83,7 @@ pub struct Taken {
 impl Taken {
     /// Takes more. Returns false, and takes nothing, if the client has had its share.
     pub fn grow(&mut self, more: u64) -> bool {
-        let (limit, mut used) = (self.share.limit, self.share.lock());
+        let (limit, mut used) = (self.share.limit, self.share.used.lock());
         let own = used.by.get(&self.client).copied().unwrap_or(0) + more;
         let all = used.all + more;
         if all > limit / 2 && (all > limit || own > limit / 32) {
@@ -102,7 +98,7 @@ impl Taken {
 
 impl Drop for Taken {
     fn drop(&mut self) {
-        let mut used = self.share.lock();
+        let mut used = self.share.used.lock();
         used.all -= self.amount;
         let own = used.by.remove(&self.client).unwrap_or(0) - self.amount;
         if own > 0 {
@@ -138,6 +134,6 @@ mod tests {
         drop(greedy);
         assert!(other.grow(100));
         drop(other);
-        assert!(share.used() == 0 && share.lock().by.is_empty());
+        assert!(share.used() == 0 && share.used.lock().by.is_empty());
     }
 }

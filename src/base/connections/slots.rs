@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::task::Poll;
 
 use futures_util::task::AtomicWaker;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 use super::Client;
 
@@ -112,7 +112,7 @@ impl Seats {
     /// Seats a connection, and closes another one if there are too many. `is_proxy`: its requests may be
     /// those of many clients, so none of them is cut off.
     pub fn take(self: &Arc<Self>, client: Client, is_proxy: bool, usage: &Arc<Usage>) -> Seat {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let displaced = (state.taken >= self.limit).then(|| state.close_one(self.limit));
         (state.taken, state.arrivals) = (state.taken + 1, state.arrivals + 1);
         let arrival = state.arrivals;
@@ -129,10 +129,6 @@ impl Seats {
             turn,
             displaced: displaced.flatten(),
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock()
     }
 }
 
@@ -175,7 +171,7 @@ impl State {
 
 impl Drop for Seat {
     fn drop(&mut self) {
-        self.seats.lock().remove(self.client, self.arrival);
+        self.seats.state.lock().remove(self.client, self.arrival);
     }
 }
 
@@ -204,7 +200,7 @@ mod tests {
         all.push(open(&seats, 3, false));
         assert_eq!(closed(&all), [3]);
         all.clear();
-        let state = seats.lock();
+        let state = seats.state.lock();
         assert!(state.taken == 0 && state.clients.is_empty() && state.by_count.is_empty());
     }
 

@@ -86,10 +86,6 @@ impl Guards {
         })
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock()
-    }
-
     /// Starts a guard for an instance that is about to be started.
     pub(crate) fn begin(&self, id: &InstanceId) -> std::io::Result<()> {
         let GuardConfig {
@@ -118,7 +114,7 @@ impl Guards {
         };
         // The daemon must not block on a guard that does not read.
         rustix::io::ioctl_fionbio(&input, true)?;
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let until = state
             .until
             .get(&id.component())
@@ -132,7 +128,7 @@ impl Guards {
     /// Extends the lease of a component until `until`, when its instance must begin to stop.
     pub(crate) fn extend(&self, component: &ComponentName, until: Mono) {
         let now = self.clock.mono();
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.until.insert(component.clone(), until);
         for (id, (_, input)) in state
             .guards
@@ -150,7 +146,7 @@ impl Guards {
 
     /// Ends the guard of an instance that is gone.
     pub(crate) fn end(&self, id: &InstanceId) {
-        if let Some((mut child, input)) = self.state().guards.remove(id) {
+        if let Some((mut child, input)) = self.state.lock().guards.remove(id) {
             drop(input);
             // The guard has already ended if it had to kill the instance.
             let _ = child.kill();
@@ -161,7 +157,7 @@ impl Guards {
     /// Lets the guard do its work although the start of its instance has failed: the runtime did not
     /// answer, and may still carry the start out.
     pub(crate) fn leave(&self, id: &InstanceId) {
-        if let Some((mut child, input)) = self.state().guards.remove(id) {
+        if let Some((mut child, input)) = self.state.lock().guards.remove(id) {
             drop(input);
             std::thread::spawn(move || child.wait());
         }

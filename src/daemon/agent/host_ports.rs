@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::instance_worker::WorkerContext;
@@ -31,13 +31,9 @@ pub(crate) struct HostPorts {
     pub(crate) yielded: watch::Sender<BTreeSet<InstanceId>>,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock()
-}
-
 impl HostPorts {
     pub(crate) fn starts(&self, id: &InstanceId) {
-        if lock(&self.greedy).contains(&id.component()) {
+        if self.greedy.lock().contains(&id.component()) {
             (self.yielded).send_modify(|all| _ = all.insert(id.clone()));
         }
     }
@@ -49,7 +45,7 @@ impl HostPorts {
             line.contains("already in use") || line.contains("eaddrinuse")
         };
         if component.host_port().is_some() && log.iter().any(says_so) {
-            lock(&self.greedy).insert(component.name.clone());
+            self.greedy.lock().insert(component.name.clone());
         }
     }
 
@@ -85,13 +81,13 @@ pub(crate) async fn inspect(
     let open = open.copied().min_by_key(|at| at.port() != address.port());
     let (ports, name) = (&context.host_ports, &component.name);
     if open.is_some() && open.map(|at| at.port()) == component.host_port().map(u16::from) {
-        lock(&ports.greedy).insert(name.clone());
+        ports.greedy.lock().insert(name.clone());
     } else {
-        lock(&ports.greedy).remove(name);
+        ports.greedy.lock().remove(name);
         ports.forget(id);
     }
     let exposed = {
-        let mut all = lock(&ports.exposed);
+        let mut all = ports.exposed.lock();
         let was_open = all.remove(name).is_some();
         all.retain(|name, _| context.catalog.read().component(name).is_some());
         let open = open.filter(|_| all.len() < NAMED_MAX);

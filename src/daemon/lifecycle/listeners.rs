@@ -11,7 +11,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use rustix::net;
 use serde::{Deserialize, Serialize};
 use tokio::net::{TcpListener, UnixListener};
@@ -242,7 +242,7 @@ pub(crate) struct SourcePorts {
 impl SourcePorts {
     /// A copy of the socket at a port, which is opened if this process has none.
     pub(crate) fn open(&self, port: u16) -> io::Result<TcpListener> {
-        let (address, mut all) = (SocketAddr::new(self.ip, port), self.lock());
+        let (address, mut all) = (SocketAddr::new(self.ip, port), self.open.lock());
         let known = all
             .iter()
             .find(|open| open.address == Address::Tcp(address));
@@ -262,11 +262,7 @@ impl SourcePorts {
     /// Closes the sockets at other ports.
     pub(crate) fn retain(&self, is_wanted: impl Fn(u16) -> bool) {
         let is_kept = |at: &SocketAddr| at.ip() == self.ip && is_wanted(at.port());
-        (self.lock()).retain(|open| matches!(&open.address, Address::Tcp(at) if is_kept(at)));
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Vec<Open>> {
-        self.open.lock()
+        (self.open.lock()).retain(|open| matches!(&open.address, Address::Tcp(at) if is_kept(at)));
     }
 }
 

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::sync::{Notify, broadcast};
 
 use super::event_archive::Archive;
@@ -132,10 +132,6 @@ impl EventLog {
         }
     }
 
-    fn contents(&self) -> MutexGuard<'_, Contents> {
-        self.contents.lock()
-    }
-
     fn write(&self, entry: Entry) {
         self.record(entry, Publish::Now);
     }
@@ -143,7 +139,7 @@ impl EventLog {
     /// Records an entry, and prepares the row that tells other nodes about it.
     fn record(&self, mut entry: Entry, publish: Publish) {
         entry.by = AUTHOR.try_with(Clone::clone).ok();
-        let mut contents = self.contents();
+        let mut contents = self.contents.lock();
         let Contents { ring, timeline, .. } = &mut *contents;
         let (place, block) = ring.push(entry);
         let row = Row {
@@ -160,7 +156,7 @@ impl EventLog {
             contents.deferred.insert(key, row);
         }
         if publish == Publish::Now {
-            self.rows().append(&mut contents.deferred);
+            self.rows.lock().append(&mut contents.deferred);
             self.has_rows.notify_one();
         }
     }
@@ -171,10 +167,6 @@ impl EventLog {
         let _ = self.new_records.send(record);
     }
 
-    fn rows(&self) -> MutexGuard<'_, BTreeMap<Key, Row>> {
-        self.rows.lock()
-    }
-
     /// Waits until there are rows to publish.
     pub(crate) async fn has_rows(&self) {
         self.has_rows.notified().await;
@@ -182,7 +174,7 @@ impl EventLog {
 
     /// The rows that must be published.
     pub(crate) fn take_rows(&self) -> BTreeMap<Key, Row> {
-        std::mem::take(&mut *self.rows())
+        std::mem::take(&mut *self.rows.lock())
     }
 
     /// Adds blocks that a node reported about itself. A block that cannot be read is of a later
@@ -195,7 +187,7 @@ impl EventLog {
         let mut blocks: Vec<Block> = rows.filter_map(|row| Block::parse(&row.bytes)).collect();
         // Rows are reused, so their order is not that of the blocks.
         blocks.sort_by_key(|block| (block.incarnation, block.first));
-        let mut contents = self.contents();
+        let mut contents = self.contents.lock();
         let new_records = blocks
             .into_iter()
             .flat_map(|block| contents.timeline.take(owner, block));
@@ -204,7 +196,7 @@ impl EventLog {
 
     /// Records that a node is gone, and how many instances of each component it had.
     pub(crate) fn part(&self, node: NodeId, name: &str, instances: BTreeMap<ComponentName, u32>) {
-        let (now, mut contents) = (Clock::wall(), self.contents());
+        let (now, mut contents) = (Clock::wall(), self.contents.lock());
         contents.timeline.mark_gone(node);
         let is_late =
             |lost: &Lost| now.0.saturating_sub(lost.at.0) > TAKEOVER_TIME.as_millis() as u64;
@@ -227,7 +219,7 @@ impl EventLog {
 
     /// The node from which an instance that starts now takes over, if there is one.
     fn takes_over(&self, component: &ComponentName, now: Wall) -> Option<String> {
-        let mut contents = self.contents();
+        let mut contents = self.contents.lock();
         let lost = contents.lost.get_mut(component)?;
         let is_late = now.0.saturating_sub(lost.at.0) > TAKEOVER_TIME.as_millis() as u64;
         let is_open = !is_late && lost.instances > 0;
@@ -236,7 +228,7 @@ impl EventLog {
     }
 
     pub(crate) fn read(&self, filter: &Filter) -> Vec<Arc<EventRecord>> {
-        self.contents().timeline.read(filter)
+        self.contents.lock().timeline.read(filter)
     }
 
     /// Returns the matching entries and a receiver for all later ones, without gap or duplicate.
@@ -245,13 +237,13 @@ impl EventLog {
         &self,
         filter: &Filter,
     ) -> (Vec<Arc<EventRecord>>, broadcast::Receiver<Arc<EventRecord>>) {
-        let contents = self.contents();
+        let contents = self.contents.lock();
         (contents.timeline.read(filter), self.new_records.subscribe())
     }
 
     /// The answer to [`GetPastEvents`].
     pub(crate) fn past(&self, asker: NodeId) -> Vec<(NodeId, Block)> {
-        let blocks = self.contents().timeline.past(asker);
+        let blocks = self.contents.lock().timeline.past(asker);
         let mut bytes = 0;
         let fit = blocks.into_iter().take_while(|(_, block)| {
             bytes += block.encode().len() + 16;
@@ -324,7 +316,7 @@ impl EventLog {
         let (log, cluster) = (Arc::clone(self), cluster.clone());
         telemetry::spawn("timeline", async move {
             let blocks = cluster.call_peer(peer, &GetPastEvents(log.me)).await;
-            let mut contents = log.contents();
+            let mut contents = log.contents.lock();
             for (node, block) in blocks.unwrap_or_default() {
                 if block.is_valid() {
                     contents.timeline.add_remembered(node, block);

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
 use std::time::Duration;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 use super::histogram::{BUCKETS, bucket};
 use super::{Histogram, Sums};
@@ -86,7 +86,7 @@ impl Question<'_> {
 
 impl Drop for Question<'_> {
     fn drop(&mut self) {
-        let tally = &mut self.meter.rare().tally;
+        let tally = &mut self.meter.rare.lock().tally;
         // The tally may have begun anew meanwhile.
         tally.asked = tally
             .asked
@@ -116,10 +116,6 @@ impl Meter {
         }
     }
 
-    fn rare(&self) -> MutexGuard<'_, Rare> {
-        self.rare.lock()
-    }
-
     /// Counts a request that has ended after `time`.
     pub fn count(&self, class: Class, time: Duration) {
         let micros = micros(time);
@@ -130,7 +126,7 @@ impl Meter {
 
     /// Counts an instance for which requests have waited, with the times for its image, start and readiness.
     pub fn count_cold_start(&self, phases: [Duration; 3]) {
-        self.rare().sums.add(&Sums {
+        self.rare.lock().sums.add(&Sums {
             cold_starts: 1,
             cold_micros: phases.map(micros),
             ..Sums::default()
@@ -138,7 +134,7 @@ impl Meter {
     }
 
     pub fn count_processor(&self, time: Duration) {
-        let sum = &mut self.rare().sums.processor_micros;
+        let sum = &mut self.rare.lock().sums.processor_micros;
         *sum = sum.saturating_add(micros(time));
     }
 
@@ -154,7 +150,7 @@ impl Meter {
             classes: self.classes.each_ref().map(take),
             times: Histogram(buckets.filter(|(_, count)| *count > 0).collect()),
             micros: self.micros.swap(0, Relaxed),
-            ..std::mem::take(&mut self.rare().sums)
+            ..std::mem::take(&mut self.rare.lock().sums)
         }
     }
 
@@ -176,7 +172,7 @@ impl Meter {
 
     /// Adds a failure to the [`Tally`]: a 5xx, a broken connection, or no answer in time.
     pub fn tally_failure(&self, sender: Sender) {
-        let Rare { tally, last, .. } = &mut *self.rare();
+        let Rare { tally, last, .. } = &mut *self.rare.lock();
         let hash = match sender {
             Sender::Event(_) if last.iter().any(|(known, _)| *known == sender) => return,
             Sender::Event(hash) | Sender::Client(hash) => hash,
@@ -195,7 +191,7 @@ impl Meter {
     /// Adds to the [`Tally`] that the standby gets a request that this revision has failed. Until the standby has
     /// answered, it counts as failing too: in an outage both may hang.
     pub fn ask_standby(&self) -> Question<'_> {
-        let tally = &mut self.rare().tally;
+        let tally = &mut self.rare.lock().tally;
         tally.asked += 1;
         tally.failed_too += 1;
         Question {
@@ -207,7 +203,7 @@ impl Meter {
     pub fn tally(&self) -> Tally {
         Tally {
             good: self.good.load(Relaxed),
-            ..self.rare().tally.clone()
+            ..self.rare.lock().tally.clone()
         }
     }
 
@@ -219,14 +215,14 @@ impl Meter {
 
     /// Keeps only the good answers of the [`Tally`].
     pub fn forget_failures(&self) {
-        let mut rare = self.rare();
+        let mut rare = self.rare.lock();
         rare.tally = Tally::default();
         rare.last.clear();
     }
 
     /// The [`Tally`] as a measure for the next revision.
     pub fn usual(&self) -> Usual {
-        let rare = self.rare();
+        let rare = self.rare.lock();
         let answers = self.good.load(Relaxed) + rare.tally.failed;
         let is_recent = |(_, number): &&(Sender, u64)| number + LAST_ANSWERS > answers;
         Usual {

@@ -14,7 +14,7 @@ use futures_util::task::AtomicWaker;
 use http::{HeaderValue, Request, header};
 use http_body::{Body as HttpBody, Frame, SizeHint};
 use http_body_util::BodyExt as _;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc};
 
 use super::Options;
@@ -65,10 +65,6 @@ struct Sending {
     waits_for_instance: bool,
     /// At how many checks in a row it has waited for the client.
     lags: u8,
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock()
 }
 
 impl Buffers {
@@ -168,7 +164,7 @@ impl Buffers {
             waits_for_instance: false,
             lags: 0,
         }));
-        let mut all = lock(&self.responses);
+        let mut all = self.responses.lock();
         if all.is_empty() {
             self.has_responses.notify_one();
         }
@@ -188,8 +184,8 @@ impl Buffers {
                 self.has_responses.notified().await;
             }
             tokio::time::sleep(CHECK).await;
-            watched.append(&mut lock(&self.responses));
-            watched.retain(|one| one.upgrade().is_some_and(|one| self.check(&mut lock(&one))));
+            watched.append(&mut self.responses.lock());
+            watched.retain(|one| one.upgrade().is_some_and(|one| self.check(&mut one.lock())));
         }
     }
 
@@ -259,7 +255,7 @@ impl HttpBody for Watched {
             }
             self.loan = None;
         }
-        let mut sending = lock(&self.sending);
+        let mut sending = self.sending.lock();
         let frame = Pin::new(&mut sending.body).poll_frame(cx);
         // The body is replaced only while this is false, so no waker is left with the old one.
         sending.waits_for_instance = frame.is_pending();
@@ -274,10 +270,10 @@ impl HttpBody for Watched {
     }
 
     fn is_end_stream(&self) -> bool {
-        lock(&self.sending).body.is_end_stream()
+        self.sending.lock().body.is_end_stream()
     }
 
     fn size_hint(&self) -> SizeHint {
-        lock(&self.sending).body.size_hint()
+        self.sending.lock().body.size_hint()
     }
 }

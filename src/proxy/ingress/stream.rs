@@ -216,14 +216,14 @@ impl Activity {
 
     /// Whether the head of the next request has begun to arrive.
     pub(super) fn in_head(&self) -> bool {
-        !self.lock().is_empty()
+        !self.head.lock().is_empty()
     }
 
     /// Passes the raw head of the request that has just begun to `look`, and starts a new
     /// recording. The head is only recorded if it arrived after the end of the previous request
     /// (not pipelined).
     pub(super) fn take_head<T>(&self, look: impl FnOnce(&[u8]) -> T) -> T {
-        let mut head = self.lock();
+        let mut head = self.head.lock();
         let seen = look(&head);
         head.clear();
         seen
@@ -251,16 +251,12 @@ impl Activity {
         if self.usage.active.load(Ordering::Acquire) > 0 {
             return;
         }
-        let mut head = self.lock();
+        let mut head = self.head.lock();
         if head.is_empty() {
             self.usage.changes.fetch_add(1, Ordering::AcqRel);
         }
         let room = self.head_max.saturating_sub(head.len());
         head.extend_from_slice(&bytes[..bytes.len().min(room)]);
-    }
-
-    fn lock(&self) -> parking_lot::MutexGuard<'_, Vec<u8>> {
-        self.head.lock()
     }
 }
 

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use super::super::Exit;
@@ -81,10 +81,6 @@ impl Instance {
         }
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock()
-    }
-
     pub(super) fn container(&self) -> Option<&str> {
         self.container.get().map(String::as_str)
     }
@@ -102,20 +98,20 @@ impl Instance {
     /// ended and the caller must report that.
     #[must_use]
     pub(super) fn set_started(&self) -> bool {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.started = true;
         state.take_report()
     }
 
     pub(super) fn is_started(&self) -> bool {
-        self.state().started
+        self.state.lock().started
     }
 
     /// Notes that the process has ended. Returns true to exactly one of all callers, which must
     /// report the end.
     #[must_use]
     pub(super) fn set_ended(&self, code: Option<i32>) -> bool {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if !state.ended {
             state.ended = true;
             state.code = code;
@@ -132,23 +128,23 @@ impl Instance {
 
     /// Notes that the kernel killed a process of the container because it ran out of memory.
     pub(super) fn set_out_of_memory(&self) {
-        self.state().out_of_memory = true;
+        self.state.lock().out_of_memory = true;
     }
 
     /// Notes that someone stops the instance and will remove it.
     pub(super) fn set_stopping(&self) {
-        self.state().stopping = true;
+        self.state.lock().stopping = true;
     }
 
     pub(super) fn is_stopping(&self) -> bool {
-        self.state().stopping
+        self.state.lock().stopping
     }
 
     /// How the instance ended. If the kernel killed its main process for lack of memory, the exit
     /// code is that of SIGKILL. With any other code, the kernel killed another process of the
     /// container, and memory is not why the instance ended.
     pub(super) fn exit(&self) -> Exit {
-        let state = self.state();
+        let state = self.state.lock();
         let killed = matches!(state.code, Some(137) | None);
         Exit {
             code: state.code,
@@ -172,13 +168,9 @@ impl State {
 pub(super) struct Table(Mutex<BTreeMap<InstanceId, Arc<Instance>>>);
 
 impl Table {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<InstanceId, Arc<Instance>>> {
-        self.0.lock()
-    }
-
     /// Adds an entry. `None` if there is already one with this id.
     pub(super) fn insert(&self, id: &InstanceId) -> Option<Arc<Instance>> {
-        let mut table = self.lock();
+        let mut table = self.0.lock();
         if table.contains_key(id) {
             return None;
         }
@@ -190,7 +182,7 @@ impl Table {
     /// Reserves a port of the machine for an instance. False if another instance that has not ended
     /// has it.
     pub(super) fn claim_port(&self, instance: &Instance, port: u16) -> bool {
-        let table = self.lock();
+        let table = self.0.lock();
         let others = table
             .values()
             .filter(|other| other.id != instance.id && !other.is_ended());
@@ -205,16 +197,16 @@ impl Table {
     }
 
     pub(super) fn get(&self, id: &InstanceId) -> Option<Arc<Instance>> {
-        self.lock().get(id).cloned()
+        self.0.lock().get(id).cloned()
     }
 
     pub(super) fn contains(&self, id: &InstanceId) -> bool {
-        self.lock().contains_key(id)
+        self.0.lock().contains_key(id)
     }
 
     /// Removes exactly this entry; a later one with the same id stays.
     pub(super) fn remove(&self, instance: &Arc<Instance>) {
-        let mut table = self.lock();
+        let mut table = self.0.lock();
         if table
             .get(&instance.id)
             .is_some_and(|found| Arc::ptr_eq(found, instance))
@@ -225,7 +217,8 @@ impl Table {
 
     /// All started instances that have not ended.
     pub(super) fn running(&self) -> Vec<Arc<Instance>> {
-        self.lock()
+        self.0
+            .lock()
             .values()
             .filter(|instance| instance.is_started() && !instance.is_ended())
             .cloned()

@@ -12,7 +12,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use super::segments::{self, Sealed};
-use super::{LogBook, LogKind, lock};
+use super::{LogBook, LogKind};
 use crate::base::id::ComponentName;
 use crate::base::time::Wall;
 
@@ -105,9 +105,9 @@ impl LogBook {
         known: &BTreeSet<ComponentName>,
     ) -> io::Result<Option<Pruned>> {
         let (shared, retention) = (&self.shared, self.shared.retention);
-        let before = *lock(&shared.running);
+        let before = *shared.running.lock();
         let running = before.saturating_add(passed);
-        *lock(&shared.running) = running;
+        *shared.running.lock() = running;
         // In place, which works on a full disk too.
         let mut options = OpenOptions::new();
         options.write(true).create(true).truncate(false).mode(0o600);

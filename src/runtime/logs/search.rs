@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::broadcast;
 
 use super::segments::{self, RawLine};
-use super::{Line, LogBook, LogKind, LogName, Stream, lock};
+use super::{Line, LogBook, LogKind, LogName, Stream};
 use crate::base::id::{ComponentName, InstanceId};
 use crate::base::time::Wall;
 
@@ -266,7 +266,7 @@ impl LogBook {
                 .collect()
         };
         // The first lines of a log may still wait for the disk.
-        logs.extend(lock(&self.logs).logs.keys().cloned());
+        logs.extend(self.logs.lock().logs.keys().cloned());
         logs.retain(|log| selection.takes_log(log));
         logs.sort();
         logs.dedup();
@@ -344,7 +344,7 @@ impl LogBook {
         go_on: impl FnMut() -> bool,
     ) -> (Found, Follow) {
         let (sender, lines) = broadcast::channel(FOLLOW_LAG);
-        let mut followers = lock(&self.shared.followers);
+        let mut followers = self.shared.followers.lock();
         followers.retain(|follower| follower.lines.receiver_count() > 0);
         followers.push(Follower {
             selection: search.selection.clone(),

@@ -278,7 +278,7 @@ fn more_logs_than_may_be_open_keep_their_lines() {
             );
         }
     }
-    assert!(lock(&logs.logs).logs.len() <= OPEN_MAX + 1);
+    assert!(logs.logs.lock().logs.len() <= OPEN_MAX + 1);
     assert!(names.iter().all(|name| logs.tail(name, 9, None).len() == 2));
 }
 

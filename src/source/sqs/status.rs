@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::base::id::SourceName;
@@ -41,13 +41,9 @@ pub struct QueueStatuses {
 type PollerStatus = Arc<ArcSwap<Vec<QueueStatus>>>;
 
 impl QueueStatuses {
-    fn pollers(&self) -> MutexGuard<'_, BTreeMap<(SourceName, u32), PollerStatus>> {
-        self.pollers.lock()
-    }
-
     /// The status of a source's pollers, by partition and queue.
     pub fn of(&self, source: &SourceName) -> Vec<QueueStatus> {
-        let pollers = self.pollers();
+        let pollers = self.pollers.lock();
         let range = (source.clone(), 0)..=(source.clone(), u32::MAX);
         pollers
             .range(range)
@@ -58,7 +54,7 @@ impl QueueStatuses {
     /// The status of all queues, each with its source.
     pub fn all(&self) -> Vec<(SourceName, QueueStatus)> {
         let mut all = Vec::new();
-        for ((source, _), lines) in self.pollers().iter() {
+        for ((source, _), lines) in self.pollers.lock().iter() {
             all.extend(
                 lines
                     .load()
@@ -76,7 +72,7 @@ impl QueueStatuses {
 
     /// The sources with a queue that cannot be polled, and the reason.
     pub fn problems(&self) -> Vec<(SourceName, String)> {
-        let pollers = self.pollers();
+        let pollers = self.pollers.lock();
         let problem = |lines: &PollerStatus| {
             lines
                 .load()
@@ -93,7 +89,7 @@ impl QueueStatuses {
     /// longer shown.
     pub(super) fn open(self: &Arc<Self>, source: &SourceName, partition: u32) -> StatusWriter {
         let (key, lines) = ((source.clone(), partition), PollerStatus::default());
-        self.pollers().insert(key.clone(), Arc::clone(&lines));
+        self.pollers.lock().insert(key.clone(), Arc::clone(&lines));
         StatusWriter {
             statuses: Arc::clone(self),
             key,
@@ -123,7 +119,7 @@ impl StatusWriter {
 
 impl Drop for StatusWriter {
     fn drop(&mut self) {
-        let mut pollers = self.statuses.pollers();
+        let mut pollers = self.statuses.pollers.lock();
         if pollers
             .get(&self.key)
             .is_some_and(|lines| Arc::ptr_eq(lines, &self.lines))
