@@ -27,6 +27,7 @@ use crate::runtime::blobs::BlobStore;
 pub mod blobs;
 pub mod delivery;
 pub mod docker;
+mod error;
 pub mod exec;
 mod files;
 mod freezer;
@@ -38,6 +39,7 @@ pub mod process;
 pub(crate) mod reserve;
 mod supervisor;
 
+pub use error::{CheckError, ExecError};
 pub use files::Files;
 pub use logs::LogBook;
 pub use process::set_file_limit;
@@ -364,14 +366,11 @@ pub trait Runtime: fmt::Debug + Send + Sync + 'static {
 
     /// Resolves the tag of an image to its digest, which is the same for all nodes. The error says
     /// why this node cannot. Answers within seconds.
-    fn digest<'a>(&'a self, image: &'a Image) -> BoxFuture<'a, Result<ImageDigest, String>> {
+    fn digest<'a>(&'a self, image: &'a Image) -> BoxFuture<'a, Result<ImageDigest, RuntimeError>> {
         let _ = image;
-        Box::pin(async {
-            Err(format!(
-                "this node uses the runtime {}, which has no images",
-                self.name()
-            ))
-        })
+        let name = self.name();
+        let reason = format!("this node uses the runtime {name}, which has no images");
+        Box::pin(async { Err(RuntimeError::new(Phase::Pull, reason)) })
     }
 
     /// The names of all images on this node, with their tags or digests. `None` if this runtime has
@@ -488,7 +487,7 @@ pub trait Runtime: fmt::Debug + Send + Sync + 'static {
         &'a self,
         id: &'a InstanceId,
         address: SocketAddr,
-    ) -> BoxFuture<'a, Result<(), String>> {
+    ) -> BoxFuture<'a, Result<(), CheckError>> {
         let _ = (id, address);
         Box::pin(async { Ok(()) })
     }
@@ -502,7 +501,7 @@ pub trait Runtime: fmt::Debug + Send + Sync + 'static {
 
     /// Runs the health check that the image of an instance defines, once. `None` if there is none;
     /// the error says how the check failed.
-    fn check<'a>(&'a self, id: &'a InstanceId) -> BoxFuture<'a, Option<Result<(), String>>> {
+    fn check<'a>(&'a self, id: &'a InstanceId) -> BoxFuture<'a, Option<Result<(), CheckError>>> {
         let _ = id;
         Box::pin(async { None })
     }
@@ -515,9 +514,9 @@ pub trait Runtime: fmt::Debug + Send + Sync + 'static {
         started: SocketAddr,
         command: &'a [String],
         limit: Duration,
-    ) -> BoxFuture<'a, Result<(), String>> {
+    ) -> BoxFuture<'a, Result<(), CheckError>> {
         let _ = (spec, started, command, limit);
-        Box::pin(async { Err(format!("the runtime {} runs no health checks", self.name())) })
+        Box::pin(async { Err(CheckError::Unsupported(self.name())) })
     }
 
     /// Starts the supervisor of a command in an instance that is not frozen, as [`Runtime::run_beside`]
@@ -528,9 +527,9 @@ pub trait Runtime: fmt::Debug + Send + Sync + 'static {
         spec: &'a InstanceSpec,
         started: SocketAddr,
         exec: &'a Exec,
-    ) -> BoxFuture<'a, Result<exec::Pipes, String>> {
+    ) -> BoxFuture<'a, Result<exec::Pipes, ExecError>> {
         let _ = (spec, started, exec);
-        Box::pin(async { Err(format!("the runtime {} runs no commands", self.name())) })
+        Box::pin(async { Err(ExecError::Unsupported(self.name())) })
     }
 
     /// What an instance uses. `None` if the runtime cannot tell.

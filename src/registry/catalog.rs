@@ -5,23 +5,41 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
-use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard};
+use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use tokio::sync::{Notify, watch};
 
+use super::edit::EditError;
 use super::rows::nodes::NodeModes;
 use super::rows::settings::{Setting, SettingRows};
 use super::rows::{self, Definitions, Rows as _};
-use super::secrets::ClusterKey;
+use super::secrets::{ClusterKey, SecretError};
 use crate::activation::endpoints::{EndpointSet, EndpointSets};
 use crate::base::id::{ComponentName, NodeId, SourceName};
 use crate::crdt::Key;
 use crate::model::Component;
 use crate::model::blob::Artifact;
-use crate::model::cfg::{CfgKey, CfgName, SettingValue};
+use crate::model::cfg::{CfgKey, CfgName, NotTextError, SettingValue};
 use crate::model::node_mode::NodeMode;
 use crate::node::ComponentDefinitions;
 use crate::proxy::components::Components;
 use crate::proxy::router::Table;
+
+/// Why a setting cannot be delivered to an instance.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum SettingError {
+    #[error("{key}, which component {component} uses, does not exist: create it with `maelctl cfg \
+         put {}=VALUE`, or with --component {component} only for this component", key.name)]
+    Missing {
+        key: CfgKey,
+        component: ComponentName,
+    },
+    #[error("{0}: {1}")]
+    Key(CfgKey, EditError),
+    #[error("{0} {1}")]
+    Decrypt(CfgKey, SecretError),
+    #[error("{0} {1}")]
+    Value(CfgKey, NotTextError),
+}
 
 /// The definitions and the routing table, shared by all readers.
 #[derive(Debug)]
@@ -137,30 +155,24 @@ impl Catalog {
     pub(crate) fn decrypted_settings(
         &self,
         component: &Component,
-    ) -> Result<Vec<SettingValue>, String> {
+    ) -> Result<Vec<SettingValue>, SettingError> {
         let definitions = self.read();
-        let given = definitions
-            .settings
-            .resolve(component)
-            .into_iter()
-            .map(|one| {
-                let key = &one.key;
-                let row = one.setting.and_then(Setting::row).ok_or_else(|| {
-                format!(
-                    "{key}, which component {} uses, does not exist: create it with `maelctl cfg \
-                     put {}=VALUE`, or with --component {} only for this component",
-                    component.name, key.name, component.name
-                )
+        let mut values = Vec::new();
+        for one in definitions.settings.resolve(component) {
+            let key = || one.key.clone();
+            let row = one.setting.and_then(Setting::row);
+            let row = row.ok_or_else(|| SettingError::Missing {
+                key: key(),
+                component: component.name.clone(),
             })?;
-                let place =
-                    SettingRows::key(&key.row_name()).map_err(|error| format!("{key}: {error}"))?;
-                let value = self
-                    .cluster_key
-                    .decrypt(&place, row)
-                    .map_err(|error| format!("{key} {error}"))?;
-                SettingValue::new(one.to.to, &value).map_err(|error| format!("{key} {error}"))
-            });
-        given.collect()
+            let place = SettingRows::key(&one.key.row_name())
+                .map_err(|error| SettingError::Key(key(), error))?;
+            let plain = self.cluster_key.decrypt(&place, row);
+            let plain = plain.map_err(|error| SettingError::Decrypt(key(), error))?;
+            let value = SettingValue::new(one.to.to, &plain);
+            values.push(value.map_err(|error| SettingError::Value(key(), error))?);
+        }
+        Ok(values)
     }
 
     /// What definitions need from the blob store, with their revisions and the releases of projects. Blocks

@@ -94,6 +94,7 @@ mod tests {
     use crate::base::id::{InstanceId, NodeId};
     use crate::base::time::Wall;
     use crate::crdt::{Expect, Hlc, Kind, Registry};
+    use crate::model::failure::Phase;
     use crate::registry::rows::{Definitions, json_row};
     use crate::runtime::{
         BoxFuture, Found, ImageDigest, InstanceSpec, OnProgress, RuntimeError, Started,
@@ -103,14 +104,14 @@ mod tests {
 
     /// Answers with this digest, or with the reason why there is none.
     #[derive(Debug)]
-    struct Engine(Result<String, String>);
+    struct Engine(Result<String, RuntimeError>);
 
     impl Runtime for Engine {
         fn name(&self) -> &'static str {
             "docker"
         }
         fn detach(&self) {}
-        fn digest<'a>(&'a self, _: &'a Image) -> BoxFuture<'a, Result<ImageDigest, String>> {
+        fn digest<'a>(&'a self, _: &'a Image) -> BoxFuture<'a, Result<ImageDigest, RuntimeError>> {
             let of_registry = |digest| ImageDigest {
                 digest,
                 is_local: false,
@@ -153,8 +154,11 @@ mod tests {
         catalog: &Catalog,
         doc: Value,
     ) -> (Component, Option<String>) {
-        let engine: Arc<dyn Runtime> =
-            Arc::new(Engine(engine.map(str::to_owned).map_err(str::to_owned)));
+        let engine: Arc<dyn Runtime> = Arc::new(Engine(
+            engine
+                .map(str::to_owned)
+                .map_err(|why| RuntimeError::new(Phase::Pull, why.to_owned())),
+        ));
         let (doc, note) = pin(&engine, catalog, &name(), doc).await;
         let note = note.map(|unresolved| unresolved.note);
         (Component::parse(&name(), &doc).expect("a component"), note)

@@ -27,6 +27,7 @@ use crate::model::component::Image;
 use crate::model::failure::Phase;
 use crate::model::instance::Usage;
 use crate::model::session::Exec;
+use crate::runtime::{CheckError, ExecError};
 
 mod adopt;
 mod capture;
@@ -207,7 +208,7 @@ impl Runtime for DockerRuntime {
         }
     }
 
-    fn digest<'a>(&'a self, image: &'a Image) -> BoxFuture<'a, Result<ImageDigest, String>> {
+    fn digest<'a>(&'a self, image: &'a Image) -> BoxFuture<'a, Result<ImageDigest, RuntimeError>> {
         Box::pin(digest::digest(&self.0.client, image))
     }
 
@@ -345,7 +346,7 @@ impl Runtime for DockerRuntime {
         &'a self,
         id: &'a InstanceId,
         address: SocketAddr,
-    ) -> BoxFuture<'a, Result<(), String>> {
+    ) -> BoxFuture<'a, Result<(), CheckError>> {
         Box::pin(async move {
             let instance = self
                 .0
@@ -365,10 +366,8 @@ impl Runtime for DockerRuntime {
                     .filter_map(rustix::process::Pid::from_raw)
                     .collect()
             };
-            let checked =
-                tokio::task::spawn_blocking(move || listening::check_owner(address, false, pids))
-                    .await;
-            checked.map_err(|error| error.to_string())?
+            tokio::task::spawn_blocking(move || listening::check_owner(address, false, pids))
+                .await?
         })
     }
 
@@ -381,7 +380,7 @@ impl Runtime for DockerRuntime {
         })
     }
 
-    fn check<'a>(&'a self, id: &'a InstanceId) -> BoxFuture<'a, Option<Result<(), String>>> {
+    fn check<'a>(&'a self, id: &'a InstanceId) -> BoxFuture<'a, Option<Result<(), CheckError>>> {
         Box::pin(async move {
             let instance = self.0.table.get(id)?;
             let (command, limit) = instance.check.get()?.clone();
@@ -395,11 +394,11 @@ impl Runtime for DockerRuntime {
         _: SocketAddr,
         command: &'a [String],
         limit: Duration,
-    ) -> BoxFuture<'a, Result<(), String>> {
+    ) -> BoxFuture<'a, Result<(), CheckError>> {
         Box::pin(async move {
             let instance = self.0.table.get(&spec.id);
             let container = instance.as_ref().and_then(|instance| instance.container());
-            let container = container.ok_or("its container is gone")?;
+            let container = container.ok_or(CheckError::ContainerGone)?;
             check::run(&self.0, container, command.to_vec(), limit).await
         })
     }
@@ -409,7 +408,7 @@ impl Runtime for DockerRuntime {
         spec: &'a InstanceSpec,
         _: SocketAddr,
         exec: &'a Exec,
-    ) -> BoxFuture<'a, Result<Pipes, String>> {
+    ) -> BoxFuture<'a, Result<Pipes, ExecError>> {
         Box::pin(exec::start(&self.0, &spec.id, exec))
     }
 

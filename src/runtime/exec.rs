@@ -12,6 +12,7 @@ use super::{Found, InstanceSpec, supervisor};
 use crate::model::Component;
 use crate::model::component::{Kind, Volume, VolumeKind, Workload};
 use crate::model::session::Exec;
+use crate::runtime::ExecError;
 use crate::supervisor::exec::{IDLE, SESSION};
 
 /// The version of temporary instances, by which the next daemon knows them. No fingerprint is a word.
@@ -39,9 +40,8 @@ pub(super) fn arguments(program: &str, exec: &Exec) -> Vec<String> {
 }
 
 /// The supervisor that runs in containers.
-pub(super) fn static_supervisor() -> Result<std::path::PathBuf, String> {
-    let missing = "the program maelstrom-supervisor is not installed beside maelstromd";
-    supervisor::installed().ok_or_else(|| missing.to_owned())
+pub(super) fn static_supervisor() -> Result<std::path::PathBuf, ExecError> {
+    supervisor::installed().ok_or(ExecError::SupervisorMissing)
 }
 
 impl InstanceSpec {
@@ -50,7 +50,7 @@ impl InstanceSpec {
     ///
     /// # Errors
     /// The supervisor for containers is missing.
-    pub fn into_temporary(self) -> Result<Self, String> {
+    pub fn into_temporary(self) -> Result<Self, ExecError> {
         let mut component = Component::clone(&self.component);
         match &mut component.workload {
             Workload::Command(command) => {

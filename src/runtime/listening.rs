@@ -15,6 +15,7 @@ use procfs::process::{FDTarget, Process};
 use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
 
 use crate::base::tcp_table;
+use crate::runtime::CheckError;
 
 /// Docker's DNS resolver, which listens inside containers on user-defined networks.
 const RESOLVER: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 11));
@@ -93,7 +94,7 @@ pub(super) fn check_owner(
     address: SocketAddr,
     has_own_user: bool,
     pids: impl FnOnce() -> Vec<Pid>,
-) -> Result<(), String> {
+) -> Result<(), CheckError> {
     let mut there = listeners(None);
     if there.is_empty() {
         // The system does not tell.
@@ -104,7 +105,7 @@ pub(super) fn check_owner(
         one.address.port() == address.port() && (ip.is_unspecified() || ip == address.ip())
     });
     if there.is_empty() {
-        return Err(format!("nothing listens on {address} any more"));
+        return Err(CheckError::NotListening(address));
     }
     let me = rustix::process::geteuid().as_raw();
     there.retain(|one| has_own_user || ![0, me].contains(&one.user));
@@ -113,9 +114,7 @@ pub(super) fn check_owner(
     }
     let own: BTreeSet<u64> = pids().iter().flat_map(sockets).collect();
     match there.iter().find(|one| !own.contains(&one.inode)) {
-        Some(Listener { user, .. }) => Err(format!(
-            "a program of user {user} listens on {address}, and it is not this instance"
-        )),
+        Some(&Listener { user, .. }) => Err(CheckError::ForeignListener { user, address }),
         None => Ok(()),
     }
 }

@@ -17,6 +17,7 @@ use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::model::component::{Component, Health, Kind, LOCALHOST, Workload};
+use crate::runtime::CheckError;
 
 /// The first pause between two attempts. A process answers about a millisecond after it was
 /// spawned. A refused connection on this machine takes 20 µs, so attempts at this rate cost a few
@@ -25,9 +26,6 @@ const PAUSE_FIRST: Duration = Duration::from_micros(500);
 
 /// The longest pause, and so the longest delay until a slow start (seconds) is seen to be ready.
 const PAUSE_MAX: Duration = Duration::from_millis(20);
-
-/// The result of an attempt while the program has not opened its port.
-const CLOSED: &str = "nothing listens there";
 
 /// The instance to check.
 #[derive(Debug, Clone)]
@@ -39,13 +37,30 @@ pub struct Subject {
     pub host: Option<String>,
 }
 
+/// Why one probe attempt failed.
+#[derive(Debug, thiserror::Error)]
+pub enum AttemptError {
+    #[error("nothing listens there")]
+    Refused,
+    #[error("cannot connect: {0}")]
+    Connect(io::Error),
+    #[error("no answer within {0:.1?}")]
+    TimedOut(Duration),
+    #[error("no answer: {0}")]
+    Http(#[from] hyper::Error),
+    #[error("returned {0}, expected 2xx or 3xx")]
+    Status(u16),
+    #[error(transparent)]
+    Request(#[from] http::Error),
+}
+
 /// Why an instance cannot take events.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[derive(Debug, thiserror::Error)]
 pub struct ProbeError {
     /// `127.0.0.1:80`, or `GET http://127.0.0.1:80/path`.
     pub target: String,
     /// Status or error of the last attempt.
-    pub seen: String,
+    pub seen: AttemptError,
     pub tries: u32,
     /// From the start of the first attempt to the end of the last.
     pub time: Duration,
@@ -95,7 +110,7 @@ pub async fn wait_ready(
         if time + pause >= limit {
             return Err(error);
         }
-        if error.seen == CLOSED {
+        if matches!(error.seen, AttemptError::Refused) {
             closed_until = time;
         } else if time >= closed_until + patience && !is_told {
             is_told = true;
@@ -179,7 +194,7 @@ pub fn is_postgres(component: &Component, address: SocketAddr) -> bool {
 ///
 /// # Errors
 /// It says that it is starting. Any other answer, or none, is left to its callers.
-pub async fn postgres(address: SocketAddr) -> Result<(), String> {
+pub async fn postgres(address: SocketAddr) -> Result<(), CheckError> {
     // Its length, version 3.0 of the protocol, and one parameter.
     const STARTUP: &[u8] = b"\0\0\0\x17\0\x03\0\0user\0postgres\0\0";
     // The field with the code `cannot_connect_now`.
@@ -194,7 +209,7 @@ pub async fn postgres(address: SocketAddr) -> Result<(), String> {
     let answer = timeout(HTTP_TIMEOUT, asked).await.ok().flatten();
     let answer = answer.unwrap_or_default();
     if answer.windows(STARTING.len()).any(|part| part == STARTING) {
-        Err("PostgreSQL says that it is starting up".to_owned())
+        Err(CheckError::PostgresStarting)
     } else {
         Ok(())
     }
@@ -223,22 +238,20 @@ impl fmt::Display for Subject {
 }
 
 impl Subject {
-    async fn attempt(&self, limit: Duration) -> Result<(), String> {
+    async fn attempt(&self, limit: Duration) -> Result<(), AttemptError> {
         let answer = timeout(limit, async {
             let stream = TcpStream::connect(self.address)
                 .await
-                .map_err(|error| connect_error(&error))?;
+                .map_err(connect_error)?;
             match &self.health.path {
                 Some(path) => self.get(stream, path).await,
                 None => Ok(()),
             }
         });
-        answer
-            .await
-            .unwrap_or_else(|_| Err(format!("no answer within {limit:.1?}")))
+        answer.await.map_err(|_| AttemptError::TimedOut(limit))?
     }
 
-    async fn get(&self, stream: TcpStream, path: &str) -> Result<(), String> {
+    async fn get(&self, stream: TcpStream, path: &str) -> Result<(), AttemptError> {
         let mut request = http::Request::get(path)
             .header(
                 http::header::HOST,
@@ -251,23 +264,21 @@ impl Subject {
         for (name, value) in &self.health.headers {
             request = request.header(name, value);
         }
-        let request = request
-            .body(Empty::<Bytes>::new())
-            .map_err(|error| error.to_string())?;
+        let request = request.body(Empty::<Bytes>::new())?;
         let status = exchange(stream, request).await?.status;
         if status.is_success() || status.is_redirection() {
             Ok(())
         } else {
-            Err(format!("returned {}, expected 2xx or 3xx", status.as_u16()))
+            Err(AttemptError::Status(status.as_u16()))
         }
     }
 }
 
-fn connect_error(error: &io::Error) -> String {
+fn connect_error(error: io::Error) -> AttemptError {
     if error.kind() == io::ErrorKind::ConnectionRefused {
-        CLOSED.to_owned()
+        AttemptError::Refused
     } else {
-        format!("cannot connect: {error}")
+        AttemptError::Connect(error)
     }
 }
 
@@ -275,10 +286,9 @@ fn connect_error(error: &io::Error) -> String {
 async fn exchange(
     stream: TcpStream,
     request: http::Request<Empty<Bytes>>,
-) -> Result<http::response::Parts, String> {
-    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
-        .await
-        .map_err(|error| error.to_string())?;
+) -> Result<http::response::Parts, AttemptError> {
+    let (mut sender, connection) =
+        hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
     let answer = sender.send_request(request);
     tokio::pin!(answer, connection);
     // The connection ends with this function: only the head of the response is needed.
@@ -290,9 +300,7 @@ async fn exchange(
             Err(error) => Err(error),
         },
     };
-    response
-        .map(|response| response.into_parts().0)
-        .map_err(|error| format!("no answer: {error}"))
+    Ok(response?.into_parts().0)
 }
 
 #[cfg(test)]
@@ -314,7 +322,7 @@ mod tests {
             host: None,
         };
         let told = RefCell::new(Vec::new());
-        let tell = |error: &ProbeError| told.borrow_mut().push(error.seen.clone());
+        let tell = |error: &ProbeError| told.borrow_mut().push(error.seen.to_string());
         let limit = Duration::from_secs(2);
         let ready = wait_ready(|| subject.clone(), limit, Duration::ZERO, tell).await;
         assert!(ready.is_err());
@@ -326,7 +334,11 @@ mod tests {
         let socket = TcpSocket::new_v4().expect("a socket");
         socket.bind(([127, 0, 0, 1], 0).into()).expect("bound");
         let address = socket.local_addr().expect("an address");
-        assert!(!told(address).await.contains(&CLOSED.to_owned()));
+        assert!(
+            !told(address)
+                .await
+                .contains(&AttemptError::Refused.to_string())
+        );
 
         let _silent = socket.listen(1024).expect("it listens");
         assert_eq!(told(address).await.len(), 1);

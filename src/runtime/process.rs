@@ -26,7 +26,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, WaitIdStatus};
 use tokio::io::unix::AsyncFd;
 use tokio::sync::mpsc;
@@ -48,6 +48,7 @@ use crate::model::component::{Kind, Workload};
 use crate::model::failure::Phase;
 use crate::model::instance::Usage;
 use crate::model::session::Exec;
+use crate::runtime::{CheckError, ExecError};
 
 use account::Login;
 use capture::Capture;
@@ -239,7 +240,8 @@ impl Inner {
     /// The user of a program; `None` for that of the daemon.
     fn login(&self, component: &Component) -> Result<Option<Login>, RuntimeError> {
         let wanted = command::command_of(component)?;
-        account::choose(&component.name, wanted, self.confinement().has_users, true).map_err(failed)
+        account::choose(&component.name, wanted, self.confinement().has_users, true)
+            .map_err(|error| failed(error.to_string()))
     }
 
     fn start(self: &Arc<Self>, spec: &InstanceSpec) -> Result<Started, RuntimeError> {
@@ -372,8 +374,8 @@ impl Inner {
         spec: &InstanceSpec,
         started: SocketAddr,
         argv: impl FnOnce(Option<&Login>) -> Vec<String>,
-    ) -> Result<std::process::Command, String> {
-        let login = self.login(&spec.component).map_err(|error| error.reason)?;
+    ) -> Result<std::process::Command, RuntimeError> {
+        let login = self.login(&spec.component)?;
         let mut beside = Component::clone(&spec.component);
         if let Workload::Command(workload) = &mut beside.workload {
             workload.argv = argv(login.as_ref());
@@ -386,15 +388,14 @@ impl Inner {
         };
         let home = InstanceDir::of(&self.instances, &spec.id);
         let (owner, placed) = (&self.owner, self.files.placed(&spec));
-        let built = command::build(
+        command::build(
             &spec,
             owner,
             started,
             (&home, login.as_ref()),
             &placed,
             Role::Beside,
-        );
-        built.map_err(|error| error.reason)
+        )
     }
 
     fn watch_new(
@@ -775,7 +776,7 @@ impl Runtime for ProcessRuntime {
             Ok(login) => login.map_or_else(Vec::new, |login| {
                 command::notes(component, wanted, &login.account)
             }),
-            Err(problem) => vec![problem],
+            Err(problem) => vec![problem.to_string()],
         }
     }
 
@@ -864,7 +865,7 @@ impl Runtime for ProcessRuntime {
         started: SocketAddr,
         command: &'a [String],
         limit: Duration,
-    ) -> BoxFuture<'a, Result<(), String>> {
+    ) -> BoxFuture<'a, Result<(), CheckError>> {
         Box::pin(async move {
             command::run(self.0.beside(spec, started, |_| command.to_vec())?, limit).await
         })
@@ -875,7 +876,7 @@ impl Runtime for ProcessRuntime {
         spec: &'a InstanceSpec,
         started: SocketAddr,
         exec: &'a Exec,
-    ) -> BoxFuture<'a, Result<Pipes, String>> {
+    ) -> BoxFuture<'a, Result<Pipes, ExecError>> {
         Box::pin(exec::start(&self.0, spec, started, exec))
     }
 
@@ -907,17 +908,16 @@ impl Runtime for ProcessRuntime {
         &'a self,
         id: &'a InstanceId,
         address: SocketAddr,
-    ) -> BoxFuture<'a, Result<(), String>> {
+    ) -> BoxFuture<'a, Result<(), CheckError>> {
         Box::pin(async move {
-            let running = self.0.get(id).ok_or("the program has ended")?;
+            let running = self.0.get(id).ok_or(CheckError::ProcessGone)?;
             let inner = Arc::clone(&self.0);
             let check = move || {
                 listening::check_owner(address, running.home.has_user(), || {
                     inner.tree_of(&running).members()
                 })
             };
-            let checked = tokio::task::spawn_blocking(check).await;
-            checked.map_err(|error| error.to_string())?
+            tokio::task::spawn_blocking(check).await?
         })
     }
 

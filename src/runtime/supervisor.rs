@@ -4,6 +4,7 @@
 //!
 //! Starts no instance itself.
 
+use std::io;
 use std::net::SocketAddr;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
@@ -58,32 +59,30 @@ pub(super) fn tmp_size(component: &Component) -> Option<u64> {
 
 /// Whether this machine allows an instance a `/tmp` and a hosts file of its own; the error says why not. Starts a process
 /// when it is called for the first time.
-pub(super) fn may_mount() -> Result<(), &'static str> {
-    static FOUND: OnceLock<Result<(), String>> = OnceLock::new();
+pub(super) fn may_mount() -> Result<(), &'static io::Error> {
+    static FOUND: OnceLock<io::Result<()>> = OnceLock::new();
     let try_it = || {
         let nowhere = SocketAddr::from(([127, 0, 0, 1], 0));
         let config = json!({"kind": "check", "listen": nowhere, "own_tmp": TMP_MIN});
         let mut command = Command::new(of_this_machine());
         command.arg0("maelstrom-supervisor").arg("check");
         command.env_clear().env(VARIABLE, config.to_string());
-        let ended = command.current_dir("/").stdin(Stdio::null()).output();
-        let ended = ended.map_err(|error| error.to_string())?;
+        let ended = command.current_dir("/").stdin(Stdio::null()).output()?;
         if ended.status.success() {
             return Ok(());
         }
         let said = String::from_utf8_lossy(&ended.stderr);
         let why = said.trim().rsplit(": ").next().unwrap_or_default();
-        Err(why.to_owned())
+        Err(io::Error::other(why))
     };
     let found = FOUND.get_or_init(|| {
         try_it().inspect_err(|why| {
-            tracing::warn!(
-                why,
+            tracing::warn!(%why,
                 "programs get no hosts file, and functions no /tmp, of their own"
             );
         })
     });
-    found.as_ref().copied().map_err(String::as_str)
+    found.as_ref().copied()
 }
 
 /// Where the supervisor of one instance listens and leaves its exit code.

@@ -491,7 +491,7 @@ async fn the_port_and_the_health_check_default_to_those_of_the_image() {
         Some(&json!({"Detach": true})),
     );
     eventually("it is well", || async {
-        node.runtime.check(&spec.id).await == Some(Ok(()))
+        matches!(node.runtime.check(&spec.id).await, Some(Ok(())))
     })
     .await;
     node.stop(&spec).await;

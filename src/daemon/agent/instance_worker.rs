@@ -35,7 +35,7 @@ use crate::model::instance::InstanceState;
 use crate::model::volume_move::{Access, VolumeMove};
 use crate::node::ClusterView;
 use crate::proxy::Forwarder;
-use crate::registry::catalog::Catalog;
+use crate::registry::catalog::{Catalog, SettingError};
 use crate::registry::edit::{Edit, EditError};
 use crate::registry::rows::{components, image_volumes};
 use crate::registry::writer::RegistryWriter;
@@ -43,7 +43,7 @@ use crate::runtime::listening::{Advice, advise, first_port};
 use crate::runtime::logs::LogBook;
 use crate::runtime::probe::Subject;
 use crate::runtime::{
-    Blobs as _, InstanceSpec, OnProgress, Progress, Runtime, RuntimeError, probe,
+    Blobs as _, CheckError, InstanceSpec, OnProgress, Progress, Runtime, RuntimeError, probe,
 };
 
 /// How many commands can wait for one worker. The node task sends the next command only after the
@@ -115,6 +115,25 @@ pub(crate) enum WorkerCommand {
     Stop(Option<Arc<Component>>),
 }
 
+/// Why an instance is not ready or not healthy.
+#[derive(Debug, thiserror::Error)]
+enum HealthError {
+    #[error(transparent)]
+    Probe(#[from] probe::ProbeError),
+    /// With advice for the user.
+    #[error("{0}; {1}")]
+    WrongPort(probe::ProbeError, String),
+    /// Only the advice, because the probe of a function targets its supervisor.
+    #[error("{0}")]
+    FunctionPort(String),
+    #[error("the program listens on {0}, but accepts no connection")]
+    NotAccepting(SocketAddr),
+    #[error(transparent)]
+    Check(#[from] CheckError),
+    #[error(transparent)]
+    Setting(#[from] SettingError),
+}
+
 /// What all instance workers share.
 #[derive(Debug)]
 pub(crate) struct WorkerContext {
@@ -157,12 +176,11 @@ impl WorkerContext {
             let _no_idle_connections = worker_context.forwarder.pool().pause(&id);
             let result = async {
                 if component.kind != Kind::Worker {
-                    let result = probe::check(subject.clone()).await;
-                    result.map_err(|error| error.to_string())?;
+                    probe::check(subject.clone()).await?;
                 }
                 worker_context.run_check(&id, &component, &subject).await
             };
-            let result = result.await;
+            let result = result.await.map_err(|error| error.to_string());
             worker_context
                 .report(&id, Fact::Checked(id.clone(), result))
                 .await;
@@ -180,7 +198,7 @@ impl WorkerContext {
         id: &InstanceId,
         component: &Arc<Component>,
         subject: &Subject,
-    ) -> Result<(), String> {
+    ) -> Result<(), HealthError> {
         let health = &subject.health;
         if !health.has_command() {
             return Ok(());
@@ -192,7 +210,7 @@ impl WorkerContext {
         let check = self
             .runtime
             .run_beside(&spec, subject.address, command, health.timeout);
-        check.await
+        Ok(check.await?)
     }
 
     /// Whether the volumes of a component may be mounted now. A move may have begun since the node task
@@ -430,7 +448,7 @@ impl Work {
         // fingerprint replaces this instance.
         let cfg = match self.worker_context.catalog.decrypted_settings(&component) {
             Ok(cfg) => cfg,
-            Err(reason) => return self.start_failed(Phase::Start, reason).await,
+            Err(error) => return self.start_failed(Phase::Start, error.to_string()).await,
         };
         if component.singleton == Singleton::Strict
             && let Err(error) = self.worker_context.guards.begin(&self.id)
@@ -526,7 +544,7 @@ impl Work {
                 });
             }
             // The node task answers with a command to stop the instance.
-            Some(Err(reason)) => self.start_failed(Phase::Ready, reason).await,
+            Some(Err(error)) => self.start_failed(Phase::Ready, error.to_string()).await,
             None => {
                 // What needs no port may have begun to work.
                 let may_work = component.kind == Kind::Worker || component.as_worker().is_some();
@@ -543,7 +561,7 @@ impl Work {
         component: &Arc<Component>,
         mut address: SocketAddr,
         limit: Duration,
-    ) -> Result<(), String> {
+    ) -> Result<(), HealthError> {
         if component.kind == Kind::Worker {
             return self.until_steady(component, address, limit).await;
         }
@@ -582,10 +600,14 @@ impl Work {
             }
             let advice = tokio::time::timeout(LAST_CHECK, self.advise(component, address)).await;
             return Err(match advice {
-                Ok(Advice::Tell(text)) if component.kind == Kind::Function => text,
-                Ok(Advice::Tell(text) | Advice::Refuse(text)) => format!("{error}; {text}"),
-                Ok(Advice::Use(found)) => format!("{error}; {}", other_port(found, address)),
-                Ok(Advice::Wait) | Err(_) => error.to_string(),
+                Ok(Advice::Tell(text)) if component.kind == Kind::Function => {
+                    HealthError::FunctionPort(text)
+                }
+                Ok(Advice::Tell(text) | Advice::Refuse(text)) => {
+                    HealthError::WrongPort(error, text)
+                }
+                Ok(Advice::Use(found)) => HealthError::WrongPort(error, other_port(found, address)),
+                Ok(Advice::Wait) | Err(_) => error.into(),
             });
         }
         // Jobs and functions have our supervisor in front of them, which accepts at once.
@@ -598,7 +620,7 @@ impl Work {
             if left().is_zero() {
                 return Err(problem);
             }
-            tracing::debug!(instance = %self.id, problem, "not ready yet");
+            tracing::debug!(instance = %self.id, %problem, "not ready yet");
             failures += 1;
             tokio::time::sleep(HEALTH_CHECK.pause(failures, fastrand::u64(..))).await;
         }
@@ -611,7 +633,7 @@ impl Work {
         &self,
         component: &Arc<Component>,
         address: SocketAddr,
-    ) -> Result<(), String> {
+    ) -> Result<(), HealthError> {
         let context = &self.worker_context;
         context.runtime.check_port(&self.id, address).await?;
         if !component.health.command.is_empty() {
@@ -624,7 +646,7 @@ impl Work {
         if probe::is_postgres(component, address) {
             probe::postgres(address).await?;
         }
-        context.runtime.check(&self.id).await.unwrap_or(Ok(()))
+        Ok(context.runtime.check(&self.id).await.unwrap_or(Ok(()))?)
     }
 
     /// Waits until a worker has run for a while, or until the command that checks it succeeds.
@@ -633,7 +655,7 @@ impl Work {
         component: &Arc<Component>,
         address: SocketAddr,
         limit: Duration,
-    ) -> Result<(), String> {
+    ) -> Result<(), HealthError> {
         if !component.health.has_command() {
             tokio::time::sleep(STEADY_AFTER.min(limit)).await;
             return Ok(());
@@ -697,7 +719,7 @@ impl Work {
         &self,
         address: SocketAddr,
         left: &impl Fn() -> Duration,
-    ) -> Result<(), String> {
+    ) -> Result<(), HealthError> {
         let Ok(_connection) = TcpStream::connect(address).await else {
             return Ok(());
         };
@@ -715,9 +737,7 @@ impl Work {
                 Some(_) => is_held = true,
             }
             if left().is_zero() {
-                return Err(format!(
-                    "the program listens on {address}, but accepts no connection"
-                ));
+                return Err(HealthError::NotAccepting(address));
             }
         }
     }

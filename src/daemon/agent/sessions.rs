@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::task::Message;
-use super::volume_guard::VolumeGuard;
+use super::volume_guard::{MountError, VolumeGuard};
 use crate::activation::InstanceView;
 use crate::base::id::{ComponentName, InstanceId};
 use crate::base::telemetry;
@@ -22,14 +22,15 @@ use crate::daemon::monitor::event_log::EventLog;
 use crate::daemon::rpc::stream::ExecRequest;
 use crate::model::component::Kind;
 use crate::model::event_kind::EventKind;
+use crate::model::failure::Failure;
 use crate::model::instance::InstanceState;
 use crate::model::session::{CHUNK, Exec, Frame, HEAD, SILENCE, START_TIMEOUT};
 use crate::model::volume_move::Access;
 use crate::proxy::admission::{Admission, Admitted, Permit, PermitRequest};
 use crate::proxy::components::Components as _;
-use crate::registry::catalog::Catalog;
+use crate::registry::catalog::{Catalog, SettingError};
 use crate::runtime::exec::Pipes;
-use crate::runtime::{Found, InstanceSpec, Runtime, RuntimeError};
+use crate::runtime::{ExecError, Found, InstanceSpec, Runtime, RuntimeError};
 
 /// How often a session looks at its instance. A rollout waits so much longer for it.
 const CHECK: Duration = Duration::from_millis(100);
@@ -43,7 +44,38 @@ const END_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long the stop of the daemon waits for sessions to end. The next daemon removes what is left.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-const REMOVED: &str = "its node does not know the component";
+/// Why a session did not start.
+#[derive(Debug, thiserror::Error)]
+enum SessionError {
+    #[error("its node is stopping; try again")]
+    Stopping,
+    #[error("the client has left")]
+    Disconnected,
+    #[error("no instance was there within {START_TIMEOUT:?}")]
+    TimedOut,
+    #[error("its node does not know the component")]
+    UnknownComponent,
+    #[error("its volume is moving to another node; try again after the move")]
+    VolumeMoving,
+    #[error("its image has volumes, and it has never run: `maelctl start {0} --wait` creates them")]
+    UndeclaredVolumes(ComponentName),
+    #[error("its instances have just moved; try again")]
+    Moved,
+    #[error("instance {0} has ended")]
+    Exited(InstanceId),
+    #[error("instance {0} was not thawed; try again")]
+    NotThawed(InstanceId),
+    #[error("its supervisor did not start: {0}")]
+    Supervisor(String),
+    #[error(transparent)]
+    Admission(#[from] Failure),
+    #[error(transparent)]
+    Setting(#[from] SettingError),
+    #[error(transparent)]
+    Mount(#[from] MountError),
+    #[error(transparent)]
+    Exec(#[from] ExecError),
+}
 
 /// Serves sessions.
 #[derive(Debug)]
@@ -108,10 +140,10 @@ impl Sessions {
         let temporary = request.exec.new.then(new);
         let started = tokio::select! {
             biased;
-            () = self.closed.cancelled() => Err("its node is stopping; try again".to_owned()),
+            () = self.closed.cancelled() => Err(SessionError::Stopping),
             // A client is silent until the start, unless it leaves.
-            _ = client.receive.read_u8() => Err("the client has left".to_owned()),
-            () = sleep(START_TIMEOUT) => Err(format!("no instance was there within {START_TIMEOUT:?}")),
+            _ = client.receive.read_u8() => Err(SessionError::Disconnected),
+            () = sleep(START_TIMEOUT) => Err(SessionError::TimedOut),
             started = self.start(&request, temporary.as_ref()) => started,
         };
         match started {
@@ -122,7 +154,7 @@ impl Sessions {
                     () = self.keep_awake(&running.instance, running.permit), if temporary.is_none() => {}
                 }
             }
-            Err(reason) => refuse(&mut client, &request.component, &reason).await,
+            Err(reason) => refuse(&mut client, &request.component, &reason.to_string()).await,
         }
         if let Some(id) = temporary {
             remove(&*self.runtime, &id).await;
@@ -135,12 +167,11 @@ impl Sessions {
         &self,
         request: &ExecRequest,
         temporary: Option<&InstanceId>,
-    ) -> Result<Running, String> {
+    ) -> Result<Running, SessionError> {
         let (spec, address, permit) = if let Some(id) = temporary {
             let spec = self.spec(id)?.into_temporary()?;
             self.check_volumes(&request.component)?;
-            let checked = self.volume_guard.check(&spec.component).await;
-            checked.map_err(|error| error.to_string())?;
+            self.volume_guard.check(&spec.component).await?;
             let started = self.runtime.start(&spec, Arc::new(|_| {})).await;
             let started = started.map_err(|error| explain(error, &request.component))?;
             // Again: a move that begins after this sees the container, and copies nothing.
@@ -167,18 +198,22 @@ impl Sessions {
     }
 
     /// Refuses a temporary instance whose volumes are being moved, or have moved away.
-    fn check_volumes(&self, name: &ComponentName) -> Result<(), String> {
-        let (component, _) = self.catalog.live(name).ok_or(REMOVED)?;
+    fn check_volumes(&self, name: &ComponentName) -> Result<(), SessionError> {
+        let (component, _) = self
+            .catalog
+            .live(name)
+            .ok_or(SessionError::UnknownComponent)?;
         match self.admission.node().map(|node| component.access(node)) {
             Some(Access::Open) | None => Ok(()),
-            Some(Access::Paused | Access::Stale) => {
-                Err("its volume is moving to another node; try again after the move".to_owned())
-            }
+            Some(Access::Paused | Access::Stale) => Err(SessionError::VolumeMoving),
         }
     }
 
-    fn spec(&self, id: &InstanceId) -> Result<InstanceSpec, String> {
-        let (component, _) = self.catalog.live(&id.component()).ok_or(REMOVED)?;
+    fn spec(&self, id: &InstanceId) -> Result<InstanceSpec, SessionError> {
+        let (component, _) = self
+            .catalog
+            .live(&id.component())
+            .ok_or(SessionError::UnknownComponent)?;
         let cfg = self.catalog.decrypted_settings(&component)?;
         let version = self.catalog.read().fingerprint(&component);
         Ok(InstanceSpec::new(
@@ -195,8 +230,11 @@ impl Sessions {
         name: &ComponentName,
         instance: Option<&InstanceId>,
         limit: Duration,
-    ) -> Result<InstanceId, String> {
-        let (component, endpoints) = self.catalog.live(name).ok_or(REMOVED)?;
+    ) -> Result<InstanceId, SessionError> {
+        let (component, endpoints) = self
+            .catalog
+            .live(name)
+            .ok_or(SessionError::UnknownComponent)?;
         let request = PermitRequest {
             endpoints,
             component,
@@ -210,28 +248,29 @@ impl Sessions {
         };
         match Permit::acquire(&self.admission, request).await {
             Ok(Admitted::Permit(permit)) => Ok(permit.endpoint().instance.clone()),
-            Ok(Admitted::Elsewhere(_)) => {
-                Err("its instances have just moved; try again".to_owned())
-            }
-            Err(failure) => Err(failure.to_string()),
+            Ok(Admitted::Elsewhere(_)) => Err(SessionError::Moved),
+            Err(failure) => Err(failure.into()),
         }
     }
 
     /// Waits until an instance runs and is not frozen. Returns its address, and a permit if it may become
     /// idle. The permit is that of a WebSocket, so that events get all others.
-    async fn enter(&self, id: &InstanceId) -> Result<(SocketAddr, Option<Permit>), String> {
+    async fn enter(&self, id: &InstanceId) -> Result<(SocketAddr, Option<Permit>), SessionError> {
         let name = id.component();
         loop {
-            let (component, endpoints) = self.catalog.live(&name).ok_or(REMOVED)?;
+            let (component, endpoints) = self
+                .catalog
+                .live(&name)
+                .ok_or(SessionError::UnknownComponent)?;
             let instance = self.look(id).await;
             match instance.map(|instance| (instance.state, instance.address)) {
                 None | Some((InstanceState::Stopping, _)) => {
-                    return Err(format!("instance {id} has ended"));
+                    return Err(SessionError::Exited(id.clone()));
                 }
                 Some((_, None)) => {}
                 Some((InstanceState::Frozen, _)) => {
                     if self.wake(&name, Some(id), THAW_TIMEOUT).await? != *id {
-                        return Err(format!("instance {id} was not thawed; try again"));
+                        return Err(SessionError::NotThawed(id.clone()));
                     }
                     continue;
                 }
@@ -275,17 +314,15 @@ fn describe(exec: &Exec) -> String {
     format!("a user runs {program} in {place} instance")
 }
 
-fn explain(error: RuntimeError, component: &ComponentName) -> String {
+fn explain(error: RuntimeError, component: &ComponentName) -> SessionError {
     if error.undeclared.is_empty() {
-        return error.reason;
+        return SessionError::Exec(error.into());
     }
-    format!(
-        "its image has volumes, and it has never run: `maelctl start {component} --wait` creates them"
-    )
+    SessionError::UndeclaredVolumes(component.clone())
 }
 
 /// Waits for the first frame of a supervisor, and puts it back. Anything else says why none runs.
-async fn until_started(mut supervisor: Pipes) -> Result<Pipes, String> {
+async fn until_started(mut supervisor: Pipes) -> Result<Pipes, SessionError> {
     let (started, mut first) = (Frame::Started.encode(), Vec::new());
     let mut read = async |count: usize, into: &mut Vec<u8>| {
         let mut part = (&mut supervisor.receive).take(count as u64);
@@ -295,7 +332,7 @@ async fn until_started(mut supervisor: Pipes) -> Result<Pipes, String> {
     if first != started {
         read(CHUNK / 2, &mut first).await;
         let said = String::from_utf8_lossy(&first);
-        return Err(format!("its supervisor did not start: {}", said.trim()));
+        return Err(SessionError::Supervisor(said.trim().to_owned()));
     }
     supervisor.receive = Box::new(std::io::Cursor::new(first).chain(supervisor.receive));
     Ok(supervisor)

@@ -11,6 +11,7 @@ use super::Shared;
 use super::client::{CallError, QUICK};
 use super::retry::Retry;
 use crate::base::time::Backoff;
+use crate::runtime::CheckError;
 
 /// The first and the longest pause between checks whether the command has ended.
 const POLL: Backoff = Backoff::new(Duration::from_millis(5), Duration::from_millis(200));
@@ -21,20 +22,18 @@ pub(super) async fn run(
     container: &str,
     command: Vec<String>,
     limit: Duration,
-) -> Result<(), String> {
-    let shown = command.join(" ");
+) -> Result<(), CheckError> {
     let config = ExecConfig {
-        cmd: Some(command),
+        cmd: Some(command.clone()),
         ..ExecConfig::default()
     };
+    let command = command.join(" ");
     let code = tokio::time::timeout(limit, exit_code(shared, container, config)).await;
     match code {
         Ok(Ok(0)) => Ok(()),
-        Ok(Ok(code)) => Err(format!("the health check exited with code {code}: {shown}")),
-        Ok(Err(error)) => Err(format!("the health check cannot run: {error}")),
-        Err(_) => Err(format!(
-            "the health check took longer than {limit:?}: {shown}"
-        )),
+        Ok(Ok(code)) => Err(CheckError::ExecFailed { command, code }),
+        Ok(Err(error)) => Err(CheckError::Exec(error.into())),
+        Err(_) => Err(CheckError::ExecTimedOut { command, limit }),
     }
 }
 

@@ -88,6 +88,12 @@ impl CallError {
     }
 }
 
+impl From<CallError> for RuntimeError {
+    fn from(error: CallError) -> Self {
+        error.at(Phase::Ready)
+    }
+}
+
 /// A connection that can be renewed after Docker was restarted or upgraded. Cheap to share.
 pub(super) struct Client {
     host: String,

@@ -12,15 +12,16 @@ use super::login;
 use super::own_image;
 use super::pull::{Reference, is_denied, is_unreachable};
 use crate::model::component::Image;
+use crate::model::failure::Phase;
 use crate::model::image::ImageRef;
-use crate::runtime::ImageDigest;
+use crate::runtime::{ImageDigest, RuntimeError};
 
 /// The timeout of a request to a registry. An answer takes a tenth of a second across the world. A
 /// user who puts a component waits for it, even where no registry can be reached.
 const REGISTRY: Duration = Duration::from_secs(3);
 
 /// The digest, or the reason why it is unknown.
-pub(super) async fn digest(client: &Client, image: &Image) -> Result<ImageDigest, String> {
+pub(super) async fn digest(client: &Client, image: &Image) -> Result<ImageDigest, RuntimeError> {
     let name = image.reference.as_str();
     let reference = Reference::of(name);
     let ask = |login: Option<DockerCredentials>| {
@@ -53,15 +54,15 @@ pub(super) async fn digest(client: &Client, image: &Image) -> Result<ImageDigest
         docker.inspect_image(name).await
     });
     let Ok(local) = request.await else {
-        return Err(format!("{why}, and this node does not have the image"));
+        let reason = format!("{why}, and this node does not have the image");
+        return Err(RuntimeError::new(Phase::Pull, reason));
     };
     if let Some(digest) = fetched(name, &local.repo_digests.unwrap_or_default()) {
         return Ok(of_registry(digest));
     }
     let Some(digest) = local.id.filter(|id| is_digest(id)) else {
-        return Err(format!(
-            "{why}; this node uses its own image, and other nodes need it too"
-        ));
+        let reason = format!("{why}; this node uses its own image, and other nodes need it too");
+        return Err(RuntimeError::new(Phase::Pull, reason));
     };
     own_image::keep(client, image, &digest, &digest).await;
     Ok(ImageDigest {
@@ -125,7 +126,10 @@ mod tests {
         let Workload::Image(image) = &spec.component.workload else {
             panic!("it has an image")
         };
-        digest(&client, image).await.map(|found| found.digest)
+        digest(&client, image)
+            .await
+            .map(|found| found.digest)
+            .map_err(|error| error.reason)
     }
 
     fn registry_down() -> (u16, String) {

@@ -20,13 +20,18 @@ use crate::base::disk::on_disk;
 use crate::base::id::InstanceId;
 use crate::model::session::Exec;
 use crate::runtime::exec::{Pipes, arguments, static_supervisor};
+use crate::runtime::{ExecError, RuntimeError};
 
 /// The name of the supervisor in the root folder of a container. Every other folder may be a mount.
 const PROGRAM: &str = ".maelstrom-exec";
 
-pub(super) async fn start(shared: &Shared, id: &InstanceId, exec: &Exec) -> Result<Pipes, String> {
-    let instance = shared.table.get(id).ok_or("its container is gone")?;
-    let container = instance.container().ok_or("its container is gone")?;
+pub(super) async fn start(
+    shared: &Shared,
+    id: &InstanceId,
+    exec: &Exec,
+) -> Result<Pipes, ExecError> {
+    let instance = shared.table.get(id).ok_or(ExecError::ContainerGone)?;
+    let container = instance.container().ok_or(ExecError::ContainerGone)?;
     let copied = instance
         .supervisor
         .get_or_try_init(|| copy_supervisor(shared, container));
@@ -42,7 +47,7 @@ pub(super) async fn start(shared: &Shared, id: &InstanceId, exec: &Exec) -> Resu
         let created = docker.create_exec(container, config).await?;
         docker.start_exec(&created.id, None).await
     });
-    match started.await.map_err(|error| error.message)? {
+    match started.await.map_err(RuntimeError::from)? {
         StartExecResults::Attached { output, input } => {
             let output = output.map_ok(LogOutput::into_bytes);
             Ok(Pipes {
@@ -50,18 +55,17 @@ pub(super) async fn start(shared: &Shared, id: &InstanceId, exec: &Exec) -> Resu
                 receive: Box::new(StreamReader::new(output.map_err(io::Error::other))),
             })
         }
-        StartExecResults::Detached => Err("Docker did not attach to the command".to_owned()),
+        StartExecResults::Detached => Err(ExecError::Detached),
     }
 }
 
 /// Returns the path of the supervisor in the container.
-async fn copy_supervisor(shared: &Shared, container: &str) -> Result<String, String> {
+async fn copy_supervisor(shared: &Shared, container: &str) -> Result<String, ExecError> {
     let read = on_disk(|| {
         let path = static_supervisor()?;
-        std::fs::read(&path).map_err(|error| format!("cannot read {}: {error}", path.display()))
+        std::fs::read(&path).map_err(|error| ExecError::SupervisorUnreadable(path, error))
     });
-    let archive =
-        archive(&read.await.ok_or("the start panicked")??).map_err(|error| error.to_string())?;
+    let archive = archive(&read.await.ok_or(ExecError::Panicked)??)?;
     let options = UploadToContainerOptionsBuilder::new().path("/").build();
     let copied = shared.client.call("copy", SLOW, async |docker| {
         let body = bollard::body_full(archive.into());
@@ -70,7 +74,7 @@ async fn copy_supervisor(shared: &Shared, container: &str) -> Result<String, Str
     match copied.await {
         Ok(()) => Ok(format!("/{PROGRAM}")),
         Err(error) if error.message.contains("marked read-only") => Ok(SUPERVISOR.to_owned()),
-        Err(error) => Err(error.message),
+        Err(error) => Err(ExecError::Runtime(error.into())),
     }
 }
 

@@ -41,6 +41,21 @@ pub(super) struct Login {
     pub(super) home: PathBuf,
 }
 
+/// Why a process cannot run as its configured user.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum AccountError {
+    #[error("user {0} does not exist on this node")]
+    NoUser(String),
+    #[error("group {0} does not exist on this node")]
+    NoGroup(String),
+    #[error(
+        "component {0} needs a user of its own or another one, but this node is not root, or lacks the capability SYS_PTRACE"
+    )]
+    Unprivileged(ComponentName),
+    #[error("cannot make a user in {HOMES}: {0}")]
+    Create(io::Error),
+}
+
 /// The user of a program; `None` for that of the daemon. `has_users` is that of `Confinement`. Without `may_create`, a
 /// user of its own that does not exist yet gets an ID that owns nothing.
 ///
@@ -51,7 +66,7 @@ pub(super) fn choose(
     command: &Command,
     has_users: bool,
     may_create: bool,
-) -> Result<Option<Login>, String> {
+) -> Result<Option<Login>, AccountError> {
     let owner = || sole_owner(Path::new(command.cwd.as_ref()?));
     let me = rustix::process::geteuid().as_raw();
     let login = match &command.user {
@@ -64,13 +79,11 @@ pub(super) fn choose(
     };
     match login {
         Some(login) if login.account.uid == me => Ok(None),
-        _ if !may_change() => Err(format!(
-            "component {name} needs a user of its own or another one, but this node is not root, or lacks the capability SYS_PTRACE"
-        )),
+        _ if !may_change() => Err(AccountError::Unprivileged(name.clone())),
         Some(login) => Ok(Some(login)),
         None => own(name, may_create)
             .map(Some)
-            .map_err(|error| format!("cannot make a user in {HOMES}: {error}")),
+            .map_err(AccountError::Create),
     }
 }
 
@@ -150,8 +163,8 @@ fn find(user: &str) -> Option<Login> {
     })
 }
 
-fn named(user: &str, group: Option<&str>) -> Result<Login, String> {
-    let mut login = find(user).ok_or_else(|| format!("user {user} does not exist on this node"))?;
+fn named(user: &str, group: Option<&str>) -> Result<Login, AccountError> {
+    let mut login = find(user).ok_or_else(|| AccountError::NoUser(user.to_owned()))?;
     if let Some(group) = group {
         let id = group
             .parse()
@@ -159,7 +172,7 @@ fn named(user: &str, group: Option<&str>) -> Result<Login, String> {
             .or_else(|| entry("group", group)?.get(2)?.parse().ok());
         login.account.gid = id
             .filter(|id| *id != u32::MAX)
-            .ok_or_else(|| format!("group {group} does not exist on this node"))?;
+            .ok_or_else(|| AccountError::NoGroup(group.to_owned()))?;
         return Ok(login);
     }
     // Each line is NAME:PASSWORD:NUMBER:MEMBERS.

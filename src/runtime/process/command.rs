@@ -23,7 +23,7 @@ use crate::model::cfg::DIRECTORY;
 use crate::model::component::{Command as CommandSpec, Kind, PORT_VARIABLE, User, Workload};
 use crate::runtime::files::SettingsFiles;
 use crate::runtime::names::HOSTS;
-use crate::runtime::{InstanceSpec, Owner, RuntimeError, supervisor};
+use crate::runtime::{CheckError, InstanceSpec, Owner, RuntimeError, supervisor};
 use crate::supervisor::user::{Account, PREFIX};
 
 /// The variables that an instance inherits from the daemon. Others may hold secrets of the daemon
@@ -309,14 +309,14 @@ fn add_settings(command: &mut Command, placed: &SettingsFiles) {
 
 /// Runs a command to its end, or ends it with its children after `limit`. The error says why its exit
 /// code was not 0.
-pub(super) async fn run(mut command: Command, limit: Duration) -> Result<(), String> {
+pub(super) async fn run(mut command: Command, limit: Duration) -> Result<(), CheckError> {
     command.stdout(Stdio::null()).stderr(Stdio::null());
-    let shown = Path::new(command.get_program()).display().to_string();
+    let program = Path::new(command.get_program()).to_owned();
     let mut child = tokio::process::Command::from(command)
         // The check of an instance that is stopped meanwhile ends with it.
         .kill_on_drop(true)
         .spawn()
-        .map_err(|error| format!("{shown} cannot run: {error}"))?;
+        .map_err(|error| CheckError::Spawn(program.clone(), error))?;
     let group = child
         .id()
         .and_then(|id| Pid::from_raw(i32::try_from(id).ok()?));
@@ -327,9 +327,9 @@ pub(super) async fn run(mut command: Command, limit: Duration) -> Result<(), Str
     }
     match ended {
         Ok(Ok(status)) if status.success() => Ok(()),
-        Ok(Ok(status)) => Err(format!("{shown} ended with {status}")),
-        Ok(Err(error)) => Err(format!("{shown} was lost: {error}")),
-        Err(_) => Err(format!("{shown} took longer than {limit:?}")),
+        Ok(Ok(status)) => Err(CheckError::ProcessFailed(program, status)),
+        Ok(Err(error)) => Err(CheckError::Wait(program, error)),
+        Err(_) => Err(CheckError::ProcessTimedOut(program, limit)),
     }
 }
 

@@ -10,22 +10,20 @@ use std::sync::Arc;
 use super::{Inner, command, file_limit, tree};
 use crate::base::disk::on_disk;
 use crate::model::session::Exec;
-use crate::runtime::InstanceSpec;
 use crate::runtime::exec::{Pipes, arguments};
+use crate::runtime::{ExecError, InstanceSpec};
 
 pub(super) async fn start(
     inner: &Arc<Inner>,
     spec: &InstanceSpec,
     address: SocketAddr,
     exec: &Exec,
-) -> Result<Pipes, String> {
+) -> Result<Pipes, ExecError> {
     let (inner, spec, exec) = (Arc::clone(inner), spec.clone(), exec.clone());
     let spawned = on_disk(move || spawn(&inner, &spec, address, &exec)).await;
-    let ours = spawned.ok_or("the start panicked")??;
-    let ours = ours
-        .set_nonblocking(true)
-        .and_then(|()| tokio::net::UnixStream::from_std(ours));
-    let (receive, send) = ours.map_err(|error| error.to_string())?.into_split();
+    let ours = spawned.ok_or(ExecError::Panicked)??;
+    ours.set_nonblocking(true)?;
+    let (receive, send) = tokio::net::UnixStream::from_std(ours)?.into_split();
     Ok(Pipes {
         send: Box::new(send),
         receive: Box::new(receive),
@@ -38,18 +36,18 @@ fn spawn(
     spec: &InstanceSpec,
     address: SocketAddr,
     exec: &Exec,
-) -> Result<UnixStream, String> {
-    let running = inner.get(&spec.id).ok_or("its process is gone")?;
+) -> Result<UnixStream, ExecError> {
+    let running = inner.get(&spec.id).ok_or(ExecError::ProcessGone)?;
     let mut command = inner.beside(spec, address, |login| {
         arguments(&command::supervisor_for(login).display().to_string(), exec)
     })?;
-    let pair = UnixStream::pair().and_then(|(ours, one)| Ok((ours, one.try_clone()?, one)));
-    let (ours, output, input) = pair.map_err(|error| error.to_string())?;
+    let (ours, input) = UnixStream::pair()?;
+    let output = input.try_clone()?;
     let newest = u64::try_from(output.as_raw_fd()).unwrap_or(u64::MAX);
     command.stdin(OwnedFd::from(input));
     command.stdout(OwnedFd::from(output)).stderr(Stdio::null());
     let mut child = file_limit::spawn(&mut command, newest)
-        .map_err(|error| command::explain(&command, &error).reason)?;
+        .map_err(|error| command::explain(&command, &error))?;
     let pid = rustix::process::Pid::from_child(&child);
     tree::set_mark(pid, &spec.id);
     // The daemon may be protected from the OOM killer; the command must not be.
@@ -59,5 +57,5 @@ fn spawn(
         _ = running.group.add_tree(pid.as_raw_pid());
         child.wait()
     });
-    reap.map(|_| ours).map_err(|error| error.to_string())
+    Ok(reap.map(|_| ours)?)
 }

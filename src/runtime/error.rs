@@ -1,0 +1,67 @@
+//! Errors of health checks and of exec sessions, shared by all runtimes.
+
+use std::io;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::process::ExitStatus;
+use std::time::Duration;
+
+use super::RuntimeError;
+
+/// Why an instance failed a readiness or health check.
+#[derive(Debug, thiserror::Error)]
+pub enum CheckError {
+    #[error("the runtime {0} runs no health checks")]
+    Unsupported(&'static str),
+    #[error("its container is gone")]
+    ContainerGone,
+    #[error("the program has ended")]
+    ProcessGone,
+    #[error("nothing listens on {0} any more")]
+    NotListening(SocketAddr),
+    #[error("a program of user {user} listens on {address}, and it is not this instance")]
+    ForeignListener { user: u32, address: SocketAddr },
+    #[error("PostgreSQL says that it is starting up")]
+    PostgresStarting,
+    #[error("the health check cannot run: {0}")]
+    Exec(RuntimeError),
+    #[error("the health check exited with code {code}: {command}")]
+    ExecFailed { command: String, code: i64 },
+    #[error("the health check took longer than {limit:?}: {command}")]
+    ExecTimedOut { command: String, limit: Duration },
+    #[error("{0} cannot run: {1}")]
+    Spawn(PathBuf, io::Error),
+    #[error("{0} was lost: {1}")]
+    Wait(PathBuf, io::Error),
+    #[error("{0} ended with {1}")]
+    ProcessFailed(PathBuf, ExitStatus),
+    #[error("{0} took longer than {1:?}")]
+    ProcessTimedOut(PathBuf, Duration),
+    #[error(transparent)]
+    Runtime(#[from] RuntimeError),
+    #[error(transparent)]
+    Task(#[from] tokio::task::JoinError),
+}
+
+/// Why a command could not be started in an instance.
+#[derive(Debug, thiserror::Error)]
+pub enum ExecError {
+    #[error("the runtime {0} runs no commands")]
+    Unsupported(&'static str),
+    #[error("its container is gone")]
+    ContainerGone,
+    #[error("its process is gone")]
+    ProcessGone,
+    #[error("the program maelstrom-supervisor is not installed beside maelstromd")]
+    SupervisorMissing,
+    #[error("cannot read {0}: {1}")]
+    SupervisorUnreadable(PathBuf, io::Error),
+    #[error("Docker did not attach to the command")]
+    Detached,
+    #[error("the start panicked")]
+    Panicked,
+    #[error(transparent)]
+    Runtime(#[from] RuntimeError),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
