@@ -45,7 +45,7 @@ mod upstream;
 #[cfg(feature = "daemon")]
 pub use asset_cache::KeptFiles;
 #[cfg(feature = "daemon")]
-pub use body::{Body, ByteCount, Payload};
+pub use body::{Body, BodyError, ByteCount, Payload};
 #[cfg(feature = "daemon")]
 pub use forward::{Callee, Forwarder, Options, Timing, Unfinished};
 #[cfg(feature = "daemon")]

@@ -13,6 +13,7 @@
 
 use std::fmt;
 use std::future::Future;
+use std::io;
 use std::pin::Pin;
 
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -62,9 +63,8 @@ impl<A> fmt::Debug for Question<A> {
 /// True while a peer does not even acknowledge packets.
 pub type Silence = tokio::sync::watch::Receiver<bool>;
 
-/// The future of a stream being opened. The error is a sentence.
-pub type Opening<'a> =
-    Pin<Box<dyn Future<Output = Result<(PeerStream, Silence), String>> + Send + 'a>>;
+/// The future of a stream being opened.
+pub type Opening<'a> = Pin<Box<dyn Future<Output = io::Result<(PeerStream, Silence)>> + Send + 'a>>;
 
 /// Opens streams to peers.
 pub trait Peers: fmt::Debug + Send + Sync + 'static {

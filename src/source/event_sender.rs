@@ -23,7 +23,9 @@ use crate::proxy::admission::{Destination, Permit, PermitRequest};
 use crate::proxy::components::{Components, Live};
 use crate::proxy::ingress::log_sink::LogSink;
 use crate::proxy::router::Target;
-use crate::proxy::{Body, DELIVERY_ID, EVENT, ExitCode, Forwarder, Payload, RUN_ID, Timing};
+use crate::proxy::{
+    Body, BodyError, DELIVERY_ID, EVENT, ExitCode, Forwarder, Payload, RUN_ID, Timing,
+};
 use crate::source::delivery::{self, Deliveries};
 
 /// How long to wait for a definition that another node knows, and how often to look. It usually
@@ -449,10 +451,10 @@ impl EventSender {
 }
 
 /// Reads a body to its end and keeps the first `keep` bytes. Also returns whether it was longer.
-async fn read(mut body: Body, keep: usize) -> Result<(Bytes, bool), String> {
+async fn read(mut body: Body, keep: usize) -> Result<(Bytes, bool), BodyError> {
     let (mut kept, mut is_cut) = (BytesMut::new(), false);
     while let Some(frame) = body.frame().await {
-        let Ok(data) = frame.map_err(|error| error.to_string())?.into_data() else {
+        let Ok(data) = frame?.into_data() else {
             continue;
         };
         let room = keep - kept.len();

@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::sync::mpsc::{RecvTimeoutError, sync_channel};
 use std::time::Duration;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 use crate::base::clock::Clock;
 use crate::base::id::{ClusterId, ComponentName, InstanceId, NodeId};
@@ -211,32 +211,31 @@ pub fn guard(
     for _ in 0..KILL_RETRY.0 {
         match runtime.block_on(kill(post, id)) {
             Ok(()) => return Ok(()),
-            Err(error) => last = std::io::Error::other(error),
+            Err(error) => last = error,
         }
         std::thread::sleep(KILL_RETRY.1);
     }
     Err(failed(last))
 }
 
-async fn kill(post: &GuardConfig, id: &InstanceId) -> Result<(), String> {
-    let text = |error: &dyn std::fmt::Display| error.to_string();
-    let logs = Arc::new(LogBook::open(&post.data_dir).map_err(|error| text(&error))?);
+async fn kill(post: &GuardConfig, id: &InstanceId) -> std::io::Result<()> {
+    let logs = Arc::new(LogBook::open(&post.data_dir)?);
     let (events, _receiver) = tokio::sync::mpsc::channel::<RuntimeEvent>(EVENTS);
     if post.runtime != "docker" {
         let opened = ProcessRuntime::open(&post.data_dir, post.owner(), logs, events)
-            .map_err(|error| text(&error))?;
-        return opened.kill(id).await.map_err(|error| text(&error));
+            .map_err(std::io::Error::other)?;
+        return opened.kill(id).await.map_err(std::io::Error::other);
     }
     // An engine that hangs must not keep the instance alive. It is still asked, because only root sees
     // all processes.
     let (owner, instance) = (post.owner(), id.clone());
     let killed = tokio::task::spawn_blocking(move || process::kill(&instance, &owner));
-    killed.await.map_err(|error| text(&error))?;
+    killed.await?;
     let host = Some(&*post.docker_host).filter(|host| !host.is_empty());
     let connected = DockerRuntime::connect(host, &post.data_dir, post.owner(), logs, events).await;
-    let docker = connected.map_err(|error| text(&error))?;
+    let docker = connected.map_err(std::io::Error::other)?;
     docker
         .stop(id, "SIGKILL", Duration::ZERO)
         .await
-        .map_err(|error| text(&error))
+        .map_err(std::io::Error::other)
 }

@@ -3,6 +3,7 @@
 //!
 //! Knows nothing of what the streams contain.
 
+use std::io::{self, ErrorKind};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -35,13 +36,16 @@ impl Peers for Streams {
         Box::pin(async move {
             let cluster = &self.0;
             let address = cluster.address(node);
-            let address = address.ok_or_else(|| format!("node {node} is unknown"))?;
+            let unknown = || io::Error::new(ErrorKind::NotFound, format!("node {node} is unknown"));
+            let address = address.ok_or_else(unknown)?;
             let opened = cluster
                 .transport
                 .open_data(node, address, OPEN_TIMEOUT)
                 .await;
-            let stream = opened
-                .map_err(|error| format!("node {} is not reached: {error}", cluster.name(node)))?;
+            let stream = opened.map_err(|error| {
+                let text = format!("node {} is not reached: {error}", cluster.name(node));
+                io::Error::new(ErrorKind::HostUnreachable, text)
+            })?;
             let silence = stream.silence();
             let (receive, send) = stream.into_halves();
             Ok((PeerStream { send, receive }, silence))

@@ -125,9 +125,9 @@ async fn run(config: Config) -> Result<(), ServeError> {
                     tell_systemd(NotifyState::Status("checking the new program"));
                     let preparation = async {
                         check_successor(&sockets).await?;
-                        let input = sockets.share().map_err(|error| error.to_string())?;
+                        let input = sockets.share()?;
                         daemon.make_room().await;
-                        Ok::<_, String>(input)
+                        Ok::<_, SuccessorError>(input)
                     };
                     let result = tokio::select! {
                         result = preparation => result,
@@ -140,7 +140,7 @@ async fn run(config: Config) -> Result<(), ServeError> {
                         }
                         Err(error) => {
                             tracing::error!(
-                                error,
+                                %error,
                                 "the daemon was not replaced, because the new program cannot \
                                  start"
                             );
@@ -248,9 +248,22 @@ fn program() -> PathBuf {
         .map_or_else(|| PathBuf::from("maelstromd"), PathBuf::from)
 }
 
+/// Why the new binary cannot take over.
+#[derive(Debug, thiserror::Error)]
+enum SuccessorError {
+    #[error(transparent)]
+    ShareSockets(#[from] std::io::Error),
+    #[error("{0}: {1}")]
+    Spawn(PathBuf, std::io::Error),
+    #[error("{0} did not finish its check within {CHECK_TIMEOUT:?}")]
+    TimedOut(PathBuf),
+    #[error("{stderr}")]
+    CheckFailed { stderr: String },
+}
+
 /// Has the successor check whether it could start. The error is what it printed.
-async fn check_successor(sockets: &Sockets) -> Result<(), String> {
-    let input = sockets.share().map_err(|error| error.to_string())?;
+async fn check_successor(sockets: &Sockets) -> Result<(), SuccessorError> {
+    let input = sockets.share()?;
     let mut command = tokio::process::Command::new(program());
     command
         .args(std::env::args_os().skip(1))
@@ -258,17 +271,12 @@ async fn check_successor(sockets: &Sockets) -> Result<(), String> {
         .stdin(input)
         .kill_on_drop(true);
     let output = tokio::time::timeout(CHECK_TIMEOUT, command.output()).await;
-    let output = output.map_err(|_| {
-        format!(
-            "{} did not finish its check within {CHECK_TIMEOUT:?}",
-            program().display()
-        )
-    })?;
-    let output = output.map_err(|error| format!("{}: {error}", program().display()))?;
-    if !output.status.success() {
-        let text = String::from_utf8_lossy(&output.stderr);
-        Err(text.trim().trim_start_matches("error: ").to_owned())
-    } else {
-        Ok(())
+    let output = output.map_err(|_| SuccessorError::TimedOut(program()))?;
+    let output = output.map_err(|error| SuccessorError::Spawn(program(), error))?;
+    if output.status.success() {
+        return Ok(());
     }
+    let text = String::from_utf8_lossy(&output.stderr);
+    let stderr = text.trim().trim_start_matches("error: ").to_owned();
+    Err(SuccessorError::CheckFailed { stderr })
 }

@@ -86,10 +86,10 @@ impl HopRequest<'_> {
     async fn exchange(self, request: Request<Payload>) -> Outcome {
         let (stream, mut silence) = match self.peers.open(self.node).await {
             Ok(opened) => opened,
-            Err(reason) => {
+            Err(error) => {
                 return Outcome::Back {
                     request: Box::new(request),
-                    reason,
+                    reason: error.to_string(),
                     why: NotTaken::Unreachable,
                 };
             }

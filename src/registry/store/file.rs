@@ -13,6 +13,7 @@ use crate::base::time::Wall;
 use crate::crdt::clock::Hlc;
 use crate::crdt::registry::Change;
 use crate::crdt::row::{Key, Register};
+use crate::crdt::row::{KeyError, RowError};
 use crate::crdt::tree;
 use crate::registry::store::error::StoreError;
 use crate::registry::store::{FORMAT, Loaded, OLD_CHECKSUM_FORMAT, Quarantined, SYNCED};
@@ -148,7 +149,8 @@ pub(super) fn copy(
         let mut rows = transaction.open_table(ROWS)?;
         for entry in from.open_table(ROWS)?.iter()? {
             let (key, value) = entry?;
-            read_row(key.value(), value.value()).map_err(Failure::Damaged)?;
+            read_row(key.value(), value.value())
+                .map_err(|error| Failure::Damaged(error.to_string()))?;
             rows.insert(key.value(), value.value())?;
         }
     }
@@ -191,6 +193,7 @@ pub(super) fn load(database: &Database, now: Wall, is_durable: bool) -> Result<L
                 .get(size_of::<u64>()..)
                 .and_then(|key| Key::from_bytes(key).ok());
             let key = key.map_or_else(|| format!("{table_key:02x?}"), |key| key.to_string());
+            let why = why.to_string();
             quarantined.push(Quarantined { key, why });
         }
         if !quarantined.is_empty() {
@@ -215,8 +218,23 @@ pub(super) fn load(database: &Database, now: Wall, is_durable: bool) -> Result<L
     Ok(loaded)
 }
 
+/// Why a stored row cannot be read.
+#[derive(Debug, thiserror::Error)]
+enum CorruptRow {
+    #[error("its key is cut short")]
+    TruncatedKey,
+    #[error("its checksum is wrong")]
+    Checksum,
+    #[error("it is stored under the key of another row")]
+    Misplaced,
+    #[error(transparent)]
+    Key(#[from] KeyError),
+    #[error(transparent)]
+    Value(#[from] RowError),
+}
+
 /// The intact rows; and for each damaged one its table key, its value and what is wrong with it.
-type ReadRows = (Vec<(Key, Register)>, Vec<(Vec<u8>, Vec<u8>, String)>);
+type ReadRows = (Vec<(Key, Register)>, Vec<(Vec<u8>, Vec<u8>, CorruptRow)>);
 
 fn read_rows(rows: &Table<'_, Bytes, Bytes>) -> Result<ReadRows, Failure> {
     let (mut registers, mut damaged) = (Vec::new(), Vec::new());
@@ -230,19 +248,16 @@ fn read_rows(rows: &Table<'_, Bytes, Bytes>) -> Result<ReadRows, Failure> {
     Ok((registers, damaged))
 }
 
-fn read_row(table_key: &[u8], value: &[u8]) -> Result<(Key, Register), String> {
+fn read_row(table_key: &[u8], value: &[u8]) -> Result<(Key, Register), CorruptRow> {
     let (hash, key) = table_key
         .split_first_chunk::<8>()
-        .ok_or("its key is cut short")?;
-    let bytes = strip_checksum(key, value).ok_or("its checksum is wrong")?;
-    let key = Key::from_bytes(key).map_err(|error| error.to_string())?;
+        .ok_or(CorruptRow::TruncatedKey)?;
+    let bytes = strip_checksum(key, value).ok_or(CorruptRow::Checksum)?;
+    let key = Key::from_bytes(key)?;
     if *hash != tree::key_hash(key.kind(), key.name()).to_be_bytes() {
-        return Err("it is stored under the key of another row".to_owned());
+        return Err(CorruptRow::Misplaced);
     }
-    Ok((
-        key,
-        Register::decode(bytes).map_err(|error| error.to_string())?,
-    ))
+    Ok((key, Register::decode(bytes)?))
 }
 
 /// The table key of a row: the hash of its key, then the key. Invalid keys get one too, and are

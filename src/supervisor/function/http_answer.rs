@@ -25,6 +25,21 @@ const OURS: [HeaderName; 5] = [
     header::UPGRADE,
 ];
 
+/// Why a function's result cannot be converted to an HTTP response.
+#[derive(Debug, thiserror::Error)]
+enum InvalidResponse {
+    #[error(transparent)]
+    Json(serde_json::Error),
+    #[error("its head: {0}")]
+    Head(serde_json::Error),
+    #[error("body: {0}")]
+    Body(base64::DecodeError),
+    #[error("statusCode: {0} is no status")]
+    Status(Json),
+    #[error("the header {0}: {1} is not valid")]
+    Header(String, Json),
+}
+
 pub(super) fn response(format: EventFormat, id: &str, outcome: Outcome) -> Response<AnswerBody> {
     let response = match outcome {
         Outcome::Result(result) => from_result(format, result),
@@ -51,7 +66,10 @@ fn failure() -> Response<AnswerBody> {
     response
 }
 
-fn from_result(format: EventFormat, result: Bytes) -> Result<Response<AnswerBody>, String> {
+fn from_result(
+    format: EventFormat,
+    result: Bytes,
+) -> Result<Response<AnswerBody>, InvalidResponse> {
     let json = HeaderValue::from_static("application/json");
     let mut response = match serde_json::from_slice(&whole_characters(&result)) {
         Ok(Json::Object(mut answer)) if answer.contains_key("statusCode") => {
@@ -60,7 +78,7 @@ fn from_result(format: EventFormat, result: Bytes) -> Result<Response<AnswerBody
         }
         Ok(Json::String(text)) => Response::new(AnswerBody::Whole(text.into())),
         // As a body it would show the client what is meant for us.
-        Err(error) if is_meant_as_answer(&result) => return Err(error.to_string()),
+        Err(error) if is_meant_as_answer(&result) => return Err(InvalidResponse::Json(error)),
         _ => Response::new(AnswerBody::Whole(result)),
     };
     response
@@ -105,7 +123,7 @@ fn from_stream(
     content_type: HeaderValue,
     head: Option<Bytes>,
     body: AnswerBody,
-) -> Result<Response<AnswerBody>, String> {
+) -> Result<Response<AnswerBody>, InvalidResponse> {
     let Some(head) = head else {
         let mut response = Response::new(body);
         response
@@ -113,8 +131,7 @@ fn from_stream(
             .insert(header::CONTENT_TYPE, content_type);
         return Ok(response);
     };
-    let head: Map<String, Json> =
-        serde_json::from_slice(&head).map_err(|error| format!("its head: {error}"))?;
+    let head: Map<String, Json> = serde_json::from_slice(&head).map_err(InvalidResponse::Head)?;
     let mut response = from_head(format, &head, body)?;
     let bytes = HeaderValue::from_static("application/octet-stream");
     response
@@ -124,7 +141,7 @@ fn from_stream(
     Ok(response)
 }
 
-fn body(answer: &mut Map<String, Json>) -> Result<Bytes, String> {
+fn body(answer: &mut Map<String, Json>) -> Result<Bytes, InvalidResponse> {
     let text = match answer.remove("body") {
         None | Some(Json::Null) => String::new(),
         Some(Json::String(text)) => text,
@@ -132,9 +149,7 @@ fn body(answer: &mut Map<String, Json>) -> Result<Bytes, String> {
     };
     if answer.get("isBase64Encoded") == Some(&Json::Bool(true)) {
         let bytes = BASE64_STANDARD.decode(text);
-        return bytes
-            .map(Bytes::from)
-            .map_err(|error| format!("body: {error}"));
+        return bytes.map(Bytes::from).map_err(InvalidResponse::Body);
     }
     Ok(text.into())
 }
@@ -143,11 +158,11 @@ fn from_head(
     format: EventFormat,
     head: &Map<String, Json>,
     body: AnswerBody,
-) -> Result<Response<AnswerBody>, String> {
+) -> Result<Response<AnswerBody>, InvalidResponse> {
     let mut response = Response::new(body);
     if let Some(status) = head.get("statusCode") {
         *response.status_mut() =
-            status_code(status).ok_or_else(|| format!("statusCode: {status} is no status"))?;
+            status_code(status).ok_or_else(|| InvalidResponse::Status(status.clone()))?;
     }
     let headers = response.headers_mut();
     for (name, value) in fields(head, "headers") {
@@ -194,8 +209,13 @@ fn status_code(value: &Json) -> Option<StatusCode> {
         .filter(|_| (200..600).contains(&code))
 }
 
-fn insert(headers: &mut HeaderMap, name: &str, value: &Json, more: bool) -> Result<(), String> {
-    let fault = || format!("the header {name}: {value} is not valid");
+fn insert(
+    headers: &mut HeaderMap,
+    name: &str,
+    value: &Json,
+    more: bool,
+) -> Result<(), InvalidResponse> {
+    let fault = || InvalidResponse::Header(name.to_owned(), value.clone());
     if value.is_null() {
         return Ok(());
     }

@@ -221,7 +221,11 @@ async fn subscribe(
             tokio::task::spawn_local(subscriber.deliver(idle));
             json_response(StatusCode::OK, "OK")
         }
-        Err(reason) => error_response(StatusCode::BAD_REQUEST, "ValidationError", &reason),
+        Err(reason) => error_response(
+            StatusCode::BAD_REQUEST,
+            "ValidationError",
+            &reason.to_string(),
+        ),
     })
 }
 

@@ -47,6 +47,19 @@ pub(super) struct Subscriber {
     added: Notify,
 }
 
+/// Why a subscription was rejected.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum SubscribeError {
+    #[error(transparent)]
+    Json(#[from] serde_json::Error),
+    #[error("destination.URI is not valid")]
+    InvalidUri,
+    #[error("only HTTP destinations are supported")]
+    NotHttp,
+    #[error("too many subscriptions")]
+    TooMany,
+}
+
 #[derive(Deserialize)]
 struct Subscription {
     types: Vec<String>,
@@ -61,23 +74,22 @@ struct Destination {
 
 impl Telemetry {
     /// The new subscriber is served by [`Subscriber::deliver`]. An error is a sentence.
-    pub(super) fn subscribe(&self, request: &[u8]) -> Result<Rc<Subscriber>, String> {
-        let subscription: Subscription =
-            serde_json::from_slice(request).map_err(|error| error.to_string())?;
+    pub(super) fn subscribe(&self, request: &[u8]) -> Result<Rc<Subscriber>, SubscribeError> {
+        let subscription: Subscription = serde_json::from_slice(request)?;
         let uri: Uri = subscription
             .destination
             .uri
             .parse()
-            .map_err(|_| "destination.URI is not valid".to_owned())?;
+            .map_err(|_| SubscribeError::InvalidUri)?;
         if uri.scheme_str() != Some("http") {
-            return Err("only HTTP destinations are supported".to_owned());
+            return Err(SubscribeError::NotHttp);
         }
         let mut subscribers = self.0.borrow_mut();
         // Of an earlier process of the function. Its task ends.
         let earlier = subscribers.extract_if(.., |one| one.uri == uri);
         earlier.for_each(|one| one.added.notify_one());
         if subscribers.len() >= SUBSCRIBERS_MAX {
-            return Err("too many subscriptions".to_owned());
+            return Err(SubscribeError::TooMany);
         }
         let subscriber = Rc::new(Subscriber {
             // Extensions listen on names that lead to this machine, in AWS and in containers.

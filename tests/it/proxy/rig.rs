@@ -152,7 +152,7 @@ struct NoPeers;
 
 impl Peers for NoPeers {
     fn open(&self, _: NodeId) -> Opening<'_> {
-        Box::pin(async { Err("this node has no peers".to_owned()) })
+        Box::pin(async { Err(std::io::Error::other("this node has no peers")) })
     }
 }
 
@@ -277,7 +277,7 @@ impl Peers for Quic {
     fn open(&self, node: NodeId) -> Opening<'_> {
         Box::pin(async move {
             let stream = self.transport.open_data(node, self.address, PATIENCE).await;
-            let (receive, send) = stream.map_err(|error| error.to_string())?.into_halves();
+            let (receive, send) = stream.map_err(std::io::Error::other)?.into_halves();
             Ok((PeerStream { send, receive }, self.silence.subscribe()))
         })
     }
