@@ -36,7 +36,6 @@ mod blobs;
 mod calls;
 mod certificates;
 mod change;
-pub(super) mod client_tls;
 mod components;
 mod deploys;
 mod events;

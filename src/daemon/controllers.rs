@@ -28,6 +28,7 @@ pub(crate) mod acme;
 pub(crate) mod alerts;
 mod blobs;
 mod gc;
+mod http_client;
 mod labels;
 mod release;
 mod rollout;

@@ -47,7 +47,8 @@ pub(super) async fn put_alert(
 ) -> Result<PutAnswer, ApiError> {
     let definition = Definition::of(document.read()?)?;
     let receiver = definition.receiver()?;
-    receiver.check().await.map_err(ApiError::invalid)?;
+    let checked = receiver.check().await;
+    checked.map_err(|error| ApiError::invalid(error.to_string()))?;
     let current = context.alert(&name).ok();
     if let Some((entry, _)) = current.filter(|(_, current)| *current == definition) {
         return Ok(PutAnswer {

@@ -7,10 +7,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http_body_util::Limited;
-use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
-use hyper_util::client::legacy::Client;
-use hyper_util::client::legacy::connect::HttpConnector;
-use hyper_util::rt::TokioExecutor;
 use instant_acme::{
     Account, BodyWrapper, BytesResponse, ChallengeStatus, ChallengeType, Error, HttpClient,
     Identifier, Key, NewOrder, Order, OrderStatus, Problem,
@@ -18,13 +14,13 @@ use instant_acme::{
 use rcgen::{CertificateParams, DistinguishedName, KeyPair};
 use rustls::pki_types::PrivatePkcs8KeyDer;
 use serde::{Deserialize, Serialize};
+use url::Url;
 
 use super::AcmeController;
-use crate::base::disk::on_disk;
 use crate::base::time::Backoff;
-use crate::daemon::api::client_tls::{self, cause};
 use crate::daemon::config::Acme;
 use crate::daemon::controllers::acme::precheck;
+use crate::daemon::controllers::http_client::{self, cause};
 use crate::model::terminal::sanitized;
 use crate::pki::certificates::{Fault, Outcome};
 use crate::registry::rows::certificates::{seal, unseal};
@@ -46,6 +42,12 @@ pub(super) struct Failed {
     pub(super) reason: String,
 }
 
+impl Failed {
+    fn transient(error: impl std::error::Error) -> Self {
+        error.to_string().into()
+    }
+}
+
 /// The `order` of a record, when it is decrypted. It has no `Debug`.
 #[derive(Serialize, Deserialize)]
 struct Placed {
@@ -60,14 +62,16 @@ pub(super) async fn order(
     authority: &Acme,
     name: &str,
 ) -> Result<Outcome, Failed> {
-    let addresses = precheck::resolve(name, authority.challenge_port).await?;
+    let addresses = precheck::resolve(name, authority.challenge_port)
+        .await
+        .map_err(Failed::transient)?;
     let account = account(context, authority).await?;
     let probe = || precheck::probe(name, &addresses, account.key_thumbprint());
     if probe().await.is_err() {
         tokio::time::sleep(SPREAD).await;
-        probe().await?;
+        probe().await.map_err(Failed::transient)?;
     }
-    let key = KeyPair::generate().map_err(|error| error.to_string())?;
+    let key = KeyPair::generate().map_err(Failed::transient)?;
     let identifiers = [Identifier::Dns(name.to_owned())];
     let order = account.new_order(&NewOrder::new(&identifiers)).await?;
     let placed = Placed {
@@ -95,7 +99,7 @@ pub(super) async fn complete(
     let placed =
         serde_json::from_slice(&plain).map_err(|_| "the stored order cannot be read".to_owned());
     let Placed { url, key } = placed.map_err(failed(Fault::OrderLost))?;
-    let origin = |url: &str| url.split('/').nth(2).map(str::to_owned);
+    let origin = |url: &str| Url::parse(url).map(|url| url.origin());
     if origin(&url) != origin(&authority.directory) {
         return Err(failed(Fault::OrderLost)(
             "the order is one of another CA".to_owned(),
@@ -114,7 +118,11 @@ pub(super) async fn complete(
         match order.state().status {
             OrderStatus::Pending if looks == 0 => begin_check(&mut order).await?,
             OrderStatus::Pending | OrderStatus::Processing => {}
-            OrderStatus::Ready => order.finalize_csr(&request(name, &key)?).await?,
+            OrderStatus::Ready => {
+                order
+                    .finalize_csr(&request(name, &key).map_err(Failed::transient)?)
+                    .await?
+            }
             OrderStatus::Valid => break order.certificate().await?.unwrap_or_default(),
             OrderStatus::Invalid => return Err(refusal(&mut order).await),
         }
@@ -173,29 +181,20 @@ async fn refusal(order: &mut Order) -> Failed {
 }
 
 /// A certificate signing request.
-fn request(name: &str, key: &[u8]) -> Result<Vec<u8>, String> {
-    let make = || {
-        let mut parameters = CertificateParams::new([name.to_owned()])?;
-        parameters.distinguished_name = DistinguishedName::new();
-        Ok(parameters
-            .serialize_request(&KeyPair::try_from(key)?)?
-            .der()
-            .to_vec())
-    };
-    make().map_err(|error: rcgen::Error| error.to_string())
+fn request(name: &str, key: &[u8]) -> Result<Vec<u8>, rcgen::Error> {
+    let mut parameters = CertificateParams::new([name.to_owned()])?;
+    parameters.distinguished_name = DistinguishedName::new();
+    Ok(parameters
+        .serialize_request(&KeyPair::try_from(key)?)?
+        .der()
+        .to_vec())
 }
 
 /// The account of the cluster. Registering its key again finds it, or makes it anew at a CA that does not know it.
 async fn account(context: &AcmeController, authority: &Acme) -> Result<Account, Failed> {
-    let roots = authority.roots.clone();
-    let tls = on_disk(move || client_tls::config(roots.as_deref())).await;
-    let tls = tls.ok_or_else(|| "this node is stopping".to_owned())??;
-    let connector = HttpsConnectorBuilder::new()
-        .with_tls_config(tls)
-        .https_only()
-        .enable_http1()
-        .build();
-    let client = Caller(Client::builder(TokioExecutor::new()).build(connector));
+    let url = Url::parse(&authority.directory).map_err(Failed::transient)?;
+    let client = http_client::for_url(&url, authority.roots.clone()).await;
+    let client = Caller(client.map_err(Failed::transient)?);
     let stored = AccountKey::load(&context.catalog);
     let secret = match &stored {
         Some(stored) => PrivatePkcs8KeyDer::from(stored.key.clone()),
@@ -221,19 +220,24 @@ async fn account(context: &AcmeController, authority: &Acme) -> Result<Account, 
 }
 
 /// Sends the requests of `instant_acme`, each with a deadline and a limit.
-struct Caller(Client<HttpsConnector<HttpConnector>, BodyWrapper<Bytes>>);
+struct Caller(reqwest::Client);
 
 impl HttpClient for Caller {
     fn request(
         &self,
         request: http::Request<BodyWrapper<Bytes>>,
     ) -> Pin<Box<dyn Future<Output = Result<BytesResponse, Error>> + Send>> {
-        let answer = tokio::time::timeout(CALL_TIMEOUT, self.0.request(request));
+        let client = self.0.clone();
         Box::pin(async move {
-            let answer = answer
+            let failed = |error: reqwest::Error| Error::Other(cause(&error).into());
+            let request = request
+                .map(reqwest::Body::wrap)
+                .try_into()
+                .map_err(failed)?;
+            let answer = tokio::time::timeout(CALL_TIMEOUT, client.execute(request))
                 .await
                 .map_err(|_| Error::Other(format!("no answer within {CALL_TIMEOUT:?}").into()))?;
-            let answer = answer.map_err(|error| Error::Other(cause(&error).into()))?;
+            let answer = http::Response::<reqwest::Body>::from(answer.map_err(failed)?);
             Ok(answer.map(|body| Limited::new(body, ANSWER_MAX)).into())
         })
     }

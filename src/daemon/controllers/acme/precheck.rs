@@ -3,10 +3,12 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::{TcpStream, lookup_host};
+use http::header::HOST;
+use http_body_util::{BodyExt as _, Limited};
+use tokio::net::lookup_host;
 use tokio::time::timeout;
 
+use crate::daemon::controllers::http_client::{self, ClientError};
 use crate::proxy::ingress::CHALLENGE;
 
 /// For DNS, and for the answer of one address.
@@ -14,16 +16,27 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The most addresses that are asked, and the most bytes of an answer.
 const ADDRESSES_MAX: usize = 50;
-const ANSWER_MAX: u64 = 16 << 10;
+const ANSWER_MAX: usize = 16 << 10;
 
-/// The addresses of a name. The error is a sentence for the user.
-pub(crate) async fn resolve(name: &str, port: u16) -> Result<Vec<SocketAddr>, String> {
+/// Why a certificate authority could not validate a name.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum PrecheckError {
+    #[error("DNS has no address for {0}; point it at the nodes")]
+    NoAddress(String),
+    #[error("DNS did not answer for {0}")]
+    DnsTimeout(String),
+    #[error("{0} leads to {1}, where no node of this cluster with --https answers (status {2})")]
+    OtherServer(String, SocketAddr, u16),
+    #[error(transparent)]
+    Client(#[from] ClientError),
+}
+
+/// The addresses of a name.
+pub(crate) async fn resolve(name: &str, port: u16) -> Result<Vec<SocketAddr>, PrecheckError> {
     match timeout(TIMEOUT, lookup_host((name, port))).await {
         Ok(Ok(addresses)) => Ok(addresses.take(ADDRESSES_MAX).collect()),
-        Ok(Err(_)) => Err(format!(
-            "DNS has no address for {name}; point it at the nodes"
-        )),
-        Err(_) => Err(format!("DNS did not answer for {name}")),
+        Ok(Err(_)) => Err(PrecheckError::NoAddress(name.to_owned())),
+        Err(_) => Err(PrecheckError::DnsTimeout(name.to_owned())),
     }
 }
 
@@ -36,22 +49,17 @@ pub(crate) async fn probe(
     name: &str,
     addresses: &[SocketAddr],
     thumbprint: &str,
-) -> Result<(), String> {
-    let request =
-        format!("GET {CHALLENGE}check HTTP/1.0\r\nHost: {name}\r\nUser-Agent: maelstrom\r\n\r\n");
+) -> Result<(), PrecheckError> {
+    let client = http_client::direct()?;
     let ask = async |address: SocketAddr| {
-        let mut stream = TcpStream::connect(address).await.ok()?;
-        stream.write_all(request.as_bytes()).await.ok()?;
-        let mut answer = Vec::new();
-        stream
-            .take(ANSWER_MAX)
-            .read_to_end(&mut answer)
-            .await
-            .ok()?;
-        let answer = String::from_utf8_lossy(&answer);
-        let status: u16 = answer.split(' ').nth(1)?.parse().ok()?;
-        let is_ours = answer.contains(thumbprint) || (300..400).contains(&status);
-        (!is_ours).then_some((address, status))
+        let request = client.get(format!("http://{address}{CHALLENGE}check"));
+        let response = request.header(HOST, name).send().await.ok()?;
+        let status = response.status();
+        let body = Limited::new(reqwest::Body::from(response), ANSWER_MAX);
+        let body = body.collect().await.unwrap_or_default().to_bytes();
+        let is_ours =
+            String::from_utf8_lossy(&body).contains(thumbprint) || status.is_redirection();
+        (!is_ours).then_some((address, status.as_u16()))
     };
     let asked = Vec::from_iter(
         addresses
@@ -60,9 +68,44 @@ pub(crate) async fn probe(
     );
     let answers = futures_util::future::join_all(asked).await;
     match answers.into_iter().find_map(|answer| answer.ok()?) {
-        Some((address, status)) => Err(format!(
-            "{name} leads to {address}, where no node of this cluster with --https answers (status {status})"
-        )),
+        Some((address, status)) => {
+            Err(PrecheckError::OtherServer(name.to_owned(), address, status))
+        }
         None => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn only_our_thumbprint_or_a_redirect_passes() {
+        for (status, body, passes) in [
+            (200, "check.ours", true),
+            (301, "", true),
+            (200, "other", false),
+        ] {
+            let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let addresses = [listener.local_addr().unwrap()];
+            let server = async {
+                let (mut stream, _) = listener.accept().await.unwrap();
+                let mut head = String::new();
+                while !head.ends_with("\r\n\r\n") {
+                    head.push(stream.read_u8().await.unwrap().into());
+                }
+                let response = format!("HTTP/1.0 {status} X\r\nlocation: /\r\n\r\n{body}");
+                stream.write_all(response.as_bytes()).await.unwrap();
+                Ok(head)
+            };
+            let result = tokio::try_join!(server, probe("a.example", &addresses, "ours"));
+            assert_eq!(result.is_ok(), passes, "{result:?}");
+            if let Ok((head, ())) = result {
+                assert!(head.contains("host: a.example\r\n"), "{head}");
+            }
+        }
     }
 }

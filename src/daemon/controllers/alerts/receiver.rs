@@ -4,24 +4,15 @@
 
 use std::io;
 use std::path::PathBuf;
-use std::process::Stdio;
+use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
-use base64::Engine as _;
-use base64::prelude::BASE64_STANDARD;
-use bytes::Bytes;
-use http::header::{AUTHORIZATION, CONTENT_TYPE, RETRY_AFTER, USER_AGENT};
-use http::{Method, Request, Uri};
-use http_body_util::Full;
-use hyper_rustls::HttpsConnectorBuilder;
-use hyper_util::client::legacy::Client;
-use hyper_util::rt::TokioExecutor;
-use percent_encoding::percent_decode_str;
+use http::header::{CONTENT_TYPE, RETRY_AFTER};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use url::Url;
 
-use crate::base::disk::on_disk;
 use crate::base::id::AlertName;
-use crate::daemon::api::client_tls::{self, cause};
+use crate::daemon::controllers::http_client::{self, cause};
 use crate::model::alert::AlertFormat;
 use crate::model::terminal::sanitized;
 use crate::observe::alerts::{Message, SEND_TIMEOUT, Undelivered};
@@ -34,12 +25,24 @@ const COMPLAINT_MAX: u64 = 200;
 
 const ALERTMANAGER_PATH: &str = "/api/v2/alerts";
 
+/// Why a mail was not handed to `sendmail`.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum MailError {
+    #[error(
+        "the node has no sendmail; install one on every node, such as the package dma or msmtp-mta"
+    )]
+    NotInstalled,
+    #[error("cannot run sendmail: {0}")]
+    Io(#[from] io::Error),
+    #[error("sendmail failed ({status}): {stderr}")]
+    Failed { status: ExitStatus, stderr: String },
+}
+
 /// Where the messages of an alert go. It has no `Debug`.
 pub(crate) struct Receiver {
     format: AlertFormat,
-    /// Without user and password. For mail it is not used.
-    uri: Uri,
-    authorization: Option<String>,
+    /// reqwest sends its user and password as basic authentication.
+    url: Url,
     /// The topic of ntfy, or the recipients of mail.
     to: String,
 }
@@ -52,17 +55,12 @@ impl Receiver {
         if url.len() > URL_MAX || !url.bytes().all(|byte| byte.is_ascii_graphic()) {
             return Err("must have at most 2048 characters of ASCII, and no spaces");
         }
-        let mut receiver = Self {
-            format,
-            uri: Uri::default(),
-            authorization: None,
-            to: String::new(),
-        };
+        let mut to = String::new();
         match (url.strip_prefix("mailto:"), format == AlertFormat::Mail) {
             (None, false) => {}
-            (Some(to), true) if !to.contains('?') && !to.split(',').any(str::is_empty) => {
-                receiver.to = to.replace(',', ", ");
-                return Ok(receiver);
+            (Some(list), true) if !list.contains('?') && !list.split(',').any(str::is_empty) => {
+                let (url, to) = (url.parse().map_err(|_| NO_URL)?, list.replace(',', ", "));
+                return Ok(Self { format, url, to });
             }
             (_, true) => {
                 return Err(
@@ -71,45 +69,27 @@ impl Receiver {
             }
             (Some(_), false) => return Err("begins with mailto:, so the format must be mail"),
         }
-        let uri: Uri = url.parse().map_err(|_| NO_URL)?;
-        let scheme = uri
-            .scheme_str()
-            .filter(|scheme| ["http", "https"].contains(scheme));
-        let authority = uri
-            .authority()
-            .filter(|authority| !authority.host().is_empty());
-        let (scheme, mut host) = scheme
-            .zip(authority.map(|one| one.as_str()))
-            .ok_or(NO_URL)?;
-        if let Some((user, rest)) = host.rsplit_once('@') {
-            let mut credentials: Vec<u8> = percent_decode_str(user).collect();
-            credentials.extend((!user.contains(':')).then_some(b':'));
-            receiver.authorization = Some(format!("Basic {}", BASE64_STANDARD.encode(credentials)));
-            host = rest;
+        let mut url: Url = url.parse().map_err(|_| NO_URL)?;
+        if !matches!(url.scheme(), "http" | "https") {
+            return Err(NO_URL);
         }
-        let mut path = uri.path().to_owned();
+        let path = url.path().trim_end_matches('/').to_owned();
         if format == AlertFormat::Ntfy {
             // At the address of the topic, ntfy would show the JSON as text.
-            let parts = uri.path().trim_end_matches('/').rsplit_once('/');
+            let parts = path.rsplit_once('/');
             let (root, topic) =
                 parts.ok_or("must end with the topic for ntfy: https://ntfy.sh/TOPIC")?;
-            (path, receiver.to) = (format!("{root}/"), topic.to_owned());
+            url.set_path(&format!("{root}/"));
+            to = topic.to_owned();
         } else if format == AlertFormat::Alertmanager && !path.ends_with(ALERTMANAGER_PATH) {
-            path = format!("{}{ALERTMANAGER_PATH}", path.trim_end_matches('/'));
+            url.set_path(&format!("{path}{ALERTMANAGER_PATH}"));
         }
-        let query = uri
-            .query()
-            .map(|query| format!("?{query}"))
-            .unwrap_or_default();
-        receiver.uri = format!("{scheme}://{host}{path}{query}")
-            .parse()
-            .map_err(|_| NO_URL)?;
-        Ok(receiver)
+        Ok(Self { format, url, to })
     }
 
     /// # Errors
     /// What this machine lacks for sending.
-    pub(crate) async fn check(&self) -> Result<(), String> {
+    pub(crate) async fn check(&self) -> Result<(), MailError> {
         if self.format == AlertFormat::Mail {
             sendmail().await?;
         }
@@ -123,7 +103,12 @@ impl Receiver {
     ) -> Result<(), Undelivered> {
         let send = async {
             let body = match self.format {
-                AlertFormat::Mail => return Ok(self.mail(message).await?),
+                AlertFormat::Mail => {
+                    return Ok(self
+                        .mail(message)
+                        .await
+                        .map_err(|error| error.to_string())?);
+                }
                 AlertFormat::Heartbeat => None,
                 AlertFormat::Slack => Some(message.slack()),
                 AlertFormat::Ntfy => Some(message.ntfy(&self.to)),
@@ -139,36 +124,18 @@ impl Receiver {
     /// A POST of this JSON, or a GET. Messages are rare, so each has a client of its own, and the root certificates
     /// are in memory only meanwhile.
     async fn call(&self, body: Option<String>) -> Result<(), Undelivered> {
-        let mut request = Request::get(&self.uri)
-            .header(USER_AGENT, concat!("maelstrom/", env!("CARGO_PKG_VERSION")));
-        if body.is_some() {
-            request = request
-                .method(Method::POST)
-                .header(CONTENT_TYPE, "application/json");
-        }
-        if let Some(authorization) = &self.authorization {
-            request = request.header(AUTHORIZATION, authorization);
-        }
-        let request = request.body(Full::new(Bytes::from(body.unwrap_or_default())));
-        let request = request.map_err(|error| cause(&error))?;
-        let is_https = self.uri.scheme_str() == Some("https");
-        let tls = if is_https {
-            on_disk(|| client_tls::config(None)).await
-        } else {
-            Some(client_tls::config(Some(&[])))
+        let client = http_client::for_url(&self.url, None).await;
+        let client = client.map_err(|error| error.to_string())?;
+        let request = match body {
+            Some(json) => client
+                .post(self.url.clone())
+                .header(CONTENT_TYPE, "application/json")
+                .body(json),
+            None => client.get(self.url.clone()),
         };
-        let tls = tls.ok_or_else(|| "this node is stopping".to_owned())?;
-        let connector = HttpsConnectorBuilder::new()
-            .with_tls_config(tls?)
-            .https_or_http()
-            .enable_http1()
-            .build();
-        let client = Client::builder(TokioExecutor::new())
-            .pool_max_idle_per_host(0)
-            .build(connector);
-        let answer = client.request(request).await;
-        let answer = answer
-            .map_err(|error| cause(&error).replace(self.uri.host().unwrap_or_default(), "HOST"))?;
+        let host = self.url.host_str().unwrap_or_default();
+        let answer = request.send().await;
+        let answer = answer.map_err(|error| cause(&error.without_url()).replace(host, "HOST"))?;
         if answer.status().is_success() {
             return Ok(());
         }
@@ -180,23 +147,22 @@ impl Receiver {
         })
     }
 
-    async fn mail(&self, message: &Message) -> Result<(), String> {
-        let failed = |error: io::Error| format!("cannot run sendmail: {error}");
+    async fn mail(&self, message: &Message) -> Result<(), MailError> {
         let mut command = tokio::process::Command::new(sendmail().await?);
         command.args(["-t", "-i"]).kill_on_drop(true);
         command
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
             .stderr(Stdio::piped());
-        let mut child = command.spawn().map_err(failed)?;
+        let mut child = command.spawn()?;
         let (mut written, errors) = (Ok(()), child.stderr.take());
         if let Some(mut input) = child.stdin.take() {
             written = input.write_all(message.mail(&self.to).as_bytes()).await;
         }
         // Some hand the mail to a process in the background, which keeps standard error open.
-        let status = child.wait().await.map_err(failed)?;
+        let status = child.wait().await?;
         if status.success() {
-            return written.map_err(failed);
+            return Ok(written?);
         }
         let mut complaint = Vec::new();
         if let Some(errors) = errors {
@@ -206,15 +172,13 @@ impl Receiver {
         let words = complaint.split_whitespace();
         let words =
             Vec::from_iter(words.map(|word| if word.contains('@') { "ADDRESS" } else { word }));
-        Err(format!(
-            "sendmail failed ({status}): {}",
-            sanitized(&words.join(" "))
-        ))
+        let stderr = sanitized(&words.join(" ")).into_owned();
+        Err(MailError::Failed { status, stderr })
     }
 }
 
 /// Finds the program in `PATH`, or where mail servers put it.
-async fn sendmail() -> Result<PathBuf, String> {
+async fn sendmail() -> Result<PathBuf, MailError> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let mut folders: Vec<PathBuf> = std::env::split_paths(&path).collect();
     folders.extend(["/usr/sbin", "/usr/lib"].map(PathBuf::from));
@@ -226,10 +190,7 @@ async fn sendmail() -> Result<PathBuf, String> {
             return Ok(program);
         }
     }
-    Err(
-        "the node has no sendmail; install one on every node, such as the package dma or msmtp-mta"
-            .to_owned(),
-    )
+    Err(MailError::NotInstalled)
 }
 
 #[cfg(test)]
@@ -240,13 +201,19 @@ mod tests {
     fn a_url_leads_to_the_address_that_its_kind_of_receiver_takes() {
         let read = |url| Receiver::new(url, AlertFormat::of(url));
         let ntfy = read("https://me:p%40ss@ntfy.example:8443/sub/topic?auth=x").expect("valid");
-        assert_eq!(ntfy.uri, "https://ntfy.example:8443/sub/?auth=x");
+        let request = http_client::direct()
+            .unwrap()
+            .get(ntfy.url)
+            .build()
+            .unwrap();
         assert_eq!(
-            (&*ntfy.to, ntfy.authorization.as_deref()),
-            ("topic", Some("Basic bWU6cEBzcw=="))
+            request.url().as_str(),
+            "https://ntfy.example:8443/sub/?auth=x"
         );
+        assert_eq!(request.headers()["authorization"], "Basic bWU6cEBzcw==");
+        assert_eq!(ntfy.to, "topic");
         let manager = Receiver::new("http://[::1]:9093", AlertFormat::Alertmanager).expect("valid");
-        assert_eq!(manager.uri, "http://[::1]:9093/api/v2/alerts");
+        assert_eq!(manager.url.as_str(), "http://[::1]:9093/api/v2/alerts");
         for wrong in [
             "",
             "example.com",
