@@ -11,6 +11,7 @@ use std::str::FromStr;
 use std::sync::Arc;
 
 use serde::Serialize;
+use serde::de::DeserializeOwned;
 
 use super::catalog::{Catalog, on_all_cores};
 use super::edit::{Edit, EditError};
@@ -248,6 +249,16 @@ fn row(bytes: Vec<u8>) -> Row {
         format: ROW_FORMAT,
         bytes: bytes.into(),
     }
+}
+
+/// Decodes a last-writer-wins JSON row.
+fn decode_winner<T: DeserializeOwned>(register: &Register) -> Option<T> {
+    serde_json::from_slice(&register.winner()?.bytes).ok()
+}
+
+/// Decodes the concurrent values of a JSON row, for the caller to merge. Skips unreadable ones.
+fn decode_siblings<T: DeserializeOwned>(register: &Register) -> impl Iterator<Item = T> {
+    values(register).filter_map(|bytes| serde_json::from_slice(bytes).ok())
 }
 
 /// The bytes of all values that were written at the same time, the latest first. Deletes and rows of

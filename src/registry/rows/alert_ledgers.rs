@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Definitions, Rows, json_row, values};
+use super::{Definitions, Rows, json_row};
 use crate::base::id::AlertName;
 use crate::crdt::{Kind, Register};
 use crate::observe::alerts::{Ledger, Save};
@@ -17,8 +17,7 @@ impl Rows for AlertLedgerRows {
     type Value = Ledger;
 
     fn read(_: &AlertName, register: &Register) -> Option<Ledger> {
-        let copies = values(register).filter_map(|bytes| serde_json::from_slice(bytes).ok());
-        copies.reduce(Ledger::merge)
+        super::decode_siblings(register).reduce(Ledger::merge)
     }
 
     fn set(definitions: &mut Definitions, name: AlertName, ledger: Option<Ledger>) {

@@ -22,8 +22,7 @@ impl Rows for CertificateRows {
     type Value = Record;
 
     fn read(_: &String, register: &Register) -> Option<Record> {
-        let copies = values(register).filter_map(|bytes| serde_json::from_slice(bytes).ok());
-        copies.reduce(Record::merge)
+        super::decode_siblings(register).reduce(Record::merge)
     }
 
     fn set(definitions: &mut Definitions, name: String, record: Option<Record>) {

@@ -23,7 +23,7 @@ impl Rows for ImageVolumeRows {
     type Value = Vec<Volume>;
 
     fn read(_: &ComponentName, register: &Register) -> Option<Vec<Volume>> {
-        let names: BTreeMap<_, _> = serde_json::from_slice(&register.winner()?.bytes).ok()?;
+        let names: BTreeMap<_, _> = super::decode_winner(register)?;
         Some(names.into_iter().map(volume).collect())
     }
 

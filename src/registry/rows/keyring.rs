@@ -80,10 +80,6 @@ fn save(
 
 /// The generations in all copies of the row of the keyring.
 pub(crate) fn generations(register: &Register) -> Vec<Generation> {
-    let rows = register
-        .siblings()
-        .iter()
-        .filter_map(|one| one.row.as_ref());
-    let copies = rows.filter_map(|row| serde_json::from_slice::<Vec<Generation>>(&row.bytes).ok());
-    copies.flatten().collect()
+    let siblings = super::decode_siblings::<Vec<Generation>>(register);
+    siblings.flatten().collect()
 }

@@ -22,7 +22,7 @@ impl Rows for NodeLabelRows {
     type Value = NodeChange;
 
     fn read(_: &NodeId, register: &Register) -> Option<NodeChange> {
-        serde_json::from_slice(&register.winner()?.bytes).ok()
+        super::decode_winner(register)
     }
 
     fn set(definitions: &mut Definitions, node: NodeId, change: Option<NodeChange>) {

@@ -42,7 +42,7 @@ impl Rows for TokenRows {
     type Value = Arc<Grant>;
 
     fn read(_: &String, register: &Register) -> Option<Arc<Grant>> {
-        serde_json::from_slice(&register.winner()?.bytes).ok()
+        super::decode_winner(register)
     }
 
     fn set(definitions: &mut Definitions, name: String, grant: Option<Arc<Grant>>) {

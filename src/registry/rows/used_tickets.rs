@@ -22,7 +22,7 @@ impl Rows for UsedTicketRows {
     type Value = Wall;
 
     fn read(_: &u64, register: &Register) -> Option<Wall> {
-        serde_json::from_slice(&register.winner()?.bytes).ok()
+        super::decode_winner(register)
     }
 
     fn set(definitions: &mut Definitions, id: u64, expires: Option<Wall>) {

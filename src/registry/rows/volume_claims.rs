@@ -44,7 +44,7 @@ impl Rows for ClaimRows {
     type Value = Claim;
 
     fn read(_: &String, register: &Register) -> Option<Claim> {
-        serde_json::from_slice(&register.winner()?.bytes).ok()
+        super::decode_winner(register)
     }
 
     fn set(definitions: &mut Definitions, name: String, claim: Option<Claim>) {
