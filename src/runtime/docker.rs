@@ -53,7 +53,7 @@ mod start;
 mod stored;
 mod volumes;
 
-pub use copier::{Copier, Imported};
+pub use copier::{Copier, CopyError, Imported};
 pub use create::{
     LABEL_CLUSTER, LABEL_COMPONENT, LABEL_INSTANCE, LABEL_NODE, LABEL_PORT, LABEL_VERSION,
 };

@@ -10,6 +10,7 @@ use std::sync::{Arc, Weak};
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
 
+use super::moves::error::StepTimeout;
 use super::moves::{STALL, within};
 use crate::base::clock::Clock;
 use crate::base::disk::on_disk;
@@ -30,6 +31,38 @@ pub(crate) mod repair;
 
 /// How many bytes are written to the disk at once.
 const CHUNK: u64 = 1 << 20;
+
+/// Why a blob was not stored or replicated. Nodes are given by name.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum TransferError {
+    #[error(
+        "no live node has {0}; start the nodes that are down, or send it again with `maelctl apply`"
+    )]
+    Unavailable(Digest),
+    #[error("{0} is no manifest")]
+    NotAManifest(Digest),
+    #[error("{0} has ended early")]
+    Truncated(Digest),
+    #[error("the connection was lost ({0})")]
+    Disconnected(std::io::Error),
+    #[error("it is gone")]
+    PeerGone,
+    #[error("the blob store failed, see the log of maelstromd")]
+    Panicked,
+    /// The message that the peer sent.
+    #[error("{0}")]
+    Remote(String),
+    #[error("this node cannot get a blob from node {0}: {1}")]
+    Fetch(String, Box<Self>),
+    #[error("node {0}: {1}")]
+    Replicate(String, Box<Self>),
+    #[error(transparent)]
+    Timeout(#[from] StepTimeout),
+    #[error(transparent)]
+    Store(#[from] BlobError),
+    #[error(transparent)]
+    Io(#[from] std::io::Error),
+}
 
 /// It has no handle of the registry writer. Errors are sentences.
 #[derive(Debug)]
@@ -54,7 +87,7 @@ impl Blobs for ClusterBlobs {
     ) -> BoxFuture<'_, Result<(), RuntimeError>> {
         Box::pin(async move {
             let fetched = self.fetch_all(artifact, &progress).await;
-            fetched.map_err(|why| RuntimeError::new(Phase::Pull, why))
+            fetched.map_err(|why| RuntimeError::new(Phase::Pull, why.to_string()))
         })
     }
 }
@@ -78,12 +111,10 @@ impl ClusterBlobs {
     async fn on_disk<T: Send + 'static>(
         &self,
         work: impl FnOnce(&BlobStore) -> Result<T, BlobError> + Send + 'static,
-    ) -> Result<T, String> {
+    ) -> Result<T, TransferError> {
         let store = self.store.clone();
-        match on_disk(move || work(&store)).await {
-            Some(done) => done.map_err(|error| error.to_string()),
-            None => Err("the blob store failed, see the log of maelstromd".to_owned()),
-        }
+        let done = on_disk(move || work(&store)).await;
+        Ok(done.ok_or(TransferError::Panicked)??)
     }
 
     /// Those of these blobs that are here. They count as needed now.
@@ -103,7 +134,7 @@ impl ClusterBlobs {
     }
 
     /// Makes sure that the disk has room for this many bytes. What nothing names may go for it.
-    pub(crate) async fn make_room(&self, bytes: u64) -> Result<(), String> {
+    pub(crate) async fn make_room(&self, bytes: u64) -> Result<(), TransferError> {
         let check = || self.on_disk(move |store| store.check_room(bytes));
         if check().await.is_err() {
             self.sweep(crate::runtime::blobs::KEPT_AT_LEAST).await;
@@ -117,15 +148,19 @@ impl ClusterBlobs {
         (digest, size): (Digest, u64),
         from: &mut (impl AsyncRead + Unpin),
         mut arrived: impl FnMut(u64),
-    ) -> Result<(), String> {
+    ) -> Result<(), TransferError> {
         self.make_room(size).await?;
         let (mut new, mut left) = (self.on_disk(move |store| store.create(size)).await?, size);
         while left > 0 {
             let (mut bytes, mut filled) = (vec![0; left.min(CHUNK) as usize], 0);
             while filled < bytes.len() {
-                let read = async { from.read(&mut bytes[filled..]).await.map_err(lost) };
+                let read = async {
+                    from.read(&mut bytes[filled..])
+                        .await
+                        .map_err(TransferError::Disconnected)
+                };
                 match within(STALL, "a part of a blob", read).await? {
-                    0 => return Err(format!("{digest} has ended early")),
+                    0 => return Err(TransferError::Truncated(digest)),
                     read => filled += read,
                 }
             }
@@ -137,7 +172,11 @@ impl ClusterBlobs {
     }
 
     /// Returns when all blobs of an artifact are here.
-    async fn fetch_all(&self, artifact: Artifact, progress: &OnProgress) -> Result<(), String> {
+    async fn fetch_all(
+        &self,
+        artifact: Artifact,
+        progress: &OnProgress,
+    ) -> Result<(), TransferError> {
         let mut done = 0;
         let mut arrived = |bytes| {
             done += bytes;
@@ -145,13 +184,17 @@ impl ClusterBlobs {
         };
         self.fetch_one(artifact.digest(), &mut arrived).await?;
         let all = self.on_disk(move |store| Ok(store.blobs(artifact))).await?;
-        for digest in all.ok_or_else(|| format!("{} is no manifest", artifact.digest()))? {
+        for digest in all.ok_or_else(|| TransferError::NotAManifest(artifact.digest()))? {
             self.fetch_one(digest, &mut arrived).await?;
         }
         Ok(())
     }
 
-    async fn fetch_one(&self, digest: Digest, arrived: &mut impl FnMut(u64)) -> Result<(), String> {
+    async fn fetch_one(
+        &self,
+        digest: Digest,
+        arrived: &mut impl FnMut(u64),
+    ) -> Result<(), TransferError> {
         let lock = {
             let mut all = self.fetching.lock();
             all.retain(|_, lock| lock.strong_count() > 0);
@@ -163,17 +206,15 @@ impl ClusterBlobs {
         if !self.here(vec![digest]).await.is_empty() {
             return Ok(());
         }
-        let mut problem = format!(
-            "no live node has {digest}; start the nodes that are down, or send it again with `maelctl \
-             apply`"
-        );
+        let mut problem = TransferError::Unavailable(digest);
         let peers = self.cluster.live_peers();
         let ranked = replicas::ranked(digest, peers.iter().map(|peer| peer.node)).into_iter();
         for peer in ranked.filter_map(|node| peers.iter().find(|peer| peer.node == node)) {
             let offered = async {
                 let request = StreamRequest::Blob(digest);
                 let mut stream = request.send(&self.cluster.transport, *peer).await?;
-                Ok((stream.receive.read_u64().await.map_err(lost)?, stream))
+                let size = stream.receive.read_u64().await?;
+                Ok::<_, TransferError>((size, stream))
             };
             let Ok((size, mut stream)) = within(STALL, "the answer", offered).await else {
                 continue;
@@ -183,7 +224,7 @@ impl ClusterBlobs {
                 Ok(()) => return Ok(()),
                 Err(why) => {
                     let from = self.cluster.name(peer.node);
-                    problem = format!("this node cannot get a blob from node {from}: {why}");
+                    problem = TransferError::Fetch(from, Box::new(why));
                 }
             }
         }
@@ -205,8 +246,4 @@ impl ClusterBlobs {
             tracing::debug!(%digest, %error, "a blob was not sent");
         }
     }
-}
-
-fn lost(error: std::io::Error) -> String {
-    format!("the connection was lost ({error})")
 }

@@ -19,6 +19,7 @@ use tokio::sync::{Mutex, OwnedMutexGuard, watch};
 use tokio_util::io::ReaderStream;
 use tokio_util::sync::CancellationToken;
 
+use self::error::{MoveError, StepTimeout};
 use crate::base::id::NodeId;
 use crate::daemon::lifecycle::shutdown::Shutdown;
 use crate::node::ClusterView;
@@ -26,6 +27,7 @@ use crate::registry::catalog::Catalog;
 use crate::runtime::Runtime;
 use crate::runtime::docker::Copier;
 
+pub(crate) mod error;
 pub(crate) mod source;
 pub(crate) mod target;
 
@@ -82,28 +84,25 @@ impl Moves {
         volumes.contains(volume).then_some(*bytes)
     }
 
-    async fn take_turn(&self) -> Result<OwnedMutexGuard<()>, String> {
+    async fn take_turn(&self) -> Result<OwnedMutexGuard<()>, MoveError> {
         let turn = tokio::time::timeout(TURN_TIMEOUT, Arc::clone(&self.turn).lock_owned());
-        turn.await
-            .map_err(|_| "it is busy with another move; try again after that one".to_owned())
+        turn.await.map_err(|_| MoveError::Busy)
     }
 
-    fn copier(&self) -> Result<&Copier, String> {
-        let copier = self.copier.as_ref();
-        copier.ok_or_else(|| "it runs programs, which have no volumes".to_owned())
+    fn copier(&self) -> Result<&Copier, MoveError> {
+        self.copier.as_ref().ok_or(MoveError::Unsupported)
     }
 
     /// Creates a volume from an archive, unless the engine has that volume.
-    pub(super) async fn fill(&self, name: &str, archive: &Path) -> Result<(), String> {
+    pub(super) async fn fill(&self, name: &str, archive: &Path) -> Result<(), MoveError> {
         // The turn also keeps two instances that share the volume from filling it at once.
         let (_turn, copier) = (self.turn.lock().await, self.copier()?);
         copier.clear().await?;
         if copier.has(name).await? {
             return Ok(());
         }
-        let file = tokio::fs::File::open(archive).await;
-        let parts =
-            ReaderStream::with_capacity(file.map_err(|error| error.to_string())?, FRAME_MAX);
+        let file = tokio::fs::File::open(archive).await?;
+        let parts = ReaderStream::with_capacity(file, FRAME_MAX);
         // An archive that ends early is damaged, and Docker says so.
         let parts = parts.scan((), |(), part| std::future::ready(part.ok()));
         let filled = async {
@@ -113,7 +112,7 @@ impl Moves {
         };
         let filled = filled.await;
         self.clear().await;
-        filled
+        Ok(filled?)
     }
 
     /// Removes what a move has left in Docker. If that fails, the next move tries again.
@@ -121,7 +120,7 @@ impl Moves {
         if let Some(copier) = &self.copier
             && let Err(error) = copier.clear().await
         {
-            tracing::info!(error, "cannot clean up after the move of a volume");
+            tracing::info!(%error, "cannot clean up after the move of a volume");
         }
     }
 
@@ -133,34 +132,34 @@ impl Moves {
     }
 }
 
-/// Gives up after `limit`. `what` is the subject of the error.
-pub(super) async fn within<T>(
+/// Gives up after `limit`. `step` is the subject of the error.
+pub(super) async fn within<T, E: From<StepTimeout>>(
     limit: Duration,
-    what: &str,
-    work: impl Future<Output = Result<T, String>>,
-) -> Result<T, String> {
-    let late = |_| Err(format!("{what} took more than {}s", limit.as_secs()));
+    step: &'static str,
+    work: impl Future<Output = Result<T, E>>,
+) -> Result<T, E> {
+    let late = |_| Err(StepTimeout { step, limit }.into());
     tokio::time::timeout(limit, work).await.unwrap_or_else(late)
 }
 
-async fn write_frame(send: &mut (impl AsyncWrite + Unpin), bytes: &[u8]) -> Result<(), String> {
+async fn write_frame(send: &mut (impl AsyncWrite + Unpin), bytes: &[u8]) -> Result<(), MoveError> {
     let write = async {
-        send.write_u32(bytes.len() as u32).await.map_err(lost)?;
-        send.write_all(bytes).await.map_err(lost)
+        send.write_u32(bytes.len() as u32).await?;
+        send.write_all(bytes).await
     };
+    let write = async { write.await.map_err(MoveError::Disconnected) };
     within(STALL, "sending a part of the copy", write).await
 }
 
-async fn read_frame(receive: &mut (impl AsyncRead + Unpin)) -> Result<Bytes, String> {
-    let length = receive.read_u32().await.map_err(lost)? as usize;
+async fn read_frame(receive: &mut (impl AsyncRead + Unpin)) -> Result<Bytes, MoveError> {
+    let length = receive.read_u32().await.map_err(MoveError::Disconnected)? as usize;
     if length > FRAME_MAX {
-        return Err(format!("a frame has {length} bytes"));
+        return Err(MoveError::FrameTooLarge(length));
     }
     let mut bytes = vec![0; length];
-    receive.read_exact(&mut bytes).await.map_err(lost)?;
+    receive
+        .read_exact(&mut bytes)
+        .await
+        .map_err(MoveError::Disconnected)?;
     Ok(bytes.into())
-}
-
-fn lost(error: std::io::Error) -> String {
-    format!("the connection was lost ({error})")
 }

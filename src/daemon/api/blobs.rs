@@ -11,6 +11,7 @@ use tokio_util::io::StreamReader;
 use super::{Answer, ApiContext, Context};
 use crate::admin::api::{ApiError, BlobList, Code};
 use crate::admin::server::{Document, Json, Lasting, Name, Query};
+use crate::daemon::agent::blobs::TransferError;
 use crate::daemon::agent::moves::STALL;
 use crate::model::blob::Digest;
 
@@ -75,7 +76,7 @@ pub(super) async fn put_blob(
 }
 
 impl ApiContext {
-    fn not_stored(&self, why: &str) -> ApiError {
+    fn not_stored(&self, why: &TransferError) -> ApiError {
         let message = format!(
             "node {} cannot store what the project brings: {why}",
             self.name

@@ -156,7 +156,10 @@ impl ApiContext {
                 let request = StreamRequest::Exec(request);
                 request.send(&self.cluster.transport, peer).await
             }
-            None => Err("it is down".to_owned()),
+            None => Err(std::io::Error::new(
+                std::io::ErrorKind::HostUnreachable,
+                "it is down",
+            )),
         };
         match opened {
             Ok(PeerStream { send, receive }) => {

@@ -12,7 +12,7 @@ use std::time::Duration;
 use futures_util::StreamExt as _;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncWrite, AsyncWriteExt as _, BufWriter};
-use tokio_util::codec::{FramedRead, LinesCodec};
+use tokio_util::codec::{FramedRead, LinesCodec, LinesCodecError};
 
 use super::stream::StreamRequest;
 use crate::admin::api::{LogLine, rfc3339};
@@ -304,6 +304,23 @@ fn encoded(line: &LogLine) -> Vec<u8> {
     bytes
 }
 
+/// Why a peer's log could not be read.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum TailError {
+    #[error("it did not answer in time")]
+    TimedOut,
+    #[error("the connection was lost")]
+    Disconnected,
+    #[error("it sent more than was requested")]
+    TooLarge,
+    #[error(transparent)]
+    Io(#[from] std::io::Error),
+    #[error(transparent)]
+    Framing(#[from] LinesCodecError),
+    #[error(transparent)]
+    Decode(#[from] serde_json::Error),
+}
+
 /// A stream of log lines from another node.
 pub(crate) struct PeerLines {
     lines: FramedRead<DataIncoming, LinesCodec>,
@@ -316,12 +333,12 @@ impl PeerLines {
         transport: &Transport,
         peer: Peer,
         request: &LogRequest,
-    ) -> Result<(Vec<LogLine>, Self), String> {
-        let late = |_| "it did not answer in time".to_owned();
+    ) -> Result<(Vec<LogLine>, Self), TailError> {
+        let late = |_| TailError::TimedOut;
         let asking = async {
             let question = StreamRequest::Logs(request.clone());
             let PeerStream { mut send, receive } = question.send(transport, peer).await?;
-            send.shutdown().await.map_err(|error| error.to_string())?;
+            send.shutdown().await?;
             let mut peer = Self {
                 lines: FramedRead::new(receive, LinesCodec::new_with_max_length(LINE_MAX)),
             };
@@ -333,13 +350,13 @@ impl PeerLines {
             .map_err(late)?
     }
 
-    async fn tail(&mut self, request: &LogRequest) -> Result<Vec<LogLine>, String> {
+    async fn tail(&mut self, request: &LogRequest) -> Result<Vec<LogLine>, TailError> {
         let (mut tail, mut bytes) = (Vec::new(), 0);
         loop {
             let line = tokio::time::timeout(ANSWER_TIMEOUT, self.lines.next()).await;
-            let line = match line.map_err(|_| "it did not answer in time".to_owned())? {
-                None => return Err("the connection was lost".to_owned()),
-                Some(line) => line.map_err(|error| error.to_string())?,
+            let line = match line.map_err(|_| TailError::TimedOut)? {
+                None => return Err(TailError::Disconnected),
+                Some(line) => line?,
             };
             if line.is_empty() {
                 return Ok(tail);
@@ -351,9 +368,9 @@ impl PeerLines {
             // Twice the limit, for the other fields and for the characters that JSON escapes.
             let limit = request.selection.bytes.unwrap_or(TAILS_MAX as u64);
             if bytes > limit.saturating_mul(2).max(LINE_MAX as u64 * 2) {
-                return Err("it sent more than was requested".to_owned());
+                return Err(TailError::TooLarge);
             }
-            tail.push(serde_json::from_str(&line).map_err(|error| error.to_string())?);
+            tail.push(serde_json::from_str(&line)?);
         }
     }
 

@@ -4,6 +4,7 @@
 //! Knows nothing of what follows the request. `daemon/agent/streams.rs` serves them.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::time::Duration;
 
 use bytes::BytesMut;
@@ -58,15 +59,14 @@ impl StreamRequest {
         wire::decode::<Self, QUESTION_MAX>(bytes).ok()
     }
 
-    /// Opens a stream to a node and sends this request. The error is a sentence.
-    pub(crate) async fn send(&self, transport: &Transport, to: Peer) -> Result<PeerStream, String> {
+    /// Opens a stream to a node and sends this request.
+    pub(crate) async fn send(&self, transport: &Transport, to: Peer) -> io::Result<PeerStream> {
         let opened = transport.open_data(to.node, to.address, OPEN_TIMEOUT).await;
-        let (receive, mut send) = opened.map_err(|error| error.to_string())?.into_halves();
-        let request = wire::encode(self).map_err(|error| error.to_string())?;
+        let (receive, mut send) = opened.map_err(io::Error::other)?.into_halves();
+        let request = wire::encode(self).map_err(io::Error::other)?;
         let mut frame = BytesMut::new();
         put_question(&mut frame, &request);
-        let written = send.write_all(&frame).await;
-        written.map_err(|error| error.to_string())?;
+        send.write_all(&frame).await?;
         Ok(PeerStream { send, receive })
     }
 }

@@ -84,7 +84,7 @@ async fn begin_move(
                 check_fit(services, component, to, &target).map_err(refused)?;
             }
             let begun = source::begin(services, group, peer).await;
-            begun.map_err(refused)?;
+            begun.map_err(|error| refused(error.to_string()))?;
         }
     }
     move_view(services, name).ok_or_else(|| refused("the move was not recorded".to_owned()))

@@ -24,7 +24,7 @@ use super::{Shared, events, marker, own_image, pull, volumes};
 use crate::base::disk::on_disk;
 use crate::model::blob::VOLUMES;
 use crate::model::component::{Image, PullPolicy};
-use crate::runtime::OnProgress;
+use crate::runtime::{OnProgress, RuntimeError};
 
 /// The image of helpers.
 const EMPTY: &str = "maelstrom-empty:1";
@@ -36,7 +36,28 @@ const IMPORT: &str = "maelstrom.import";
 /// The longest import: some terabytes on a slow network. The caller notices one that stands still.
 const IMPORT_TIMEOUT: Duration = Duration::from_secs(7 * 24 * 3600);
 
-/// Copies the volumes of one engine. Only one copy may be under way at a time. Errors are sentences.
+/// Why volumes could not be exported or imported.
+#[derive(Debug, thiserror::Error)]
+pub enum CopyError {
+    #[error("volume {0} has a driver or options of its own, which a copy would lose")]
+    CustomDriver(String),
+    #[error("its Docker runs on another machine, whose disk it cannot flush")]
+    RemoteEngine,
+    #[error("a copy would lack files in {path:.200}: {1}", path = .0.to_string_lossy())]
+    Unreadable(PathBuf, io::Error),
+    #[error("its disk has not taken the copy: {0}")]
+    Flush(io::Error),
+    #[error(transparent)]
+    Engine(#[from] RuntimeError),
+}
+
+impl From<CallError> for CopyError {
+    fn from(error: CallError) -> Self {
+        Self::Engine(error.into())
+    }
+}
+
+/// Copies the volumes of one engine. Only one copy may be under way at a time.
 #[derive(Debug)]
 pub struct Copier(pub(super) Arc<Shared>);
 
@@ -51,17 +72,15 @@ impl Copier {
     ///
     /// # Errors
     /// Docker does not answer, or the volume is no plain folder of its machine.
-    pub async fn has(&self, name: &str) -> Result<bool, String> {
+    pub async fn has(&self, name: &str) -> Result<bool, CopyError> {
         let call = self.0.client.call("inspect volume", SLOW, async |docker| {
             docker.inspect_volume(name).await
         });
         match call.await {
             Ok(volume) if volume.driver == "local" && volume.options.is_empty() => Ok(true),
-            Ok(_) => Err(format!(
-                "volume {name} has a driver or options of its own, which a copy would lose"
-            )),
+            Ok(_) => Err(CopyError::CustomDriver(name.to_owned())),
             Err(error) if error.is_missing() => Ok(false),
-            Err(error) => Err(error.message),
+            Err(error) => Err(error.into()),
         }
     }
 
@@ -69,19 +88,18 @@ impl Copier {
     ///
     /// # Errors
     /// An instance could not start, for lack of the image.
-    pub async fn fetch(&self, image: &Image) -> Result<(), String> {
+    pub async fn fetch(&self, image: &Image) -> Result<(), CopyError> {
         let client = &self.0.client;
         match self.0.images.facts(client, image).await {
             Ok(_) => Ok(()),
-            Err(error) if !error.is_missing() => Err(error.message),
+            Err(error) if !error.is_missing() => Err(error.into()),
             Err(_) if image.pull == PullPolicy::Never => {
-                Err(pull::missing_image_error(image).reason)
+                Err(pull::missing_image_error(image).into())
             }
             Err(_) if own_image::find(client, image).await.is_some() => Ok(()),
             Err(_) => {
                 let progress: OnProgress = Arc::new(|_| {});
-                let pulled = self.0.pulls.pull(client, image, &progress).await;
-                pulled.map_err(|error| error.reason)
+                Ok(self.0.pulls.pull(client, image, &progress).await?)
             }
         }
     }
@@ -93,9 +111,8 @@ impl Copier {
     pub async fn export(
         &self,
         names: &[String],
-    ) -> Result<impl Stream<Item = Result<Bytes, String>> + use<>, String> {
-        let helper = self.create_helper(EXPORT, names).await;
-        let helper = helper.map_err(|error| error.message)?;
+    ) -> Result<impl Stream<Item = Result<Bytes, CopyError>> + use<>, CopyError> {
+        let helper = self.create_helper(EXPORT, names).await?;
         let folders = self.folders(&helper).await?;
         // Only root may look into them.
         let walk = move || {
@@ -108,7 +125,7 @@ impl Copier {
         let options = DownloadFromContainerOptionsBuilder::new().path(&format!("/{VOLUMES}"));
         let client = Arc::clone(&self.0.client);
         let archive = (client.docker()).download_from_container(&helper, Some(options.build()));
-        Ok(archive.map_err(move |error| client.explain("read volumes", &error).message))
+        Ok(archive.map_err(move |error| client.explain("read volumes", &error).into()))
     }
 
     /// Creates these volumes from the archive of [`Self::export`]. Call [`Self::keep`] afterwards, or
@@ -120,20 +137,19 @@ impl Copier {
         &self,
         names: &[String],
         archive: impl Stream<Item = Bytes> + Send + 'static,
-    ) -> Result<Imported, String> {
+    ) -> Result<Imported, CopyError> {
         let client = &self.0.client;
         if !client.is_local() {
-            return Err("its Docker runs on another machine, whose disk it cannot flush".into());
+            return Err(CopyError::RemoteEngine);
         }
-        let helper = self.create_helper(IMPORT, names).await;
-        let helper = helper.map_err(|error| error.message)?;
+        let helper = self.create_helper(IMPORT, names).await?;
         let options = UploadToContainerOptionsBuilder::new().path("/").build();
         let call = client.call("write volumes", IMPORT_TIMEOUT, async |docker| {
             let docker = bollard::Docker::clone(&docker).with_timeout(IMPORT_TIMEOUT);
             let archive = bollard::body_stream(archive);
             (docker.upload_to_container(&helper, Some(options), archive)).await
         });
-        call.await.map_err(|error| error.message)?;
+        call.await?;
         Ok(Imported { helper })
     }
 
@@ -141,19 +157,17 @@ impl Copier {
     ///
     /// # Errors
     /// The disk has not taken them.
-    pub async fn keep(&self, Imported { helper }: Imported) -> Result<(), String> {
+    pub async fn keep(&self, Imported { helper }: Imported) -> Result<(), CopyError> {
         flush(self.folders(&helper).await?).await?;
-        let removed = self.remove_helper(&helper).await;
-        removed.map_err(|error| error.message)?;
+        self.remove_helper(&helper).await?;
         // A helper that came back after a power failure would take the volumes with it.
         on_disk(rustix::fs::sync).await;
         Ok(())
     }
 
     /// The folders on the engine's machine that a helper mounts.
-    async fn folders(&self, helper: &str) -> Result<Vec<String>, String> {
-        let found = self.0.client.inspect(helper).await;
-        let mounts = found.map_err(|error| error.message)?.mounts;
+    async fn folders(&self, helper: &str) -> Result<Vec<String>, CopyError> {
+        let mounts = self.0.client.inspect(helper).await?.mounts;
         let mounts = mounts.into_iter().flatten();
         Ok(mounts.filter_map(|mount| mount.source).collect())
     }
@@ -162,23 +176,20 @@ impl Copier {
     ///
     /// # Errors
     /// Docker does not remove them.
-    pub async fn clear(&self) -> Result<(), String> {
-        let clear = async {
-            for label in [EXPORT, IMPORT] {
-                let filter = vec![format!("{label}={}", self.0.owner.node)];
-                for helper in events::list_labelled(&self.0, filter).await? {
-                    // This fails if `keep` was faster.
-                    self.remove_helper(&helper.id.unwrap_or_default()).await?;
-                    let mounts = helper.mounts.into_iter().flatten();
-                    let names = mounts.filter_map(|mount| mount.name);
-                    for name in names.filter(|_| label == IMPORT) {
-                        volumes::remove(&self.0.client, &name).await?;
-                    }
+    pub async fn clear(&self) -> Result<(), CopyError> {
+        for label in [EXPORT, IMPORT] {
+            let filter = vec![format!("{label}={}", self.0.owner.node)];
+            for helper in events::list_labelled(&self.0, filter).await? {
+                // This fails if `keep` was faster.
+                self.remove_helper(&helper.id.unwrap_or_default()).await?;
+                let mounts = helper.mounts.into_iter().flatten();
+                let names = mounts.filter_map(|mount| mount.name);
+                for name in names.filter(|_| label == IMPORT) {
+                    volumes::remove(&self.0.client, &name).await?;
                 }
             }
-            Ok(())
-        };
-        clear.await.map_err(|error: CallError| error.message)
+        }
+        Ok(())
     }
 
     /// Also creates the volumes that are missing.
@@ -239,15 +250,10 @@ impl Copier {
 
 /// Looks at every entry below a folder. Docker leaves those that it cannot read out of its archive, and
 /// reports no error.
-fn walk(root: PathBuf) -> Result<(), String> {
+fn walk(root: PathBuf) -> Result<(), CopyError> {
     let mut folders = vec![root];
     while let Some(folder) = folders.pop() {
-        let failed = |error| {
-            format!(
-                "a copy would lack files in {:.200}: {error}",
-                folder.to_string_lossy()
-            )
-        };
+        let failed = |error| CopyError::Unreadable(folder.clone(), error);
         for entry in fs::read_dir(&folder).map_err(failed)? {
             let path = entry.map_err(failed)?.path();
             if path.symlink_metadata().map_err(failed)?.is_dir() {
@@ -259,7 +265,7 @@ fn walk(root: PathBuf) -> Result<(), String> {
 }
 
 /// Writes the file systems of these folders to their disks.
-async fn flush(folders: Vec<String>) -> Result<(), String> {
+async fn flush(folders: Vec<String>) -> Result<(), CopyError> {
     let flush = |folder: &String| match File::open(folder) {
         Ok(folder) => rustix::fs::syncfs(folder).map_err(io::Error::from),
         // Only root may open it. All file systems can be flushed by everybody, but without a result.
@@ -270,7 +276,7 @@ async fn flush(folders: Vec<String>) -> Result<(), String> {
     };
     let flushed = on_disk(move || folders.iter().try_for_each(flush)).await;
     let flushed = flushed.unwrap_or_else(|| Err(io::Error::other("see the log of maelstromd")));
-    flushed.map_err(|error| format!("its disk has not taken the copy: {error}"))
+    flushed.map_err(CopyError::Flush)
 }
 
 #[cfg(test)]
@@ -290,6 +296,6 @@ mod tests {
             fs::rename(&new, &top).expect("a move");
         }
         let error = walk(root.path().into()).expect_err("an error");
-        assert!(error.contains("too long"), "{error}");
+        assert!(error.to_string().contains("too long"), "{error}");
     }
 }

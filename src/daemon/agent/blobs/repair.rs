@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-use super::{ClusterBlobs, lost};
+use super::{ClusterBlobs, TransferError};
 use crate::base::clock::Clock;
 use crate::base::id::NodeId;
 use crate::daemon::agent::moves::within;
@@ -36,7 +36,7 @@ impl ClusterBlobs {
     }
 
     /// What definitions and releases name, each with its blobs as far as this node knows them.
-    pub(crate) async fn needed(&self) -> Result<Vec<(Artifact, Vec<Digest>)>, String> {
+    pub(crate) async fn needed(&self) -> Result<Vec<(Artifact, Vec<Digest>)>, TransferError> {
         let catalog = Arc::clone(&self.catalog);
         self.on_disk(move |store| {
             let all = catalog.artifacts().into_iter();
@@ -84,12 +84,15 @@ impl ClusterBlobs {
     ///
     /// # Errors
     /// No node has all of it.
-    pub(crate) async fn secure(&self, artifact: Artifact) -> Result<Option<String>, String> {
+    pub(crate) async fn secure(
+        &self,
+        artifact: Artifact,
+    ) -> Result<Option<TransferError>, TransferError> {
         if let Artifact::Image(manifest) = artifact {
             self.fetch_one(manifest, &mut |_| {}).await?;
         }
         let blobs = self.on_disk(move |store| Ok(store.blobs(artifact))).await?;
-        let blobs = blobs.ok_or_else(|| format!("{} is no manifest", artifact.digest()))?;
+        let blobs = blobs.ok_or_else(|| TransferError::NotAManifest(artifact.digest()))?;
         let all = [(artifact, blobs)];
         let mut problem = None;
         for (_, shortage) in self.shortages(&all).await {
@@ -103,7 +106,11 @@ impl ClusterBlobs {
     }
 
     /// Asks one node after the other for the missing copies. Returns the last refusal if they are too few.
-    pub(crate) async fn copy(&self, artifact: Artifact, shortage: Shortage) -> Option<String> {
+    pub(crate) async fn copy(
+        &self,
+        artifact: Artifact,
+        shortage: Shortage,
+    ) -> Option<TransferError> {
         let (mut missing, mut problem) = (shortage.count, None);
         for node in shortage.candidates {
             if missing == 0 {
@@ -112,32 +119,34 @@ impl ClusterBlobs {
             match within(COPY_TIMEOUT, "the copy", self.ask_to_keep(node, artifact)).await {
                 Ok(()) => missing -= 1,
                 Err(why) => {
-                    problem = Some(format!(
-                        "node {}: {why}",
-                        self.view.status().node_name(node)
-                    ));
+                    let name = self.view.status().node_name(node);
+                    problem = Some(TransferError::Replicate(name, Box::new(why)));
                 }
             }
         }
         problem.filter(|_| missing > 0)
     }
 
-    async fn ask_to_keep(&self, node: NodeId, artifact: Artifact) -> Result<(), String> {
+    async fn ask_to_keep(&self, node: NodeId, artifact: Artifact) -> Result<(), TransferError> {
         let peers = self.cluster.live_peers();
         match peers.into_iter().find(|peer| peer.node == node) {
             Some(peer) => {
                 let request = StreamRequest::KeepBlobs(artifact);
                 let stream = request.send(&self.cluster.transport, peer).await?;
                 let (mut answer, mut from) = (String::new(), stream.receive.take(ANSWER_MAX));
-                from.read_to_string(&mut answer).await.map_err(lost)?;
-                (answer == COPIED).then_some(()).ok_or(answer)
+                from.read_to_string(&mut answer)
+                    .await
+                    .map_err(TransferError::Disconnected)?;
+                (answer == COPIED)
+                    .then_some(())
+                    .ok_or(TransferError::Remote(answer))
             }
             None if node == self.view.me() => self.fetch_quietly(artifact).await,
-            None => Err("it is gone".to_owned()),
+            None => Err(TransferError::PeerGone),
         }
     }
 
-    async fn fetch_quietly(&self, artifact: Artifact) -> Result<(), String> {
+    async fn fetch_quietly(&self, artifact: Artifact) -> Result<(), TransferError> {
         let progress: OnProgress = Arc::new(|_| {});
         self.fetch_all(artifact, &progress).await
     }
@@ -145,7 +154,7 @@ impl ClusterBlobs {
     /// Makes the copy that another node asks for.
     pub(crate) async fn keep(&self, artifact: Artifact, mut stream: PeerStream) {
         let answer = self.fetch_quietly(artifact).await.err();
-        let answer = answer.unwrap_or_else(|| COPIED.to_owned());
+        let answer = answer.map_or_else(|| COPIED.to_owned(), |error| error.to_string());
         // The copy is there even if nobody learns of it.
         let _ = stream.send.write_all(answer.as_bytes()).await;
         let _ = stream.send.shutdown().await;

@@ -9,6 +9,7 @@ use futures_util::TryStreamExt as _;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::oneshot;
 
+use super::error::MoveError;
 use super::{FRAME_MAX, LOOK, STALL, STEP_TIMEOUT, read_frame, within, write_frame};
 use crate::base::id::ComponentName;
 use crate::base::telemetry;
@@ -28,10 +29,14 @@ const REMOVE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Begins to move a group from this node. The move goes on without the caller.
 ///
 /// # Errors
-/// A sentence that says why nothing was begun.
-pub(crate) async fn begin(services: &Arc<Services>, group: Group, to: Peer) -> Result<(), String> {
+/// Another move is running, or the registry rejects the edit. Nothing was started.
+pub(crate) async fn begin(
+    services: &Arc<Services>,
+    group: Group,
+    to: Peer,
+) -> Result<(), MoveError> {
     let turn = services.moves.take_turn().await;
-    let turn = turn.map_err(|why| format!("node {}: {why}", services.own_name()))?;
+    let turn = turn.map_err(|why| MoveError::OnNode(services.own_name(), Box::new(why)))?;
     let (services, (reply, begun)) = (Arc::clone(services), oneshot::channel());
     telemetry::spawn("volume move", async move {
         let edit = volume_moves::begin(group.volumes.clone(), services.me.node, to.node);
@@ -40,7 +45,7 @@ pub(crate) async fn begin(services: &Arc<Services>, group: Group, to: Peer) -> R
         let sending = &services.moves.sending;
         sending.send_replace((group.volumes.clone(), 0));
         // The move goes on if nobody waits for this.
-        let _ = reply.send(edited.map(drop).map_err(|error| error.to_string()));
+        let _ = reply.send(edited.map(drop).map_err(MoveError::Edit));
         if is_begun {
             let stop = &services.moves.stop;
             stop.run_until_cancelled(services.carry_out(&group, to))
@@ -49,8 +54,7 @@ pub(crate) async fn begin(services: &Arc<Services>, group: Group, to: Peer) -> R
         sending.send_replace(Default::default());
         drop(turn);
     });
-    let failed = |_| Err("the move failed, see the log of maelstromd".to_owned());
-    begun.await.unwrap_or_else(failed)
+    begun.await.map_err(|_| MoveError::Panicked)?
 }
 
 impl Services {
@@ -66,7 +70,7 @@ impl Services {
         };
         let result = tokio::select! {
             result = self.copy(group, to, &target) => result,
-            () = self.moves.gone(to.node) => Err(format!("node {target} is gone")),
+            () = self.moves.gone(to.node) => Err(MoveError::TargetGone(target.clone())),
         };
         // Outside the race above, so that the result says whether the home has changed.
         let result = match result {
@@ -79,7 +83,7 @@ impl Services {
                 format!("volume {volumes} moved to node {target}"),
             ),
             Err(problem) => {
-                self.repair(&problem).await;
+                self.repair(&problem.to_string()).await;
                 let text = format!("volume {volumes} was not moved to node {target}: {problem}");
                 note(EventKind::Failed, text);
             }
@@ -88,7 +92,7 @@ impl Services {
     }
 
     /// Returns when the target has a durable copy.
-    async fn copy(&self, group: &Group, to: Peer, target: &str) -> Result<Numbers, String> {
+    async fn copy(&self, group: &Group, to: Peer, target: &str) -> Result<Numbers, MoveError> {
         let copier = self.moves.copier()?;
         let names = Vec::from_iter(group.volumes.iter().cloned());
         let number = |name: &String| {
@@ -98,18 +102,17 @@ impl Services {
         let numbers: Numbers = names.iter().filter_map(number).collect();
         copier.clear().await?;
         for name in &names {
-            let checked = self.volume_guard.check_not_missing(name).await;
-            checked.map_err(|error| error.to_string())?;
+            self.volume_guard.check_not_missing(name).await?;
             // One that no instance has mounted yet is missing, and arrives empty.
             copier.has(name).await?;
         }
-        let at_target = |why| format!("node {target}: {why}");
+        let at_target = |why| MoveError::OnNode(target.to_owned(), Box::new(why));
         let offer = StreamRequest::Volumes(VolumeOffer {
             from: self.me.node,
             volumes: numbers.clone(),
         });
         let stream = offer.send(&self.cluster.transport, to).await;
-        let mut stream = stream.map_err(at_target)?;
+        let mut stream = stream.map_err(MoveError::Io).map_err(at_target)?;
         let prepared = read_answer(&mut stream.receive);
         let prepared = within(STEP_TIMEOUT, "fetching the images", prepared).await;
         prepared.map_err(at_target)?;
@@ -132,7 +135,7 @@ impl Services {
                 }),
             },
             early = &mut answer => {
-                return Err(at_target(early.err().unwrap_or_else(|| "it answered too early".into())));
+                return Err(at_target(early.err().unwrap_or(MoveError::EarlyResponse)));
             }
         }
         let kept = within(STEP_TIMEOUT, "flushing the copy", answer).await;
@@ -140,15 +143,15 @@ impl Services {
         Ok(numbers)
     }
 
-    async fn advance(&self, numbers: Numbers, stage: Stage, target: &str) -> Result<(), String> {
+    async fn advance(&self, numbers: Numbers, stage: Stage, target: &str) -> Result<(), MoveError> {
         let edit = volume_moves::advance(numbers, stage, target.to_owned());
-        let edited = self.registry_writer.edit(edit).await;
-        edited.map(drop).map_err(|error| error.to_string())
+        self.registry_writer.edit(edit).await?;
+        Ok(())
     }
 
     /// Waits until nothing can write to the volumes. The instances come first, because one that began to
     /// start before the move may have no container yet.
-    async fn until_unused(&self, numbers: &Numbers) -> Result<(), String> {
+    async fn until_unused(&self, numbers: &Numbers) -> Result<(), MoveError> {
         let stopped = async {
             loop {
                 let group = self.catalog.read().group(numbers.keys().cloned());
@@ -158,7 +161,7 @@ impl Services {
                 }
                 let may_read = |last: &_, _| VolumeMove::may_read(last, instances);
                 if self.catalog.read().volume_moves.all(numbers, may_read) {
-                    return Ok(());
+                    return Ok::<_, MoveError>(());
                 }
                 tokio::time::sleep(LOOK).await;
             }
@@ -166,27 +169,25 @@ impl Services {
         within(STEP_TIMEOUT, "the stop of the instances", stopped).await?;
         let end = self.clock.mono().after(REMOVE_TIMEOUT);
         loop {
-            let uses = self.runtime.volume_uses().await;
-            let uses = uses.map_err(|error| error.reason)?;
+            let uses = self.runtime.volume_uses().await?;
             match numbers.keys().find(|name| uses.get(*name) == Some(&true)) {
                 None => return Ok(()),
                 Some(name) if self.clock.mono() > end => {
-                    return Err(format!(
-                        "another container uses volume {name}; `docker ps -a --filter volume={name}` \
-                         on node {} shows it",
-                        self.own_name()
-                    ));
+                    return Err(MoveError::InUse {
+                        name: name.clone(),
+                        node: self.own_name(),
+                    });
                 }
                 Some(_) => tokio::time::sleep(LOOK).await,
             }
         }
     }
 
-    async fn count_instances(&self, name: ComponentName) -> Result<usize, String> {
+    async fn count_instances(&self, name: ComponentName) -> Result<usize, MoveError> {
         let (component, (reply, answer)) = (Some(name), oneshot::channel());
         // The reply is dropped if the node task has ended.
         let _ = self.messages.send(Message::Look { component, reply }).await;
-        let statuses = answer.await.map_err(|_| "its node is stopping")?;
+        let statuses = answer.await.map_err(|_| MoveError::SourceStopping)?;
         Ok(statuses.iter().map(|status| status.instances.len()).sum())
     }
 
@@ -194,8 +195,9 @@ impl Services {
         &self,
         names: &[String],
         to: &mut (impl AsyncWrite + Unpin),
-    ) -> Result<(), String> {
-        let mut archive = pin!(self.moves.copier()?.export(names).await?);
+    ) -> Result<(), MoveError> {
+        let archive = self.moves.copier()?.export(names).await?;
+        let mut archive = pin!(archive.map_err(MoveError::Copy));
         let what = "reading a part of the volume";
         while let Some(bytes) = within(STALL, what, archive.try_next()).await? {
             for frame in bytes.chunks(FRAME_MAX) {
@@ -223,9 +225,11 @@ impl Services {
     }
 }
 
-async fn read_answer(receive: &mut (impl AsyncRead + Unpin)) -> Result<(), String> {
+async fn read_answer(receive: &mut (impl AsyncRead + Unpin)) -> Result<(), MoveError> {
     match read_frame(receive).await? {
         answer if answer.is_empty() => Ok(()),
-        answer => Err(String::from_utf8_lossy(&answer).into_owned()),
+        answer => Err(MoveError::Remote(
+            String::from_utf8_lossy(&answer).into_owned(),
+        )),
     }
 }

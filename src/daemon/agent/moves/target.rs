@@ -5,9 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::TryFutureExt as _;
 use tokio::io::AsyncRead;
 use tokio::sync::mpsc;
 
+use super::error::MoveError;
 use super::{LOOK, Moves, STALL, STEP_TIMEOUT, read_frame, within, write_frame};
 use crate::daemon::rpc::stream::VolumeOffer;
 use crate::model::component::Workload;
@@ -28,29 +30,28 @@ pub(crate) async fn serve(
     mut stream: PeerStream,
     abandoned: impl Future<Output = ()>,
 ) {
-    let turn = moves.take_turn().await;
-    let result = match &turn {
-        Ok(_) => {
+    let result = match moves.take_turn().await {
+        Ok(_turn) => {
             let result = tokio::select! {
                 result = moves.receive(&offer, &mut stream) => result,
-                () = abandoned => Err("the other node has given up".to_owned()),
-                () = moves.gone(offer.from) => Err("the other node is gone".to_owned()),
-                () = moves.stop.cancelled() => Err("it is stopping".to_owned()),
+                () = abandoned => Err(MoveError::Abandoned),
+                () = moves.gone(offer.from) => Err(MoveError::SourceGone),
+                () = moves.stop.cancelled() => Err(MoveError::TargetStopping),
             };
             moves.clear().await;
             result
         }
-        Err(busy) => Err(busy.clone()),
+        Err(busy) => Err(busy),
     };
-    drop(turn);
-    let answer = result.err().unwrap_or_default();
+    let answer = result.err().map(|error| error.to_string());
+    let answer = answer.unwrap_or_default();
     if let Err(error) = write_frame(&mut stream.send, answer.as_bytes()).await {
-        tracing::info!(answer, error, "cannot answer the source of a volume");
+        tracing::info!(answer, %error, "cannot answer the source of a volume");
     }
 }
 
 impl Moves {
-    async fn receive(&self, offer: &VolumeOffer, stream: &mut PeerStream) -> Result<(), String> {
+    async fn receive(&self, offer: &VolumeOffer, stream: &mut PeerStream) -> Result<(), MoveError> {
         let (copier, me) = (self.copier()?, self.view.me());
         let names: Vec<String> = offer.volumes.keys().cloned().collect();
         copier.clear().await?;
@@ -61,7 +62,7 @@ impl Moves {
         for component in group.components.values() {
             if let Workload::Image(image) = &component.workload {
                 let fetched = copier.fetch(image).await;
-                fetched.map_err(|why| format!("it cannot run {}: {why}", component.name))?;
+                fetched.map_err(|why| MoveError::Image(component.name.clone(), why))?;
             }
         }
         write_frame(&mut stream.send, &[]).await?;
@@ -73,9 +74,9 @@ impl Moves {
         self.check_absent(&names).await?;
         let (frames, mut archive) = mpsc::channel(FRAMES);
         let archive = futures_util::stream::poll_fn(move |task| archive.poll_recv(task));
-        let import = copier.import(&names, archive);
+        let import = copier.import(&names, archive).map_err(MoveError::Copy);
         let (imported, ()) = tokio::try_join!(import, pass(first, &mut stream.receive, frames))?;
-        copier.keep(imported).await
+        Ok(copier.keep(imported).await?)
     }
 
     /// Waits until `check` holds for the rows of all volumes.
@@ -83,7 +84,7 @@ impl Moves {
         &self,
         offer: &VolumeOffer,
         check: impl Fn(&VolumeMove, u64) -> bool,
-    ) -> Result<(), String> {
+    ) -> Result<(), MoveError> {
         let is_known = || self.catalog.read().volume_moves.all(&offer.volumes, &check);
         let wait = async {
             while !is_known() {
@@ -95,7 +96,7 @@ impl Moves {
     }
 
     /// A move never replaces data.
-    async fn check_absent(&self, names: &[String]) -> Result<(), String> {
+    async fn check_absent(&self, names: &[String]) -> Result<(), MoveError> {
         for name in names {
             if !self.copier()?.has(name).await? {
                 continue;
@@ -111,14 +112,11 @@ impl Moves {
             let definitions = self.catalog.read();
             let last = definitions.volume_moves.get(name);
             return Err(match last.map(|last| last.access(me)) {
-                Some(Access::Stale) => format!(
-                    "it has an old copy of volume {name}; `maelctl volume rm {name} --on {node}` removes \
-                     that"
-                ),
-                Some(Access::Open | Access::Paused) | None => format!(
-                    "it has a volume {name} already: either another one with this name, or both \
-                     nodes use one Docker engine"
-                ),
+                Some(Access::Stale) => MoveError::StaleCopy {
+                    name: name.clone(),
+                    node,
+                },
+                Some(Access::Open | Access::Paused) | None => MoveError::Exists(name.clone()),
             });
         }
         Ok(())
@@ -130,7 +128,7 @@ async fn pass(
     mut frame: Bytes,
     receive: &mut (impl AsyncRead + Unpin),
     frames: mpsc::Sender<Bytes>,
-) -> Result<(), String> {
+) -> Result<(), MoveError> {
     while !frame.is_empty() {
         let next = async {
             // If Docker reads no more, the import says why.
