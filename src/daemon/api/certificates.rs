@@ -45,8 +45,8 @@ pub(super) async fn put_certificate(
     let key = PrivateKeyDer::from_pem_slice(spec.key.as_bytes());
     let key =
         key.map_err(|_| ApiError::invalid("key has no private key in PEM without a password"))?;
-    let mut certificate =
-        acme::chain::parse(&context.catalog, &name, &spec.chain, key).map_err(ApiError::invalid)?;
+    let mut certificate = acme::chain::parse(&context.catalog, &name, &spec.chain, key)
+        .map_err(|error| ApiError::invalid(error.to_string()))?;
     certificate.is_own = true;
     if !(certificate.not_before..certificate.not_after).contains(&Clock::wall()) {
         let (from, to) = (certificate.not_before, certificate.not_after);

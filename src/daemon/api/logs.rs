@@ -218,7 +218,7 @@ pub(super) async fn gather(context: &ApiContext, selection: Selection, follow: b
                 peers.push((peer, name, lines));
             }
             Err(problem) => {
-                tracing::debug!(node = name, problem, "a node did not give its lines");
+                tracing::debug!(node = name, %problem, "a node did not give its lines");
                 let text = format!("node {name} did not answer; its lines are missing");
                 notes.push(logs::missing(&name, text));
             }

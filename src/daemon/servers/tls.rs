@@ -12,8 +12,9 @@ use crate::base::telemetry;
 use crate::pki::certificates::Certificate;
 use crate::proxy::ingress::{Keys, Tls};
 use crate::registry::catalog::Catalog;
-use crate::registry::rows::certificates::unseal;
+use crate::registry::rows::certificates::{CertificateError, unseal};
 use crate::registry::rows::tls_keys::{AccountKey, TicketKeys, TlsKey as _};
+use crate::registry::secrets::SecretError;
 
 /// The certificates that were parsed before, by their encrypted key, which differs at each write. `None` if that
 /// failed.
@@ -51,7 +52,7 @@ fn keys(catalog: &Catalog, parsed: &mut Parsed) -> Keys {
         };
         let pair = before.remove(&certificate.key).unwrap_or_else(|| {
             let pair = parse(catalog, name, certificate);
-            pair.inspect_err(|error| tracing::warn!(name, error, "cannot use a certificate"))
+            pair.inspect_err(|error| tracing::warn!(name, %error, "cannot use a certificate"))
                 .ok()
         });
         keys.certificates
@@ -65,13 +66,14 @@ fn parse(
     catalog: &Catalog,
     name: &str,
     certificate: &Certificate,
-) -> Result<Arc<CertifiedKey>, String> {
-    let key = PrivateKeyDer::try_from(unseal(&catalog.cluster_key, name, &certificate.key)?)?;
+) -> Result<Arc<CertifiedKey>, CertificateError> {
+    let key = PrivateKeyDer::try_from(unseal(&catalog.cluster_key, name, &certificate.key)?);
+    let key = key.map_err(|_| CertificateError::Secret(SecretError::Damaged))?;
     let chain = CertificateDer::pem_slice_iter(certificate.chain.as_bytes()).flatten();
     let pair = CertifiedKey::from_der(
         chain.collect(),
         key,
         &rustls::crypto::ring::default_provider(),
     );
-    pair.map(Arc::new).map_err(|error| error.to_string())
+    pair.map(Arc::new).map_err(CertificateError::KeyMismatch)
 }

@@ -3,14 +3,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Definitions, Rows, json_row, values};
+use super::{Definitions, Rows, json_row};
 use crate::crdt::{Kind, Register};
 use crate::model::event_kind::EventKind;
 use crate::observe::events::Subject;
 use crate::pki::certificates::{self, Certificate, Record};
 use crate::registry::audit::{AuditEntry, verb};
 use crate::registry::edit::{Edit, EditError, Edited, not_found};
-use crate::registry::secrets::{ClusterKey, row_of};
+use crate::registry::secrets::{ClusterKey, SecretError, row_of};
 
 #[derive(Debug, Default)]
 pub(crate) struct CertificateRows(pub(crate) BTreeMap<String, Record>);
@@ -37,18 +37,40 @@ impl Definitions {
     }
 }
 
+/// Why a certificate cannot be stored or served.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum CertificateError {
+    #[error("the chain must be certificates in PEM, of at most 64KiB")]
+    InvalidChain,
+    #[error("the first certificate is not for {name}; its alternative names are: {names:.300}")]
+    WrongName { name: String, names: String },
+    #[error("the key does not fit the first certificate, or is of no supported kind: {0}")]
+    KeyMismatch(rustls::Error),
+    #[error("its key {0}")]
+    Secret(SecretError),
+    #[error(transparent)]
+    InvalidName(#[from] EditError),
+}
+
 /// Encrypts a key or an order for the record of a name.
-pub(crate) fn seal(key: &ClusterKey, name: &str, secret: &[u8]) -> Result<String, String> {
-    let place = CertificateRows::key(&name.to_owned()).map_err(|error| error.to_string())?;
-    key.seal(&place, secret)
-        .map_err(|error| format!("its key {error}"))
+pub(crate) fn seal(
+    key: &ClusterKey,
+    name: &str,
+    secret: &[u8],
+) -> Result<String, CertificateError> {
+    let place = CertificateRows::key(&name.to_owned())?;
+    key.seal(&place, secret).map_err(CertificateError::Secret)
 }
 
 /// The reverse of [`seal`].
-pub(crate) fn unseal(key: &ClusterKey, name: &str, sealed: &str) -> Result<Vec<u8>, String> {
-    let place = CertificateRows::key(&name.to_owned()).map_err(|error| error.to_string())?;
+pub(crate) fn unseal(
+    key: &ClusterKey,
+    name: &str,
+    sealed: &str,
+) -> Result<Vec<u8>, CertificateError> {
+    let place = CertificateRows::key(&name.to_owned())?;
     key.decrypt(&place, &row_of(sealed))
-        .map_err(|error| format!("its key {error}"))
+        .map_err(CertificateError::Secret)
 }
 
 /// Whether whoever had an earlier secret of the cluster may have the key of the certificate.

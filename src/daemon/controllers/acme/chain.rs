@@ -10,7 +10,7 @@ use crate::base::time::Wall;
 use crate::model::terminal::sanitized;
 use crate::pki::certificates::Certificate;
 use crate::registry::catalog::Catalog;
-use crate::registry::rows::certificates;
+use crate::registry::rows::certificates::{self, CertificateError};
 
 /// The longest chain in bytes of PEM. One of three certificates has 6 KiB.
 const CHAIN_MAX: usize = 64 << 10;
@@ -21,15 +21,15 @@ pub(crate) fn parse(
     name: &str,
     pem: &str,
     key: PrivateKeyDer<'static>,
-) -> Result<Certificate, String> {
-    const NO_CHAIN: &str = "the chain must be certificates in PEM, of at most 64KiB";
+) -> Result<Certificate, CertificateError> {
     let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem.as_bytes()).collect();
     let chain = chain
         .ok()
         .filter(|_| pem.len() <= CHAIN_MAX)
-        .ok_or(NO_CHAIN)?;
-    let first = chain.first().ok_or(NO_CHAIN)?.clone();
-    let (_, parsed) = x509_parser::parse_x509_certificate(&first).map_err(|_| NO_CHAIN)?;
+        .ok_or(CertificateError::InvalidChain)?;
+    let first = chain.first().ok_or(CertificateError::InvalidChain)?.clone();
+    let (_, parsed) =
+        x509_parser::parse_x509_certificate(&first).map_err(|_| CertificateError::InvalidChain)?;
     let mut names = Vec::new();
     for one in parsed
         .subject_alternative_name()
@@ -50,15 +50,12 @@ pub(crate) fn parse(
         .any(|one| one == name || Some(one) == wildcard.as_ref())
     {
         let names = sanitized(&names.join(", ")).into_owned();
-        return Err(format!(
-            "the first certificate is not for {name}; its alternative names are: {names:.300}"
-        ));
+        let name = name.to_owned();
+        return Err(CertificateError::WrongName { name, names });
     }
     let sealed = certificates::seal(&catalog.cluster_key, name, key.secret_der())?;
     let pair = CertifiedKey::from_der(chain, key, &rustls::crypto::ring::default_provider());
-    pair.map_err(|error| {
-        format!("the key does not fit the first certificate, or is of no supported kind: {error}")
-    })?;
+    pair.map_err(CertificateError::KeyMismatch)?;
     let wall = |seconds: i64| Wall(u64::try_from(seconds).unwrap_or(0).saturating_mul(1000));
     let issuer = parsed
         .issuer()

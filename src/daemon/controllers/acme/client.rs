@@ -79,11 +79,8 @@ pub(super) async fn order(
         key: key.serialize_der(),
     };
     let plain = serde_json::to_vec(&placed).unwrap_or_default();
-    Ok(Outcome::Ordered(seal(
-        &context.catalog.cluster_key,
-        name,
-        &plain,
-    )?))
+    let sealed = seal(&context.catalog.cluster_key, name, &plain);
+    sealed.map(Outcome::Ordered).map_err(Failed::transient)
 }
 
 /// Takes an order to its certificate. The caller sets a deadline.
@@ -94,8 +91,8 @@ pub(super) async fn complete(
     order: &str,
 ) -> Result<Outcome, Failed> {
     let failed = |fault| move |reason| Failed { fault, reason };
-    let plain =
-        unseal(&context.catalog.cluster_key, name, order).map_err(failed(Fault::OrderLost))?;
+    let plain = unseal(&context.catalog.cluster_key, name, order)
+        .map_err(|error| failed(Fault::OrderLost)(error.to_string()))?;
     let placed =
         serde_json::from_slice(&plain).map_err(|_| "the stored order cannot be read".to_owned());
     let Placed { url, key } = placed.map_err(failed(Fault::OrderLost))?;
@@ -138,7 +135,7 @@ pub(super) async fn complete(
     );
     certificate
         .map(Outcome::Issued)
-        .map_err(failed(Fault::Refused))
+        .map_err(|error| failed(Fault::Refused)(error.to_string()))
 }
 
 /// Tells the CA that it may ask for its challenge, unless an earlier orderer has.
