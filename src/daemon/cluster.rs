@@ -109,6 +109,11 @@ impl Cluster {
         peers.chain([self.me]).collect()
     }
 
+    /// The known nodes that are not live, including those not seen since this node started.
+    pub(crate) fn down_nodes(&self) -> BTreeSet<NodeId> {
+        &self.members.load().known.others - &self.live_nodes()
+    }
+
     pub(crate) fn live_peer(&self, node: NodeId) -> Option<Peer> {
         let members = self.members.load();
         let member = members.all.iter().find(|member| member.peer.node == node)?;

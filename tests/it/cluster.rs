@@ -283,15 +283,21 @@ fn the_first_signal_to_a_node_that_ends_because_it_was_removed_does_not_cut_off_
     assert_eq!(removed.ended(), Some(1), "{}", removed.log());
 }
 
+/// Waits until a node has the two-letter name of a peer on disk. Creates the component `later`.
+fn until_name_is_durable(node: &Daemon, peer: &str) {
+    let encoded = format!("\x02{peer}");
+    node.until("the name is stored", || {
+        let bytes = std::fs::read(node.dir.join("registry.redb")).unwrap_or_default();
+        bytes.windows(3).any(|part| part == encoded.as_bytes())
+    });
+    // An acknowledged put makes earlier writes durable.
+    put(node, "later");
+}
+
 #[test]
 fn a_dead_node_keeps_its_name_on_a_node_that_restarts() {
     let mut cluster = Cluster::start("dead-name", 3);
-    cluster.until("the name is stored", || {
-        let bytes = std::fs::read(cluster.nodes[0].dir.join("registry.redb")).unwrap_or_default();
-        bytes.windows(3).any(|part| part == b"\x02n2")
-    });
-    // An acknowledged put makes earlier writes durable.
-    put(&cluster.nodes[0], "later");
+    until_name_is_durable(&cluster.nodes[0], "n2");
     cluster.kill_9(2);
     cluster.until("it is down", || count(&cluster.nodes[1], "down") == 1);
     let first = cluster.kill_9(0);
@@ -392,6 +398,7 @@ fn a_token_of_another_cluster_is_refused_with_an_explanation() {
 #[test]
 fn listings_name_the_nodes_that_did_not_respond() {
     let mut cluster = Cluster::start("missing-nodes", 2);
+    until_name_is_durable(&cluster.nodes[0], "n1");
     let missing = |node: &Daemon, path: &str| node.get_json(path).get("missing_nodes").cloned();
     cluster.until("the list is complete", || {
         missing(&cluster.nodes[0], "/v1/volumes").is_none()
@@ -413,6 +420,14 @@ fn listings_name_the_nodes_that_did_not_respond() {
     }
     // Without a queue source, this list comes from the registry alone.
     assert_eq!(missing(node, "/v1/sources"), None);
+
+    // After a restart, n1 is known from disk but is not a member.
+    let killed = cluster.kill_9(0);
+    cluster.start_again(0, killed);
+    let node = &cluster.nodes[0];
+    assert_eq!(missing(node, "/v1/instances"), Some(json!(["n1"])));
+    let (_, _, errors) = maelctl(node, &["logs", "later"]);
+    assert!(errors.contains("node n1 is down"), "{errors}");
 
     assert_eq!(node.api("DELETE", "/v1/nodes/n1", "").0, 200);
     cluster.until("a removed node is not missing", || {

@@ -94,7 +94,7 @@ pub(crate) async fn stop(args: &Stop, context: &Context) -> Result<(), Failure> 
                     context.show(&instance, name, format!("instance {name} is stopping"))
                 }
                 Some(Ordered::Instance(instance)) => {
-                    until_gone(name, args.time, context).await?;
+                    until_gone(name, &instance.node, args.time, context).await?;
                     context.show(&instance, name, format!("instance {name} is stopped"))
                 }
                 None => Ok(()),
@@ -124,12 +124,19 @@ async fn until_empty(name: &str, time: WaitOptions, context: &Context) -> Result
     time.until(&problem, hint, is_empty).await
 }
 
-async fn until_gone(id: &str, time: WaitOptions, context: &Context) -> Result<(), Failure> {
+async fn until_gone(
+    id: &str,
+    node: &str,
+    time: WaitOptions,
+    context: &Context,
+) -> Result<(), Failure> {
     let problem = format!("instance {id} has not ended yet");
     let hint = "it ends when its requests have ended";
     let is_gone = async || {
         let list = context.client.instances(None).await?;
-        Ok((!list.items.iter().any(|one| one.id == id)).then_some(()))
+        let is_listed = list.items.iter().any(|one| one.id == id);
+        let is_unknown = list.missing_nodes.iter().any(|missing| missing == node);
+        Ok((!is_listed && !is_unknown).then_some(()))
     };
     time.until(&problem, hint, is_gone).await
 }

@@ -18,7 +18,7 @@ use crate::base::id::{ComponentName, NodeId, NodeName};
 use crate::base::time::Wall;
 use crate::daemon::cluster::Cluster;
 use crate::daemon::rpc::logs::{self, LogRequest, PeerLines};
-use crate::gossip::{Member, Peer, State as MemberState};
+use crate::gossip::Peer;
 use crate::runtime::logs::{Follow, LogKind, Search, Selection, Stream};
 
 /// Lines if the request does not say how many: what fits on a large terminal.
@@ -183,7 +183,8 @@ pub(super) struct Gathered {
 
 /// Asks all nodes at once. With events, every line of every node is returned, because nodes have copies.
 pub(super) async fn gather(context: &ApiContext, selection: Selection, follow: bool) -> Gathered {
-    let (there, down) = nodes(&context.cluster);
+    let there = named_peers(&context.cluster);
+    let down = context.cluster.names(&context.cluster.down_nodes());
     let bytes = Some(LogRequest::byte_limit(there.len() + 1));
     let most = if selection.kind == LogKind::Events {
         usize::MAX
@@ -240,28 +241,10 @@ pub(super) async fn gather(context: &ApiContext, selection: Selection, follow: b
     }
 }
 
-/// The other nodes that can be asked, with their names, and the names of those that are down.
-fn nodes(cluster: &Cluster) -> (Vec<(Peer, String)>, Vec<String>) {
-    let members = cluster.members.load();
-    let name = |member: &Member| {
-        let info = members.peers.get(&member.peer.node);
-        info.map_or_else(
-            || member.peer.node.to_string(),
-            |info| info.hello.name.to_string(),
-        )
-    };
-    let there = members
-        .all
-        .iter()
-        .filter(|member| matches!(member.state, MemberState::Alive | MemberState::Suspect));
-    let down = members
-        .all
-        .iter()
-        .filter(|member| member.state == MemberState::Down);
-    (
-        there.map(|member| (member.peer, name(member))).collect(),
-        down.map(name).collect(),
-    )
+/// The live peers with their names.
+fn named_peers(cluster: &Cluster) -> Vec<(Peer, String)> {
+    let peers = cluster.live_peers().into_iter();
+    peers.map(|peer| (peer, cluster.name(peer.node))).collect()
 }
 
 /// Goes on with every line as it comes, from every node that is there.
@@ -321,7 +304,7 @@ impl Following {
                     logs::missing(&name, text)
                 }
                 _ = look.tick() => {
-                    for (peer, name) in nodes(&self.cluster).0 {
+                    for (peer, name) in named_peers(&self.cluster) {
                         if self.active.insert(peer.node) {
                             attended.push(self.attend(peer, name, None, &sender));
                         }

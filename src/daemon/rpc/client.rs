@@ -68,7 +68,7 @@ impl Cluster {
         nodes: BTreeSet<NodeId>,
         request: &R,
     ) -> Partial<R::Response> {
-        let mut missing = &self.members.load().known.others - &self.live_nodes();
+        let mut missing = self.down_nodes();
         let mut responses = BTreeMap::new();
         for (node, result) in self.broadcast(nodes, request).await {
             match result {
