@@ -16,14 +16,16 @@ use http::HeaderMap;
 use http::header::AUTHORIZATION;
 use ring::digest::{SHA256, digest};
 
-use super::{ApiContext, Context};
+use super::Context;
 use crate::admin::api::{ApiError, ApiToken, Code, Role};
 use crate::admin::server::{Origin, Remote};
 use crate::base::clock::Clock;
 use crate::base::telemetry;
 use crate::daemon::monitor::event_log::AUTHOR;
+use crate::registry::catalog::Catalog;
 use crate::registry::rows::tokens::Grant;
 use crate::supervisor::peer;
+use endpoints::authorize;
 
 pub(super) use tls::server_config;
 
@@ -110,7 +112,7 @@ pub(super) async fn check(
     let remote = request.extensions().get::<Remote>().cloned();
     let remote =
         remote.ok_or_else(|| ApiError::new(Code::Internal, "the connection is unknown"))?;
-    let (caller, author) = match context.identify(remote.origin, request.headers()) {
+    let (caller, author) = match identify(&context.catalog, remote.origin, request.headers()) {
         // This may be a person who opens the page in a browser.
         Err(ApiError {
             code,
@@ -126,7 +128,7 @@ pub(super) async fn check(
         }
         identified => identified?,
     };
-    let action = context.authorize(&caller, request.method(), request.uri())?;
+    let action = authorize(&context, &caller, request.method(), request.uri())?;
     if let Some((name, grant)) = caller.token.clone() {
         let (context, end) = (Arc::clone(&context), remote.end.clone());
         let watch = async move {
@@ -149,63 +151,61 @@ pub(super) async fn check(
     Ok(CALLER.scope(caller, AUTHOR.scope(author, answer)).await)
 }
 
-impl ApiContext {
-    /// The caller, and its name in the event log.
-    fn identify(&self, origin: Origin, headers: &HeaderMap) -> Result<(Caller, String), ApiError> {
-        let refuse = |message: String| ApiError::new(Code::Unauthorized, message);
-        let get_one = "`maelctl token create` on a node makes one; put it into MAEL_TOKEN";
-        let user = match origin {
-            Origin::Socket(user) => user,
-            Origin::Tcp { peer, local } => peer::user_of(peer, local).ok(),
-            Origin::Tls(_) => None,
+/// The caller, and its name in the event log.
+fn identify(
+    catalog: &Catalog,
+    origin: Origin,
+    headers: &HeaderMap,
+) -> Result<(Caller, String), ApiError> {
+    let refuse = |message: String| ApiError::new(Code::Unauthorized, message);
+    let get_one = "`maelctl token create` on a node makes one; put it into MAEL_TOKEN";
+    let user = match origin {
+        Origin::Socket(user) => user,
+        Origin::Tcp { peer, local } => peer::user_of(peer, local).ok(),
+        Origin::Tls(_) => None,
+    };
+    let from = match origin {
+        Origin::Tls(peer) => peer.ip().to_canonical().to_string(),
+        Origin::Socket(_) | Origin::Tcp { .. } => user_name(user),
+    };
+    let Some(header) = headers.get(AUTHORIZATION) else {
+        let is_ours =
+            user.is_some_and(|user| [0, rustix::process::geteuid().as_raw()].contains(&user));
+        return match origin {
+            Origin::Tls(_) => Err(refuse("this port needs a token".to_owned()).hint(get_one)),
+            Origin::Tcp { .. } if !is_ours => {
+                let message = format!(
+                    "this port answers only root, the user of the node and tokens, and not {from}"
+                );
+                Err(refuse(message)
+                    .hint("use sudo, a token, or the socket of the node as a member of its group"))
+            }
+            // The mode of the socket has decided.
+            Origin::Socket(_) | Origin::Tcp { .. } => Ok((Caller { token: None }, from)),
         };
-        let from = match origin {
-            Origin::Tls(peer) => peer.ip().to_canonical().to_string(),
-            Origin::Socket(_) | Origin::Tcp { .. } => user_name(user),
-        };
-        let Some(header) = headers.get(AUTHORIZATION) else {
-            let is_ours =
-                user.is_some_and(|user| [0, rustix::process::geteuid().as_raw()].contains(&user));
-            return match origin {
-                Origin::Tls(_) => Err(refuse("this port needs a token".to_owned()).hint(get_one)),
-                Origin::Tcp { .. } if !is_ours => {
-                    let message = format!(
-                        "this port answers only root, the user of the node and tokens, and not {from}"
-                    );
-                    Err(refuse(message).hint(
-                        "use sudo, a token, or the socket of the node as a member of its group",
-                    ))
-                }
-                // The mode of the socket has decided.
-                Origin::Socket(_) | Origin::Tcp { .. } => Ok((Caller { token: None }, from)),
-            };
-        };
-        let text = header.to_str().unwrap_or_default();
-        let hash = hash(
-            &text
-                .strip_prefix("Bearer ")
-                .unwrap_or_default()
-                .parse::<ApiToken>()?
-                .secret,
-        );
-        let definitions = self.catalog.read();
-        let found = definitions
-            .tokens
-            .0
-            .iter()
-            .find(|(_, grant)| grant.hash == hash);
-        let unknown = || {
-            refuse("the token was revoked, or is not one of this cluster".to_owned()).hint(get_one)
-        };
-        let (name, grant) = found.ok_or_else(unknown)?;
-        if grant.expires <= Clock::wall() {
-            return Err(
-                refuse(format!("token {name} has expired at {}", grant.expires)).hint(get_one),
-            );
-        }
-        let token = Some((name.clone(), Arc::clone(grant)));
-        Ok((Caller { token }, format!("token {name} from {from}")))
+    };
+    let text = header.to_str().unwrap_or_default();
+    let hash = hash(
+        &text
+            .strip_prefix("Bearer ")
+            .unwrap_or_default()
+            .parse::<ApiToken>()?
+            .secret,
+    );
+    let definitions = catalog.read();
+    let found = definitions
+        .tokens
+        .0
+        .iter()
+        .find(|(_, grant)| grant.hash == hash);
+    let unknown =
+        || refuse("the token was revoked, or is not one of this cluster".to_owned()).hint(get_one);
+    let (name, grant) = found.ok_or_else(unknown)?;
+    if grant.expires <= Clock::wall() {
+        return Err(refuse(format!("token {name} has expired at {}", grant.expires)).hint(get_one));
     }
+    let token = Some((name.clone(), Arc::clone(grant)));
+    Ok((Caller { token }, format!("token {name} from {from}")))
 }
 
 /// Every program reads this file, so it is in the cache of the system.

@@ -17,6 +17,7 @@ use crate::daemon::controllers::alerts::{Definition, leader};
 use crate::model::alert::{Alert, AlertFormat};
 use crate::model::units::format_duration;
 use crate::observe::alerts::Message;
+use crate::registry::catalog::Catalog;
 use crate::registry::rows::alerts::{self, AlertRows};
 use crate::registry::rows::{Entry, Rows as _};
 
@@ -26,7 +27,7 @@ pub(super) async fn list_alerts(State(context): Context, _: Query<()>) -> Answer
     let names = Vec::from_iter(context.catalog.read().alerts.0.keys().cloned());
     let views = names
         .iter()
-        .filter_map(|name| context.alert_view(name).ok());
+        .filter_map(|name| alert_view(&context, name).ok());
     Ok(context.list(views.collect()))
 }
 
@@ -49,7 +50,7 @@ pub(super) async fn put_alert(
     let receiver = definition.receiver()?;
     let checked = receiver.check().await;
     checked.map_err(|error| ApiError::invalid(error.to_string()))?;
-    let current = context.alert(&name).ok();
+    let current = find_alert(&context.catalog, &name).ok();
     if let Some((entry, _)) = current.filter(|(_, current)| *current == definition) {
         return Ok(PutAnswer {
             name: name.to_string(),
@@ -75,7 +76,7 @@ pub(super) async fn delete_alert(
     Name(name): Name<AlertName>,
     _: Query<()>,
 ) -> Answer<AlertView> {
-    let view = context.alert_view(&name);
+    let view = alert_view(&context, &name);
     context.edit(alerts::remove(name)).await?;
     view.map(Json)
 }
@@ -87,7 +88,7 @@ pub(super) async fn test_alert(
     Name(name): Name<AlertName>,
     _: Query<()>,
 ) -> Answer<AlertTested> {
-    let receiver = context.alert(&name)?.1.receiver()?;
+    let receiver = find_alert(&context.catalog, &name)?.1.receiver()?;
     let node = context.name.to_string();
     let message = Message::test(name.as_str(), &node, Clock::wall());
     receiver.send(&name, &message).await.map_err(|failed| {
@@ -131,35 +132,35 @@ impl Definition {
     }
 }
 
-impl ApiContext {
-    /// The row of an alert, and what it says.
-    fn alert(&self, name: &AlertName) -> Result<(Entry<Row>, Definition), ApiError> {
-        let entry = self.catalog.read().alerts.require(name).cloned();
-        let entry = entry.map_err(change::refusal)?;
-        let definition = Definition::decrypt(&self.catalog, name, &entry.value)
-            .map_err(|why| ApiError::new(Code::Conflict, format!("alert {name} {why}")))?;
-        Ok((entry, definition))
-    }
+/// The row of an alert, and what it says.
+fn find_alert(catalog: &Catalog, name: &AlertName) -> Result<(Entry<Row>, Definition), ApiError> {
+    let entry = catalog.read().alerts.require(name).cloned();
+    let entry = entry.map_err(change::refusal)?;
+    let definition = Definition::decrypt(catalog, name, &entry.value)
+        .map_err(|why| ApiError::new(Code::Conflict, format!("alert {name} {why}")))?;
+    Ok((entry, definition))
+}
 
-    fn alert_view(&self, name: &AlertName) -> Result<AlertView, ApiError> {
-        let (entry, Definition { alert, .. }) = self.alert(name)?;
-        let ledger = self.catalog.read().alert_ledgers.of(name);
-        let open = ledger.marks.iter().filter(|(_, mark)| mark.is_open());
-        let (failed_at, error) = ledger.failed.unzip();
-        Ok(AlertView {
-            name: name.to_string(),
-            format: alert.format,
-            on: alert.on.into_iter().collect(),
-            wait_ms: millis(alert.wait),
-            quiet_ms: millis(alert.quiet),
-            open: open.map(|(key, _)| key.clone()).collect(),
-            pending: ledger.marks.values().filter(|mark| !mark.is_told).count() as u64,
-            delivered_at: ledger.delivered.map(rfc3339),
-            failed_at: failed_at.map(rfc3339),
-            error,
-            node: self.name_of(leader(&self.view, name, self.clock.now()).unwrap_or(self.node)),
-            version: entry.version.to_string(),
-            updated_at: rfc3339(entry.updated),
-        })
-    }
+fn alert_view(context: &ApiContext, name: &AlertName) -> Result<AlertView, ApiError> {
+    let (entry, Definition { alert, .. }) = find_alert(&context.catalog, name)?;
+    let ledger = context.catalog.read().alert_ledgers.of(name);
+    let open = ledger.marks.iter().filter(|(_, mark)| mark.is_open());
+    let (failed_at, error) = ledger.failed.unzip();
+    Ok(AlertView {
+        name: name.to_string(),
+        format: alert.format,
+        on: alert.on.into_iter().collect(),
+        wait_ms: millis(alert.wait),
+        quiet_ms: millis(alert.quiet),
+        open: open.map(|(key, _)| key.clone()).collect(),
+        pending: ledger.marks.values().filter(|mark| !mark.is_told).count() as u64,
+        delivered_at: ledger.delivered.map(rfc3339),
+        failed_at: failed_at.map(rfc3339),
+        error,
+        node: context
+            .cluster
+            .name(leader(&context.view, name, context.clock.now()).unwrap_or(context.node)),
+        version: entry.version.to_string(),
+        updated_at: rfc3339(entry.updated),
+    })
 }

@@ -40,7 +40,7 @@ pub(super) async fn missing_blobs(
     if !blobs.is_empty() {
         let bytes = blobs.values().copied().fold(0, u64::saturating_add);
         let room = context.blobs.make_room(bytes).await;
-        room.map_err(|why| context.not_stored(&why))?;
+        room.map_err(|why| not_stored(&context, &why))?;
     }
     Ok(Json(BlobList { blobs }))
 }
@@ -69,19 +69,17 @@ pub(super) async fn put_blob(
         // A client that is still sending would see a reset, and not the reason.
         let mut rest = vec![0; 1 << 16];
         while let Ok(Ok(1..)) = tokio::time::timeout(STALL, bytes.read(&mut rest)).await {}
-        return Err(context.not_stored(&why));
+        return Err(not_stored(&context, &why));
     }
     let blobs = [(digest.to_string(), size)].into();
     Ok(Json(BlobList { blobs }))
 }
 
-impl ApiContext {
-    fn not_stored(&self, why: &TransferError) -> ApiError {
-        let message = format!(
-            "node {} cannot store what the project brings: {why}",
-            self.name
-        );
-        ApiError::new(Code::Unavailable, message)
-            .hint("nothing was changed; try again, or use another node")
-    }
+fn not_stored(context: &ApiContext, why: &TransferError) -> ApiError {
+    let message = format!(
+        "node {} cannot store what the project brings: {why}",
+        context.name
+    );
+    ApiError::new(Code::Unavailable, message)
+        .hint("nothing was changed; try again, or use another node")
 }

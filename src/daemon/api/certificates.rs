@@ -23,7 +23,7 @@ pub(super) async fn list_certificates(
     State(context): Context,
     _: Query<()>,
 ) -> Answer<List<CertificateView>> {
-    Ok(context.list(context.certificate_views()))
+    Ok(context.list(certificate_views(&context)))
 }
 
 /// Stores a certificate of one's own for a host, or for `*.` and a domain. It is not renewed.
@@ -68,8 +68,7 @@ pub(super) async fn delete_certificate(
     _: Query<()>,
 ) -> Answer<CertificateView> {
     let name = name.to_ascii_lowercase();
-    let view = context
-        .certificate_views()
+    let view = certificate_views(&context)
         .into_iter()
         .find(|one| one.name == name);
     context.edit(certificates::remove(name.clone())).await?;
@@ -77,64 +76,63 @@ pub(super) async fn delete_certificate(
         .ok_or_else(|| ApiError::not_found("certificate", &name, None))
 }
 
-impl ApiContext {
-    fn certificate_views(&self) -> Vec<CertificateView> {
-        let orderer = acme::leader(&self.view, self.clock.now()).map(|node| self.name_of(node));
-        let now = Clock::wall();
-        let definitions = self.catalog.read();
-        let (records, wanted) = (
-            &definitions.certificates.0,
-            definitions.wanted_certificates(),
-        );
-        let wildcards = definitions
-            .sources
-            .enabled_hosts()
-            .filter(|host| host.starts_with("*."));
-        let wildcards = wildcards.filter(|host| !host.ends_with(".localhost"));
-        let names = records
-            .keys()
-            .chain(&wanted)
-            .map(String::as_str)
-            .chain(wildcards);
-        let view = |name: &str| {
-            let none = Record::default();
-            let (record, is_wanted) = (records.get(name).unwrap_or(&none), wanted.contains(name));
-            let (certificate, failures) = (record.certificate.as_ref(), record.failures.as_ref());
-            let not_ordered = match (is_wanted, &orderer) {
-                (false, _) if name.starts_with("*.") && certificate.is_none() => {
-                    Some("a wildcard needs a certificate of your own: `maelctl cert put`")
-                }
-                (true, None) => Some(
-                    "no node orders certificates: start the nodes with --https, and without --acme-ca none",
-                ),
-                (false, _) | (true, Some(_)) => None,
-            };
-            let state = match certificate {
-                Some(one) if one.not_after <= now => CertificateState::Expired,
-                None if not_ordered.is_some() => CertificateState::Missing,
-                _ if failures.is_some() => CertificateState::Failing,
-                None => CertificateState::Ordering,
-                Some(one) if is_wanted || one.is_own => CertificateState::Valid,
-                Some(_) => CertificateState::Unused,
-            };
-            let next_try = failures
-                .map(|all| all.next_try)
-                .or_else(|| certificate.map(Certificate::renews_at));
-            CertificateView {
-                name: name.to_owned(),
-                state,
-                own: record.is_own(),
-                issuer: certificate.map(|one| one.issuer.clone()),
-                expires_at: certificate.map(|one| rfc3339(one.not_after)),
-                next_try_at: next_try
-                    .filter(|_| is_wanted && orderer.is_some())
-                    .map(rfc3339),
-                error: not_ordered
-                    .or_else(|| failures.map(|all| &*all.reason))
-                    .map(str::to_owned),
-                node: orderer.clone().filter(|_| is_wanted),
+fn certificate_views(context: &ApiContext) -> Vec<CertificateView> {
+    let orderer =
+        acme::leader(&context.view, context.clock.now()).map(|node| context.cluster.name(node));
+    let now = Clock::wall();
+    let definitions = context.catalog.read();
+    let (records, wanted) = (
+        &definitions.certificates.0,
+        definitions.wanted_certificates(),
+    );
+    let wildcards = definitions
+        .sources
+        .enabled_hosts()
+        .filter(|host| host.starts_with("*."));
+    let wildcards = wildcards.filter(|host| !host.ends_with(".localhost"));
+    let names = records
+        .keys()
+        .chain(&wanted)
+        .map(String::as_str)
+        .chain(wildcards);
+    let view = |name: &str| {
+        let none = Record::default();
+        let (record, is_wanted) = (records.get(name).unwrap_or(&none), wanted.contains(name));
+        let (certificate, failures) = (record.certificate.as_ref(), record.failures.as_ref());
+        let not_ordered = match (is_wanted, &orderer) {
+            (false, _) if name.starts_with("*.") && certificate.is_none() => {
+                Some("a wildcard needs a certificate of your own: `maelctl cert put`")
             }
+            (true, None) => Some(
+                "no node orders certificates: start the nodes with --https, and without --acme-ca none",
+            ),
+            (false, _) | (true, Some(_)) => None,
         };
-        BTreeSet::from_iter(names).into_iter().map(view).collect()
-    }
+        let state = match certificate {
+            Some(one) if one.not_after <= now => CertificateState::Expired,
+            None if not_ordered.is_some() => CertificateState::Missing,
+            _ if failures.is_some() => CertificateState::Failing,
+            None => CertificateState::Ordering,
+            Some(one) if is_wanted || one.is_own => CertificateState::Valid,
+            Some(_) => CertificateState::Unused,
+        };
+        let next_try = failures
+            .map(|all| all.next_try)
+            .or_else(|| certificate.map(Certificate::renews_at));
+        CertificateView {
+            name: name.to_owned(),
+            state,
+            own: record.is_own(),
+            issuer: certificate.map(|one| one.issuer.clone()),
+            expires_at: certificate.map(|one| rfc3339(one.not_after)),
+            next_try_at: next_try
+                .filter(|_| is_wanted && orderer.is_some())
+                .map(rfc3339),
+            error: not_ordered
+                .or_else(|| failures.map(|all| &*all.reason))
+                .map(str::to_owned),
+            node: orderer.clone().filter(|_| is_wanted),
+        }
+    };
+    BTreeSet::from_iter(names).into_iter().map(view).collect()
 }

@@ -17,7 +17,7 @@ use crate::admin::api::{
 };
 use crate::admin::server::{Document, Json, Name, Query, etag};
 use crate::base::disk::on_disk;
-use crate::base::id::{ComponentName, NodeId};
+use crate::base::id::ComponentName;
 use crate::base::time::Wall;
 use crate::crdt::Sibling;
 use crate::daemon::agent::task::Status;
@@ -605,14 +605,6 @@ impl ApiContext {
             None => "removed",
         };
         let at = rfc3339(other.dot.at.wall());
-        format!("{what} {at} on {}", self.name_of(other.dot.by))
-    }
-
-    pub(super) fn name_of(&self, node: NodeId) -> String {
-        if node == self.node {
-            self.name.to_string()
-        } else {
-            self.cluster.name(node)
-        }
+        format!("{what} {at} on {}", self.cluster.name(other.dot.by))
     }
 }

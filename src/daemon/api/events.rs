@@ -17,8 +17,10 @@ use crate::admin::server::{Lasting, Query};
 use crate::base::clock::Clock;
 use crate::base::id::{ComponentName, NodeId, NodeName};
 use crate::base::time::Wall;
+use crate::daemon::cluster::homes::HomeFinder;
 use crate::daemon::monitor::event_archive;
 use crate::daemon::rpc::logs::{self, LogRequest};
+use crate::node::ClusterView;
 use crate::observe::events::{EventRecord, Filter};
 use crate::runtime::logs::Selection;
 
@@ -43,7 +45,10 @@ pub(super) async fn get_events(
 ) -> Result<Response, ApiError> {
     let now = Clock::wall().0;
     let shared = context.view.status().shared_names();
-    let nodes = query.node.map(|name| context.names_of(&name)).transpose()?;
+    let nodes = query
+        .node
+        .map(|name| names_of(&context.homes, &context.view, &name))
+        .transpose()?;
     let filter = Filter {
         component: query.component.map(|name| name.to_string()),
         nodes: nodes.unwrap_or_default(),
@@ -54,7 +59,7 @@ pub(super) async fn get_events(
     let tail = query.tail.unwrap_or(EVENTS_MAX) as usize;
     let (mut all, mut news) = context.event_log.follow(&filter);
     let mut views = Vec::new();
-    for line in context.stored_events(&filter, tail, all.len()).await {
+    for line in stored_events(&context, &filter, tail, all.len()).await {
         match event_archive::parse(&line.text) {
             Some(record) => all.extend(filter.takes(&record).then(|| Arc::new(record))),
             None => views.push(gap(
@@ -127,51 +132,6 @@ fn key(record: &EventRecord) -> Key {
 }
 
 impl ApiContext {
-    /// The lines of stored entries, and lines that say what is missing. All nodes are asked for a range of
-    /// time. Otherwise the disk of this node adds to the `known` entries in memory, if these are too few.
-    async fn stored_events(&self, filter: &Filter, tail: usize, known: usize) -> Vec<LogLine> {
-        // The disk is not searched by node.
-        let most = if filter.nodes.is_empty() {
-            tail
-        } else {
-            EVENTS_MAX as usize
-        };
-        let selection = event_archive::selection(filter, most);
-        if filter.since.is_some() || filter.until.is_some() {
-            let mut found = gather(self, selection, false).await;
-            found.notes.append(&mut found.lines);
-            return found.notes;
-        }
-        if known >= tail {
-            return Vec::new();
-        }
-        let selection = Selection {
-            bytes: Some(LogRequest::byte_limit(1)),
-            ..selection
-        };
-        let request = LogRequest {
-            selection,
-            follow: false,
-        };
-        let own = tokio::time::timeout(DISK_WAIT, logs::own(&self.logs, &self.name, &request));
-        own.await.map(|(lines, _)| lines).unwrap_or_default()
-    }
-
-    /// What events call a node that is given by its name or ID.
-    fn names_of(&self, name: &NodeName) -> Result<BTreeSet<String>, ApiError> {
-        let name = name.as_str();
-        let found = self.homes.with(|places| places.named(name));
-        if found.len() > 1 {
-            return Err(ambiguous(name, found.iter().map(NodeId::to_string)));
-        }
-        // A node that is gone has events as well.
-        let status = self.view.status();
-        let names = found
-            .iter()
-            .flat_map(|node| [node.to_string(), status.node_name(*node)]);
-        Ok(names.chain([name.to_owned()]).collect())
-    }
-
     /// The last events that concern a component.
     pub(super) fn events_of(&self, component: &ComponentName) -> Vec<EventView> {
         let filter = Filter {
@@ -183,6 +143,60 @@ impl ApiContext {
         let shared = self.view.status().shared_names();
         last.iter().map(|record| view(record, &shared)).collect()
     }
+}
+
+/// The lines of stored entries, and lines that say what is missing. All nodes are asked for a range of
+/// time. Otherwise the disk of this node adds to the `known` entries in memory, if these are too few.
+async fn stored_events(
+    context: &ApiContext,
+    filter: &Filter,
+    tail: usize,
+    known: usize,
+) -> Vec<LogLine> {
+    // The disk is not searched by node.
+    let most = if filter.nodes.is_empty() {
+        tail
+    } else {
+        EVENTS_MAX as usize
+    };
+    let selection = event_archive::selection(filter, most);
+    if filter.since.is_some() || filter.until.is_some() {
+        let mut found = gather(context, selection, false).await;
+        found.notes.append(&mut found.lines);
+        return found.notes;
+    }
+    if known >= tail {
+        return Vec::new();
+    }
+    let selection = Selection {
+        bytes: Some(LogRequest::byte_limit(1)),
+        ..selection
+    };
+    let request = LogRequest {
+        selection,
+        follow: false,
+    };
+    let own = tokio::time::timeout(DISK_WAIT, logs::own(&context.logs, &context.name, &request));
+    own.await.map(|(lines, _)| lines).unwrap_or_default()
+}
+
+/// What events call a node that is given by its name or ID.
+fn names_of(
+    homes: &HomeFinder,
+    view: &ClusterView,
+    name: &NodeName,
+) -> Result<BTreeSet<String>, ApiError> {
+    let name = name.as_str();
+    let found = homes.with(|places| places.named(name));
+    if found.len() > 1 {
+        return Err(ambiguous(name, found.iter().map(NodeId::to_string)));
+    }
+    // A node that is gone has events as well.
+    let status = view.status();
+    let names = found
+        .iter()
+        .flat_map(|node| [node.to_string(), status.node_name(*node)]);
+    Ok(names.chain([name.to_owned()]).collect())
 }
 
 /// `shared` are the names that several nodes have.

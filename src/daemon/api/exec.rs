@@ -12,14 +12,17 @@ use crate::admin::api::{ApiError, Code, EXEC_PROTOCOL};
 use crate::admin::server::{Document, Name, Pending, Query, Upgrade};
 use crate::base::id::{ComponentName, InstanceId, NodeId};
 use crate::daemon::agent::sessions::{refuse, relay};
+use crate::daemon::cluster::Cluster;
 use crate::daemon::rpc::stream::{ExecRequest, StreamRequest};
 use crate::model::Component;
 use crate::model::component::Kind;
 use crate::model::instance::InstanceState;
 use crate::model::session::{Exec, SILENCE, START_TIMEOUT};
+use crate::node::ClusterView;
 use crate::placement::scheduler;
 use crate::proxy::PeerStream;
 use crate::proxy::components::Components as _;
+use crate::registry::catalog::Catalog;
 use crate::runtime::exec::Pipes;
 
 /// The most bytes of a request as JSON. It is one argument of the supervisor, and Linux allows 128 KiB.
@@ -42,7 +45,7 @@ pub(super) async fn exec(
     }
     let exec: Exec = serde_json::from_value(document)
         .map_err(|error| ApiError::invalid(format!("the request body is invalid: {error}")))?;
-    let (node, request) = context.place(&name, exec)?;
+    let (node, request) = place_session(&context, &name, exec)?;
     let serve = async move |pending: Pending| {
         let Some(client) = pending.accept().await else {
             return;
@@ -55,123 +58,125 @@ pub(super) async fn exec(
         if node == context.node {
             context.sessions.serve(request, client).await;
         } else {
-            context.exec_on(node, request, client).await;
+            exec_on(&context.cluster, node, request, client).await;
         }
     };
     upgrade.serve(EXEC_PROTOCOL, serve).await
 }
 
-impl ApiContext {
-    /// The node that runs the command, and what it is asked.
-    fn place(&self, name: &str, exec: Exec) -> Result<(NodeId, ExecRequest), ApiError> {
-        let (component, wanted) = self.component_or_instance(name)?;
-        let name = &component.name;
-        let found = self.best_instance(name, wanted.as_ref());
-        let (node, instance) = match (found, wanted) {
-            // Its node has the image, and the volumes of this very instance.
-            (Some((node, instance)), _) => {
-                self.may_enter(&component, &instance)?;
-                (node, Some(instance))
-            }
-            (None, Some(wanted)) => {
-                let status = self.view.status();
-                let known = status.instance_reports(name).map(|one| one.id);
-                return Err(ApiError::not_found("instance", wanted.as_str(), known));
-            }
-            (None, None) => {
-                let wakes = matches!(component.kind, Kind::Service | Kind::Function);
-                if !exec.new && (!wakes || component.orders.is_stopped) {
-                    let message = format!("no instance of component {name} runs");
-                    let hint = format!("`maelctl exec --new {name}` starts a temporary one");
-                    return Err(ApiError::new(Code::Conflict, message).hint(hint));
-                }
-                (self.first_node(&component)?, None)
-            }
-        };
-        let request = ExecRequest {
-            component: name.clone(),
-            instance,
-            exec,
-        };
-        Ok((node, request))
-    }
-
-    /// The component that has this name, or else the instance that has this ID.
-    fn component_or_instance(
-        &self,
-        name: &str,
-    ) -> Result<(Arc<Component>, Option<InstanceId>), ApiError> {
-        let find = |name: ComponentName| Some(self.catalog.live(&name)?.0);
-        let by_name = || Some((find(name.parse().ok()?)?, None));
-        let by_id = || {
-            let id: InstanceId = name.parse().ok()?;
-            Some((find(id.component())?, Some(id)))
-        };
-        by_name().or_else(by_id).ok_or_else(|| {
-            let definitions = self.catalog.read();
-            let known = definitions.names().map(ComponentName::as_str);
-            ApiError::not_found("component", name, known)
-        })
-    }
-
-    /// The instance in which a command starts soonest and may stay longest, and its node. It is the same
-    /// one each time, as long as nothing changes.
-    fn best_instance(
-        &self,
-        component: &ComponentName,
-        wanted: Option<&InstanceId>,
-    ) -> Option<(NodeId, InstanceId)> {
-        let status = self.view.status();
-        let reports = status.instance_reports(component);
-        let reports = reports.filter(|one| wanted.is_none_or(|id| id.as_str() == one.id));
-        let ranked = reports.filter_map(|one| {
-            let rank = match one.state {
-                InstanceState::Ready => 0,
-                InstanceState::Frozen => 1,
-                InstanceState::Starting | InstanceState::Pulling => 2,
-                InstanceState::Draining => 3,
-                InstanceState::Stopping => return None,
-            };
-            Some((rank, one.id, one.node))
-        });
-        let (_, id, node) = ranked.min()?;
-        Some((node, id.parse().ok()?))
-    }
-
-    /// The node that would start the first instance: the home of the component, if it has one.
-    fn first_node(&self, component: &Component) -> Result<NodeId, ApiError> {
-        let (placement, needs) = (self.view.placement(), scheduler::needs(component));
-        let first = placement.first(&component.name, &needs, &[], |_| true);
-        first.ok_or_else(|| {
-            let (name, why) = (&component.name, placement.explain_no_fit(&needs));
-            ApiError::new(Code::Unavailable, format!("no node can run {name}: {why}"))
-        })
-    }
-
-    async fn exec_on(&self, node: NodeId, request: ExecRequest, mut client: Pipes) {
-        let component = request.component.clone();
-        let mut peers = self.cluster.live_peers().into_iter();
-        let opened = match peers.find(|peer| peer.node == node) {
-            Some(peer) => {
-                let request = StreamRequest::Exec(request);
-                request.send(&self.cluster.transport, peer).await
-            }
-            None => Err(std::io::Error::new(
-                std::io::ErrorKind::HostUnreachable,
-                "it is down",
-            )),
-        };
-        match opened {
-            Ok(PeerStream { send, receive }) => {
-                // The other node notices a silent client sooner, once the command runs.
-                let (silence, never) = (START_TIMEOUT + SILENCE, CancellationToken::new());
-                relay(&mut client, &mut Pipes { send, receive }, silence, &never).await;
-            }
-            Err(error) => {
-                let reason = format!("node {} is not reached: {error}", self.cluster.name(node));
-                refuse(&mut client, &component, &reason).await;
-            }
+/// The node that runs the command, and what it is asked.
+fn place_session(
+    context: &ApiContext,
+    name: &str,
+    exec: Exec,
+) -> Result<(NodeId, ExecRequest), ApiError> {
+    let (component, wanted) = component_or_instance(&context.catalog, name)?;
+    let name = &component.name;
+    let found = best_instance(&context.view, name, wanted.as_ref());
+    let (node, instance) = match (found, wanted) {
+        // Its node has the image, and the volumes of this very instance.
+        (Some((node, instance)), _) => {
+            context.may_enter(&component, &instance)?;
+            (node, Some(instance))
         }
-        let _ = client.send.shutdown().await;
+        (None, Some(wanted)) => {
+            let status = context.view.status();
+            let known = status.instance_reports(name).map(|one| one.id);
+            return Err(ApiError::not_found("instance", wanted.as_str(), known));
+        }
+        (None, None) => {
+            let wakes = matches!(component.kind, Kind::Service | Kind::Function);
+            if !exec.new && (!wakes || component.orders.is_stopped) {
+                let message = format!("no instance of component {name} runs");
+                let hint = format!("`maelctl exec --new {name}` starts a temporary one");
+                return Err(ApiError::new(Code::Conflict, message).hint(hint));
+            }
+            (first_node(&context.view, &component)?, None)
+        }
+    };
+    let request = ExecRequest {
+        component: name.clone(),
+        instance,
+        exec,
+    };
+    Ok((node, request))
+}
+
+/// The component that has this name, or else the instance that has this ID.
+fn component_or_instance(
+    catalog: &Catalog,
+    name: &str,
+) -> Result<(Arc<Component>, Option<InstanceId>), ApiError> {
+    let find = |name: ComponentName| Some(catalog.live(&name)?.0);
+    let by_name = || Some((find(name.parse().ok()?)?, None));
+    let by_id = || {
+        let id: InstanceId = name.parse().ok()?;
+        Some((find(id.component())?, Some(id)))
+    };
+    by_name().or_else(by_id).ok_or_else(|| {
+        let definitions = catalog.read();
+        let known = definitions.names().map(ComponentName::as_str);
+        ApiError::not_found("component", name, known)
+    })
+}
+
+/// The instance in which a command starts soonest and may stay longest, and its node. It is the same
+/// one each time, as long as nothing changes.
+fn best_instance(
+    view: &ClusterView,
+    component: &ComponentName,
+    wanted: Option<&InstanceId>,
+) -> Option<(NodeId, InstanceId)> {
+    let status = view.status();
+    let reports = status.instance_reports(component);
+    let reports = reports.filter(|one| wanted.is_none_or(|id| id.as_str() == one.id));
+    let ranked = reports.filter_map(|one| {
+        let rank = match one.state {
+            InstanceState::Ready => 0,
+            InstanceState::Frozen => 1,
+            InstanceState::Starting | InstanceState::Pulling => 2,
+            InstanceState::Draining => 3,
+            InstanceState::Stopping => return None,
+        };
+        Some((rank, one.id, one.node))
+    });
+    let (_, id, node) = ranked.min()?;
+    Some((node, id.parse().ok()?))
+}
+
+/// The node that would start the first instance: the home of the component, if it has one.
+fn first_node(view: &ClusterView, component: &Component) -> Result<NodeId, ApiError> {
+    let (placement, needs) = (view.placement(), scheduler::needs(component));
+    let first = placement.first(&component.name, &needs, &[], |_| true);
+    first.ok_or_else(|| {
+        let (name, why) = (&component.name, placement.explain_no_fit(&needs));
+        ApiError::new(Code::Unavailable, format!("no node can run {name}: {why}"))
+    })
+}
+
+async fn exec_on(cluster: &Cluster, node: NodeId, request: ExecRequest, mut client: Pipes) {
+    let component = request.component.clone();
+    let mut peers = cluster.live_peers().into_iter();
+    let opened = match peers.find(|peer| peer.node == node) {
+        Some(peer) => {
+            let request = StreamRequest::Exec(request);
+            request.send(&cluster.transport, peer).await
+        }
+        None => Err(std::io::Error::new(
+            std::io::ErrorKind::HostUnreachable,
+            "it is down",
+        )),
+    };
+    match opened {
+        Ok(PeerStream { send, receive }) => {
+            // The other node notices a silent client sooner, once the command runs.
+            let (silence, never) = (START_TIMEOUT + SILENCE, CancellationToken::new());
+            relay(&mut client, &mut Pipes { send, receive }, silence, &never).await;
+        }
+        Err(error) => {
+            let reason = format!("node {} is not reached: {error}", cluster.name(node));
+            refuse(&mut client, &component, &reason).await;
+        }
     }
+    let _ = client.send.shutdown().await;
 }

@@ -7,7 +7,7 @@ use axum::extract::State;
 use axum::response::{IntoResponse as _, Response};
 use http::{HeaderMap, HeaderValue, Method};
 
-use super::{ApiContext, Context, calls, stopping};
+use super::{Context, calls, stopping};
 use crate::admin::api::{
     self, ARGUMENTS, ApiError, Code, INVOKE_BODY_MAX, INVOKE_TIMEOUT_MAX, InvokeQuery, STATUS,
     TIMING, Timing,
@@ -19,6 +19,7 @@ use crate::model::component::Kind;
 use crate::model::failure::Failure;
 use crate::proxy::EVENT;
 use crate::proxy::components::Components as _;
+use crate::registry::catalog::Catalog;
 use crate::source::event_sender::Event;
 
 const LONGEST: Duration = Duration::from_millis(INVOKE_TIMEOUT_MAX as u64);
@@ -110,7 +111,8 @@ pub(super) async fn invoke(
             ApiError::new(Code::Timeout, message)
         })?
         .map_err(|failure| refused(&failure))?;
-    let timing = serde_json::to_string(&context.timing(begun, &answer)).unwrap_or_default();
+    let timing =
+        serde_json::to_string(&timing_of(&context.catalog, begun, &answer)).unwrap_or_default();
     let (head, body) = answer.into_parts();
     let mut response = lasting.body(body).into_response();
     let headers = response.headers_mut();
@@ -143,40 +145,38 @@ fn check_function_event(
     Err(ApiError::invalid(message).hint(hint))
 }
 
-impl ApiContext {
-    /// Splits the wait for an instance into the phases of its start.
-    fn timing<B>(&self, begun: Mono, response: &http::Response<B>) -> Timing {
-        let Some(timing) = response.extensions().get::<crate::proxy::Timing>() else {
-            return Timing::default();
-        };
-        let ms = |time: Duration| time.as_secs_f64() * 1e3;
-        let (_, endpoints) = match self.catalog.live(&timing.instance.component()) {
-            Some(live) => live,
-            None => return Timing::default(),
-        };
-        let live = endpoints.live();
-        let timings = live
-            .iter()
-            .find(|endpoint| endpoint.instance == timing.instance)
-            .map(|endpoint| endpoint.timings);
-        let (mut pull, mut start, mut ready) = (Duration::ZERO, Duration::ZERO, Duration::ZERO);
-        if let Some(timings) = timings {
-            let part = |from: Mono, to: Mono| to.since(from.max(begun));
-            (pull, start, ready) = (
-                part(timings.asked, timings.pulled),
-                part(timings.pulled, timings.started),
-                part(timings.started, timings.ready),
-            );
-        }
-        let rest = timing.wait.saturating_sub(pull + start + ready);
-        Timing {
-            queue_ms: ms(rest),
-            pull_ms: ms(pull),
-            start_ms: ms(start),
-            ready_ms: ms(ready),
-            handler_ms: ms(timing.connect + timing.first_byte),
-            total_ms: ms(timing.wait + timing.connect + timing.first_byte),
-        }
+/// Splits the wait for an instance into the phases of its start.
+fn timing_of<B>(catalog: &Catalog, begun: Mono, response: &http::Response<B>) -> Timing {
+    let Some(timing) = response.extensions().get::<crate::proxy::Timing>() else {
+        return Timing::default();
+    };
+    let ms = |time: Duration| time.as_secs_f64() * 1e3;
+    let (_, endpoints) = match catalog.live(&timing.instance.component()) {
+        Some(live) => live,
+        None => return Timing::default(),
+    };
+    let live = endpoints.live();
+    let timings = live
+        .iter()
+        .find(|endpoint| endpoint.instance == timing.instance)
+        .map(|endpoint| endpoint.timings);
+    let (mut pull, mut start, mut ready) = (Duration::ZERO, Duration::ZERO, Duration::ZERO);
+    if let Some(timings) = timings {
+        let part = |from: Mono, to: Mono| to.since(from.max(begun));
+        (pull, start, ready) = (
+            part(timings.asked, timings.pulled),
+            part(timings.pulled, timings.started),
+            part(timings.started, timings.ready),
+        );
+    }
+    let rest = timing.wait.saturating_sub(pull + start + ready);
+    Timing {
+        queue_ms: ms(rest),
+        pull_ms: ms(pull),
+        start_ms: ms(start),
+        ready_ms: ms(ready),
+        handler_ms: ms(timing.connect + timing.first_byte),
+        total_ms: ms(timing.wait + timing.connect + timing.first_byte),
     }
 }
 

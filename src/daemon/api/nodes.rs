@@ -11,14 +11,16 @@ use crate::daemon::cluster::Members;
 use crate::daemon::rpc::nodes::DescribeNode;
 use crate::gossip::{Member, State as MemberState};
 use crate::model::node_mode::NodeMode;
+use crate::node::ClusterView;
 use crate::placement::scheduler::needs;
+use crate::registry::catalog::Catalog;
 use crate::registry::rows::node_labels;
 use crate::registry::rows::nodes;
 
 /// Lists the nodes by name.
 #[utoipa::path(get, path = "/v1/nodes", responses((status = 200, body = List<NodeView>)))]
 pub(super) async fn list_nodes(State(context): Context, _: Query<()>) -> Answer<List<NodeView>> {
-    Ok(context.list(context.nodes().await?))
+    Ok(context.list(all_nodes(&context).await?))
 }
 
 /// Shows a node, by name or id.
@@ -28,7 +30,7 @@ pub(super) async fn get_node(
     Name(name): Name<NodeName>,
     _: Query<()>,
 ) -> Answer<NodeView> {
-    let (node, _) = context.find_node(&name).await?;
+    let (node, _) = find_node(&context, &name).await?;
     Ok(Json(node))
 }
 
@@ -39,7 +41,7 @@ pub(super) async fn remove_node(
     Name(name): Name<NodeName>,
     _: Query<()>,
 ) -> Answer<NodeView> {
-    let (node, _) = context.find_node(&name).await?;
+    let (node, _) = find_node(&context, &name).await?;
     if node.own || node.state.is_live() {
         let message = format!(
             "node {} is {}; only a node that is down or has left can be removed",
@@ -62,7 +64,7 @@ pub(super) async fn change_node(
     document: Document,
 ) -> Answer<NodeView> {
     let change: NodeChange = document.read()?;
-    let (mut node, others) = context.find_node(&name).await?;
+    let (mut node, others) = find_node(&context, &name).await?;
     if let Some(new) = &change.name {
         new.parse::<NodeName>()
             .map_err(|error| ApiError::invalid(format!("name {new:.80?} {error}")))?;
@@ -84,7 +86,7 @@ pub(super) async fn change_node(
     context
         .edit(node_labels::change(id(&node)?, node.name.clone(), change))
         .await?;
-    context.relabel(&mut node);
+    relabel(&context.catalog, &mut node);
     Ok(Json(node))
 }
 
@@ -100,7 +102,7 @@ pub(super) async fn drain_node(
     Name(name): Name<NodeName>,
     Query(query): Query<ModeQuery>,
 ) -> Answer<NodeView> {
-    context.set_mode(&name, NodeMode::Draining, query).await
+    set_mode(&context, &name, NodeMode::Draining, query).await
 }
 
 /// Cordons a node: it gets no new instances and keeps those it has.
@@ -115,7 +117,7 @@ pub(super) async fn cordon_node(
     Name(name): Name<NodeName>,
     Query(query): Query<ModeQuery>,
 ) -> Answer<NodeView> {
-    context.set_mode(&name, NodeMode::Cordoned, query).await
+    set_mode(&context, &name, NodeMode::Cordoned, query).await
 }
 
 /// Makes a node active again.
@@ -130,178 +132,177 @@ pub(super) async fn uncordon_node(
     Name(name): Name<NodeName>,
     Query(query): Query<ModeQuery>,
 ) -> Answer<NodeView> {
-    context.set_mode(&name, NodeMode::Active, query).await
+    set_mode(&context, &name, NodeMode::Active, query).await
 }
 
-impl ApiContext {
-    /// All nodes, as they describe themselves and as this one sees them.
-    pub(super) async fn nodes(&self) -> Result<Vec<NodeView>, ApiError> {
-        let view = self.cluster.members.load_full();
-        let members = view.all.iter();
-        let lags = self
-            .registry_writer
-            .lags(members.clone().map(|member| member.peer.node).collect())
-            .await;
-        let mut views = self.cluster.gather_all(&DescribeNode).await.responses;
-        let mut nodes = vec![views.remove(&self.node).ok_or_else(stopping)?];
-        let mut lags = lags.into_iter();
-        for member in members {
-            let said = views.remove(&member.peer.node);
-            nodes.push(self.peer_view(member, said, &view, lags.next()));
-        }
-        // Known from before the last start, and not found since.
-        let is_met = |node: &NodeId| view.all.iter().any(|member| member.peer.node == *node);
-        let known = view.known.others.iter();
-        for node in known.filter(|node| **node != self.node && !is_met(node)) {
-            let name = view.names.get(node).cloned();
-            nodes.push(NodeView {
-                id: node.to_string(),
-                mode: self.catalog.node_mode(*node),
-                ..silent(name.unwrap_or_else(|| node.to_string()))
-            });
-        }
-        // After a restore nobody knows the nodes that were lost, but components wait for their volumes.
-        let homes = self.catalog.read().homes.by_node();
-        for (node, name) in homes {
-            let id = node.to_string();
-            let is_removed = self.homes.removed.borrow().contains(&node);
-            if !is_removed && !nodes.iter().any(|known| known.id == id) {
-                nodes.push(NodeView { id, ..silent(name) });
-            }
-        }
-        for node in &mut nodes {
-            self.relabel(node);
-        }
-        nodes.sort_by(|a, b| (&a.name, &a.id).cmp(&(&b.name, &b.id)));
-        Ok(nodes)
+/// All nodes, as they describe themselves and as this one sees them.
+pub(super) async fn all_nodes(context: &ApiContext) -> Result<Vec<NodeView>, ApiError> {
+    let view = context.cluster.members.load_full();
+    let members = view.all.iter();
+    let lags = context
+        .registry_writer
+        .lags(members.clone().map(|member| member.peer.node).collect())
+        .await;
+    let mut views = context.cluster.gather_all(&DescribeNode).await.responses;
+    let mut nodes = vec![views.remove(&context.node).ok_or_else(stopping)?];
+    let mut lags = lags.into_iter();
+    for member in members {
+        let said = views.remove(&member.peer.node);
+        nodes.push(peer_view(context, member, said, &view, lags.next()));
     }
-
-    /// The node of this name or id, and the others.
-    pub(super) async fn find_node(
-        &self,
-        name: &NodeName,
-    ) -> Result<(NodeView, Vec<NodeView>), ApiError> {
-        let name = name.as_str();
-        let nodes = self.nodes().await?.into_iter();
-        let (mut found, others): (Vec<_>, Vec<_>) =
-            nodes.partition(|node| node.name == name || node.id == name);
-        match (found.pop(), found.is_empty()) {
-            (Some(node), true) => Ok((node, others)),
-            (Some(last), false) => {
-                let ids = found.iter().chain([&last]).map(|node| node.id.as_str());
-                Err(ambiguous(name, ids))
-            }
-            (None, _) => {
-                let known = others.iter().map(|node| node.name.as_str());
-                Err(ApiError::not_found("node", name, known))
-            }
-        }
-    }
-
-    async fn set_mode(
-        &self,
-        name: &NodeName,
-        mode: NodeMode,
-        ModeQuery { force }: ModeQuery,
-    ) -> Answer<NodeView> {
-        let (node, others) = self.find_node(name).await?;
-        let is_active =
-            |node: &NodeView| node.state == MemberState::Alive && node.mode == NodeMode::Active;
-        if !force && mode != NodeMode::Active && node.mode != mode && !others.iter().any(is_active)
-        {
-            let message = format!(
-                "no other node is alive and active; without {} no instance can start",
-                node.name
-            );
-            return Err(ApiError::new(Code::Conflict, message).hint("use --force to do it anyway"));
-        }
-        let of = id(&node)?;
-        let bound = match mode {
-            NodeMode::Draining => self.bound(of),
-            NodeMode::Active | NodeMode::Cordoned => Vec::new(),
-        };
-        let name = self.view.status().node_name(of);
-        self.edit(nodes::set_mode(of, name, mode, !force)).await?;
-        Ok(Json(NodeView {
-            mode,
-            bound,
-            leaving: None,
-            ..node
-        }))
-    }
-
-    /// The components that only this node could run.
-    fn bound(&self, node: NodeId) -> Vec<String> {
-        let (placement, definitions) = (self.view.placement(), self.catalog.read());
-        let components = definitions.components().map(|entry| &entry.value);
-        let bound = components.filter(|one| placement.is_bound(node, &needs(one)));
-        bound.map(|one| one.name.to_string()).collect()
-    }
-
-    /// Another node, as it describes itself and as this one sees it.
-    fn peer_view(
-        &self,
-        member: &Member,
-        said: Option<NodeView>,
-        view: &Members,
-        lag: Option<Lag>,
-    ) -> NodeView {
-        let Member { peer, state, since } = *member;
-        let transport = &self.cluster.transport;
-        let is_there = state.is_live();
-        let info = view.peers.get(&peer.node);
-        let now = self.clock.mono();
-        let answered = said.is_some();
-        let said = said.unwrap_or_else(|| NodeView {
-            version: info
-                .map(|info| info.hello.version.clone())
-                .unwrap_or_default(),
-            ..silent(info.map_or_else(
-                || self.cluster.name(peer.node),
-                |info| info.hello.name.to_string(),
-            ))
+    // Known from before the last start, and not found since.
+    let is_met = |node: &NodeId| view.all.iter().any(|member| member.peer.node == *node);
+    let known = view.known.others.iter();
+    for node in known.filter(|node| **node != context.node && !is_met(node)) {
+        let name = view.names.get(node).cloned();
+        nodes.push(NodeView {
+            id: node.to_string(),
+            mode: context.catalog.node_mode(*node),
+            ..silent(name.unwrap_or_else(|| node.to_string()))
         });
-        NodeView {
-            id: peer.node.to_string(),
-            state,
-            peer: peer.address.to_string(),
-            own: false,
-            since_ms: millis(now.since(since)),
-            rtt_ms: transport
-                .rtt(peer.node)
-                .filter(|_| is_there)
-                .map(|rtt| rtt.as_secs_f64() * 1e3),
-            registry_lag_ms: lag.filter(|_| is_there).and_then(|lag| {
-                if lag.differs {
-                    lag.equal_at.map(|at| millis(now.since(at)))
-                } else {
-                    lag.equal_at.map(|_| 0)
-                }
-            }),
-            clock_offset_ms: info.map(|info| info.clock_offset_ms),
-            answered,
-            mode: self.catalog.node_mode(peer.node),
-            runtime_lost: self.is_runtime_lost(peer.node),
-            ..said
+    }
+    // After a restore nobody knows the nodes that were lost, but components wait for their volumes.
+    let homes = context.catalog.read().homes.by_node();
+    for (node, name) in homes {
+        let id = node.to_string();
+        let is_removed = context.homes.removed.borrow().contains(&node);
+        if !is_removed && !nodes.iter().any(|known| known.id == id) {
+            nodes.push(NodeView { id, ..silent(name) });
         }
     }
+    for node in &mut nodes {
+        relabel(&context.catalog, node);
+    }
+    nodes.sort_by(|a, b| (&a.name, &a.id).cmp(&(&b.name, &b.id)));
+    Ok(nodes)
+}
 
-    /// Applies what operators have set, which the node itself may not know yet.
-    fn relabel(&self, node: &mut NodeView) {
-        let definitions = self.catalog.read();
-        if let Some(change) = id(node)
-            .ok()
-            .and_then(|id| definitions.node_labels.0.get(&id))
-        {
-            change.apply(&mut node.name, &mut node.labels);
+/// The node of this name or id, and the others.
+pub(super) async fn find_node(
+    context: &ApiContext,
+    name: &NodeName,
+) -> Result<(NodeView, Vec<NodeView>), ApiError> {
+    let name = name.as_str();
+    let nodes = all_nodes(context).await?.into_iter();
+    let (mut found, others): (Vec<_>, Vec<_>) =
+        nodes.partition(|node| node.name == name || node.id == name);
+    match (found.pop(), found.is_empty()) {
+        (Some(node), true) => Ok((node, others)),
+        (Some(last), false) => {
+            let ids = found.iter().chain([&last]).map(|node| node.id.as_str());
+            Err(ambiguous(name, ids))
+        }
+        (None, _) => {
+            let known = others.iter().map(|node| node.name.as_str());
+            Err(ApiError::not_found("node", name, known))
         }
     }
+}
 
-    fn is_runtime_lost(&self, node: NodeId) -> bool {
-        let status = self.view.status();
-        let info = status.nodes.get(&node);
-        info.is_some_and(|info| info.is_runtime_lost)
+async fn set_mode(
+    context: &ApiContext,
+    name: &NodeName,
+    mode: NodeMode,
+    ModeQuery { force }: ModeQuery,
+) -> Answer<NodeView> {
+    let (node, others) = find_node(context, name).await?;
+    let is_active =
+        |node: &NodeView| node.state == MemberState::Alive && node.mode == NodeMode::Active;
+    if !force && mode != NodeMode::Active && node.mode != mode && !others.iter().any(is_active) {
+        let message = format!(
+            "no other node is alive and active; without {} no instance can start",
+            node.name
+        );
+        return Err(ApiError::new(Code::Conflict, message).hint("use --force to do it anyway"));
     }
+    let of = id(&node)?;
+    let bound = match mode {
+        NodeMode::Draining => bound_components(&context.catalog, &context.view, of),
+        NodeMode::Active | NodeMode::Cordoned => Vec::new(),
+    };
+    let name = context.view.status().node_name(of);
+    context
+        .edit(nodes::set_mode(of, name, mode, !force))
+        .await?;
+    Ok(Json(NodeView {
+        mode,
+        bound,
+        leaving: None,
+        ..node
+    }))
+}
+
+/// The components that only this node could run.
+fn bound_components(catalog: &Catalog, view: &ClusterView, node: NodeId) -> Vec<String> {
+    let (placement, definitions) = (view.placement(), catalog.read());
+    let components = definitions.components().map(|entry| &entry.value);
+    let bound = components.filter(|one| placement.is_bound(node, &needs(one)));
+    bound.map(|one| one.name.to_string()).collect()
+}
+
+/// Another node, as it describes itself and as this one sees it.
+fn peer_view(
+    context: &ApiContext,
+    member: &Member,
+    said: Option<NodeView>,
+    view: &Members,
+    lag: Option<Lag>,
+) -> NodeView {
+    let Member { peer, state, since } = *member;
+    let transport = &context.cluster.transport;
+    let is_there = state.is_live();
+    let info = view.peers.get(&peer.node);
+    let now = context.clock.mono();
+    let answered = said.is_some();
+    let said = said.unwrap_or_else(|| NodeView {
+        version: info
+            .map(|info| info.hello.version.clone())
+            .unwrap_or_default(),
+        ..silent(info.map_or_else(
+            || context.cluster.name(peer.node),
+            |info| info.hello.name.to_string(),
+        ))
+    });
+    NodeView {
+        id: peer.node.to_string(),
+        state,
+        peer: peer.address.to_string(),
+        own: false,
+        since_ms: millis(now.since(since)),
+        rtt_ms: transport
+            .rtt(peer.node)
+            .filter(|_| is_there)
+            .map(|rtt| rtt.as_secs_f64() * 1e3),
+        registry_lag_ms: lag.filter(|_| is_there).and_then(|lag| {
+            if lag.differs {
+                lag.equal_at.map(|at| millis(now.since(at)))
+            } else {
+                lag.equal_at.map(|_| 0)
+            }
+        }),
+        clock_offset_ms: info.map(|info| info.clock_offset_ms),
+        answered,
+        mode: context.catalog.node_mode(peer.node),
+        runtime_lost: is_runtime_lost(&context.view, peer.node),
+        ..said
+    }
+}
+
+/// Applies what operators have set, which the node itself may not know yet.
+fn relabel(catalog: &Catalog, node: &mut NodeView) {
+    let definitions = catalog.read();
+    if let Some(change) = id(node)
+        .ok()
+        .and_then(|id| definitions.node_labels.0.get(&id))
+    {
+        change.apply(&mut node.name, &mut node.labels);
+    }
+}
+
+fn is_runtime_lost(view: &ClusterView, node: NodeId) -> bool {
+    let status = view.status();
+    let info = status.nodes.get(&node);
+    info.is_some_and(|info| info.is_runtime_lost)
 }
 
 /// A node that does not describe itself.

@@ -12,8 +12,10 @@ use crate::base::id::NodeId;
 use crate::base::id::SourceName;
 use crate::model::Source;
 use crate::model::source::{Refused, Sqs, Trigger};
+use crate::registry::catalog::Catalog;
 use crate::source::sqs::advice::advice;
 use crate::source::sqs::error::{Cause, SqsError};
+use crate::source::sqs::inspect::Queues;
 use crate::source::sqs::inspect::{self, FoundQueue, QueueAttributes};
 
 /// For all calls about one event source or queue that only look. The server's deadline for a request
@@ -100,166 +102,168 @@ impl Queue {
     }
 }
 
-impl ApiContext {
-    /// The event sources that read queues.
-    pub(super) fn queue_sources(&self) -> Vec<Source> {
-        let definitions = self.catalog.read();
-        let sources = definitions.sources.values().map(|entry| &*entry.value);
-        sources
-            .filter(|source| matches!(source.trigger, Trigger::Sqs(_)))
-            .cloned()
-            .collect()
-    }
+/// The event sources that read queues.
+pub(super) fn queue_sources(catalog: &Catalog) -> Vec<Source> {
+    let definitions = catalog.read();
+    let sources = definitions.sources.values().map(|entry| &*entry.value);
+    sources
+        .filter(|source| matches!(source.trigger, Trigger::Sqs(_)))
+        .cloned()
+        .collect()
+}
 
-    /// The queues of an event source. What could not be found out is said in them. Also returns the
-    /// nodes whose pollers are missing.
-    pub(super) async fn queues_of(&self, source: &Source) -> (Vec<QueueView>, BTreeSet<NodeId>) {
-        let Trigger::Sqs(sqs) = &source.trigger else {
-            return Default::default();
-        };
-        let base = || QueueView {
-            source: source.name.to_string(),
-            component: source.component.to_string(),
-            ..QueueView::default()
-        };
-        let failed = |name: &str, error: &SqsError| QueueView {
-            name: name.to_owned(),
-            problem: Some(error.with_hint()),
-            ..base()
-        };
-        let look = async {
-            let client = &self.queues.clients(&inspect::location(sqs)).await.calls;
-            let found = inspect::find(client, sqs).await?;
-            let looks = found.into_iter().take(SHOWN).map(|found| async move {
-                let looked = Queue::look(client, found.clone()).await;
-                looked.map_err(|error| (found.name, error))
-            });
-            let queues = inspect::look_at_all(looks).await.into_iter();
-            let views = queues.map(|queue| match queue {
-                Ok(queue) => queue.view(base()),
-                Err((name, error)) => failed(&name, &error),
-            });
-            Ok(views.collect::<Vec<_>>())
-        };
-        // The service does not tell the age of waiting messages; the pollers know that of those they hold.
-        let (looked, (pollers, missing)) = tokio::join!(
-            tokio::time::timeout(LOOK, look),
-            super::pollers::list(self, &source.name)
-        );
-        let name = last(&sqs.queue);
-        let mut views = looked
-            .unwrap_or_else(|_| Err(SqsError::late("GetQueueAttributes", name)))
-            .unwrap_or_else(|error| vec![failed(name, &error)]);
-        for view in &mut views {
-            let pollers = pollers.iter().filter(|poller| poller.queue == view.name);
-            view.oldest_ms = pollers.filter_map(|poller| poller.oldest_ms).max();
-        }
-        (views, missing)
+/// The queues of an event source. What could not be found out is said in them. Also returns the
+/// nodes whose pollers are missing.
+pub(super) async fn queues_of(
+    context: &ApiContext,
+    source: &Source,
+) -> (Vec<QueueView>, BTreeSet<NodeId>) {
+    let Trigger::Sqs(sqs) = &source.trigger else {
+        return Default::default();
+    };
+    let base = || QueueView {
+        source: source.name.to_string(),
+        component: source.component.to_string(),
+        ..QueueView::default()
+    };
+    let failed = |name: &str, error: &SqsError| QueueView {
+        name: name.to_owned(),
+        problem: Some(error.with_hint()),
+        ..base()
+    };
+    let look = async {
+        let client = &context.queues.clients(&inspect::location(sqs)).await.calls;
+        let found = inspect::find(client, sqs).await?;
+        let looks = found.into_iter().take(SHOWN).map(|found| async move {
+            let looked = Queue::look(client, found.clone()).await;
+            looked.map_err(|error| (found.name, error))
+        });
+        let queues = inspect::look_at_all(looks).await.into_iter();
+        let views = queues.map(|queue| match queue {
+            Ok(queue) => queue.view(base()),
+            Err((name, error)) => failed(&name, &error),
+        });
+        Ok(views.collect::<Vec<_>>())
+    };
+    // The service does not tell the age of waiting messages; the pollers know that of those they hold.
+    let (looked, (pollers, missing)) = tokio::join!(
+        tokio::time::timeout(LOOK, look),
+        super::pollers::list(context, &source.name)
+    );
+    let name = last(&sqs.queue);
+    let mut views = looked
+        .unwrap_or_else(|_| Err(SqsError::late("GetQueueAttributes", name)))
+        .unwrap_or_else(|error| vec![failed(name, &error)]);
+    for view in &mut views {
+        let pollers = pollers.iter().filter(|poller| poller.queue == view.name);
+        view.oldest_ms = pollers.filter_map(|poller| poller.oldest_ms).max();
     }
+    (views, missing)
+}
 
-    /// The queue of this name among those that event sources read.
-    pub(super) async fn find_queue(
-        &self,
-        name: String,
-        source: Option<SourceName>,
-    ) -> Result<Queue, ApiError> {
-        let is_allowed = |b: u8| b.is_ascii_alphanumeric() || b"_-.".contains(&b);
-        if name.is_empty() || name.len() > NAME_MAX || !name.bytes().all(is_allowed) {
-            return Err(ApiError::invalid(format!(
-                "name {name:?} is not the name of a queue; allowed is [A-Za-z0-9_-], at most {NAME_MAX} bytes, with \
-                 .fifo at its end if it is one"
-            )));
+/// The queue of this name among those that event sources read.
+pub(super) async fn find_queue(
+    catalog: &Catalog,
+    queues: &Queues,
+    name: String,
+    source: Option<SourceName>,
+) -> Result<Queue, ApiError> {
+    let is_allowed = |b: u8| b.is_ascii_alphanumeric() || b"_-.".contains(&b);
+    if name.is_empty() || name.len() > NAME_MAX || !name.bytes().all(is_allowed) {
+        return Err(ApiError::invalid(format!(
+            "name {name:?} is not the name of a queue; allowed is [A-Za-z0-9_-], at most {NAME_MAX} bytes, with \
+             .fifo at its end if it is one"
+        )));
+    }
+    let sources = queue_sources(catalog).into_iter();
+    let sources = sources.filter(|one| source.as_ref().is_none_or(|name| *name == one.name));
+    let (mut meant, mut known) = (Vec::new(), Vec::new());
+    for source in sources {
+        let Trigger::Sqs(sqs) = source.trigger else {
+            continue;
+        };
+        let is_meant = if sqs.prefix {
+            name.starts_with(&sqs.queue)
+        } else {
+            last(&sqs.queue) == name
+        };
+        if is_meant {
+            meant.push(sqs);
+        } else if !sqs.prefix {
+            known.push(last(&sqs.queue).to_owned());
         }
-        let sources = self.queue_sources().into_iter();
-        let sources = sources.filter(|one| source.as_ref().is_none_or(|name| *name == one.name));
-        let (mut meant, mut known) = (Vec::new(), Vec::new());
-        for source in sources {
-            let Trigger::Sqs(sqs) = source.trigger else {
-                continue;
-            };
-            let is_meant = if sqs.prefix {
-                name.starts_with(&sqs.queue)
-            } else {
-                last(&sqs.queue) == name
-            };
-            if is_meant {
-                meant.push(sqs);
-            } else if !sqs.prefix {
-                known.push(last(&sqs.queue).to_owned());
+    }
+    let Some(sqs) = meant.first() else {
+        let mut error = ApiError::not_found("queue", &name, known.iter().map(String::as_str));
+        error.message = format!("no event source reads a queue {name}");
+        error.hint.get_or_insert_with(|| {
+            "`maelctl queue ls` lists the queues that event sources read".to_owned()
+        });
+        return Err(error);
+    };
+    let place = inspect::location(sqs);
+    if meant.iter().any(|other| inspect::location(other) != place) {
+        let message = format!("several regions or endpoints have a queue {name}");
+        return Err(ApiError::new(Code::Conflict, message).hint("choose one with --source"));
+    }
+    let look = async {
+        let client = queues.clients(&place).await.calls;
+        let found = if sqs.queue.contains("://") {
+            FoundQueue {
+                name,
+                url: sqs.queue.clone(),
             }
-        }
-        let Some(sqs) = meant.first() else {
-            let mut error = ApiError::not_found("queue", &name, known.iter().map(String::as_str));
-            error.message = format!("no event source reads a queue {name}");
-            error.hint.get_or_insert_with(|| {
-                "`maelctl queue ls` lists the queues that event sources read".to_owned()
-            });
-            return Err(error);
+        } else {
+            inspect::by_name(&client, &name, None).await?
         };
-        let place = inspect::location(sqs);
-        if meant.iter().any(|other| inspect::location(other) != place) {
-            let message = format!("several regions or endpoints have a queue {name}");
-            return Err(ApiError::new(Code::Conflict, message).hint("choose one with --source"));
-        }
-        let look = async {
-            let client = self.queues.clients(&place).await.calls;
-            let found = if sqs.queue.contains("://") {
-                FoundQueue {
-                    name,
-                    url: sqs.queue.clone(),
-                }
-            } else {
-                inspect::by_name(&client, &name, None).await?
-            };
-            Queue::look(&client, found).await
-        };
-        let looked = tokio::time::timeout(LOOK, look).await.map_err(|_| {
-            let message = format!("the queue service did not answer within {LOOK:?}");
-            ApiError::new(Code::Timeout, message).hint("try again in a moment")
-        })?;
-        Ok(Queue {
-            is_buried_in: meant.iter().any(is_burying),
-            ..looked.map_err(|error| refused(&error))?
-        })
-    }
+        Queue::look(&client, found).await
+    };
+    let looked = tokio::time::timeout(LOOK, look).await.map_err(|_| {
+        let message = format!("the queue service did not answer within {LOOK:?}");
+        ApiError::new(Code::Timeout, message).hint("try again in a moment")
+    })?;
+    Ok(Queue {
+        is_buried_in: meant.iter().any(is_burying),
+        ..looked.map_err(|error| refused(&error))?
+    })
+}
 
-    /// What is probably a mistake about the queues of an event source, and what could not be looked
-    /// at.
-    pub(super) async fn queue_advice(&self, source: &Source) -> (Vec<String>, Vec<String>) {
-        let Trigger::Sqs(sqs) = &source.trigger else {
-            return (Vec::new(), Vec::new());
-        };
-        let name = &sqs.queue;
-        let problem = match tokio::time::timeout(ADVICE, self.read_advice(sqs)).await {
-            Ok(Ok(warnings)) => return (warnings, Vec::new()),
-            Ok(Err(error)) if error.cause == Cause::NoQueue => {
-                let warning = format!("queue {name} does not exist, as far as this node can tell");
-                return (vec![warning], Vec::new());
-            }
-            Ok(Err(error)) => error.with_hint(),
-            Err(_) => format!("no answer within {ADVICE:?}"),
-        };
-        let note = format!("queue {name} was not looked at: {problem}");
-        (Vec::new(), vec![note])
-    }
+/// What is probably a mistake about the queues of an event source, and what could not be looked
+/// at.
+pub(super) async fn queue_advice(queues: &Queues, source: &Source) -> (Vec<String>, Vec<String>) {
+    let Trigger::Sqs(sqs) = &source.trigger else {
+        return (Vec::new(), Vec::new());
+    };
+    let name = &sqs.queue;
+    let problem = match tokio::time::timeout(ADVICE, read_advice(queues, sqs)).await {
+        Ok(Ok(warnings)) => return (warnings, Vec::new()),
+        Ok(Err(error)) if error.cause == Cause::NoQueue => {
+            let warning = format!("queue {name} does not exist, as far as this node can tell");
+            return (vec![warning], Vec::new());
+        }
+        Ok(Err(error)) => error.with_hint(),
+        Err(_) => format!("no answer within {ADVICE:?}"),
+    };
+    let note = format!("queue {name} was not looked at: {problem}");
+    (Vec::new(), vec![note])
+}
 
-    async fn read_advice(&self, sqs: &Sqs) -> Result<Vec<String>, SqsError> {
-        let client = &self.queues.clients(&inspect::location(sqs)).await.calls;
-        let mut found = inspect::find(client, sqs).await?;
-        if found.is_empty() {
-            let text = format!("no queue has a name that starts with {}", sqs.queue);
-            return Ok(vec![text]);
-        }
-        found.truncate(ADVISED);
-        let looks = found
-            .into_iter()
-            .map(|queue| async move { (inspect::attributes(client, &queue).await, queue) });
-        let mut warnings = Vec::new();
-        for (facts, queue) in inspect::look_at_all(looks).await {
-            warnings.extend(advice(&queue.name, &facts?, is_burying(sqs)));
-        }
-        Ok(warnings)
+async fn read_advice(queues: &Queues, sqs: &Sqs) -> Result<Vec<String>, SqsError> {
+    let client = &queues.clients(&inspect::location(sqs)).await.calls;
+    let mut found = inspect::find(client, sqs).await?;
+    if found.is_empty() {
+        let text = format!("no queue has a name that starts with {}", sqs.queue);
+        return Ok(vec![text]);
     }
+    found.truncate(ADVISED);
+    let looks = found
+        .into_iter()
+        .map(|queue| async move { (inspect::attributes(client, &queue).await, queue) });
+    let mut warnings = Vec::new();
+    for (facts, queue) in inspect::look_at_all(looks).await {
+        warnings.extend(advice(&queue.name, &facts?, is_burying(sqs)));
+    }
+    Ok(warnings)
 }
 
 fn is_burying(sqs: &Sqs) -> bool {

@@ -6,6 +6,7 @@ use aws_sdk_sqs::types::{Message, MessageSystemAttributeName as Attribute};
 use axum::extract::State;
 
 use super::queue_service::refused;
+use super::queue_service::{find_queue, queue_sources, queues_of};
 use super::{Answer, Context};
 use crate::admin::api::{
     List, MessageView, PEEK_BODY, PeekQuery, Peeked, PurgeQuery, Purged, QueueView, RedriveQuery,
@@ -26,8 +27,8 @@ const RECEIVE: Duration = Duration::from_secs(15);
 /// Lists the queues that event sources read, by name.
 #[utoipa::path(get, path = "/v1/queues", responses((status = 200, body = List<QueueView>)))]
 pub(super) async fn list_queues(State(context): Context, _: Query<()>) -> Answer<List<QueueView>> {
-    let (context, sources) = (&context, context.queue_sources().into_iter());
-    let looks = sources.map(|source| async move { context.queues_of(&source).await });
+    let (context, sources) = (&context, queue_sources(&context.catalog).into_iter());
+    let looks = sources.map(|source| async move { queues_of(context, &source).await });
     let results = inspect::look_at_all(looks).await;
     let (views, missing): (Vec<_>, Vec<_>) = results.into_iter().unzip();
     let mut views: Vec<QueueView> = views.into_iter().flatten().collect();
@@ -47,7 +48,7 @@ pub(super) async fn peek_queue(
     Name(name): Name<String>,
     Query(PeekQuery { source, dlq, limit }): Query<PeekQuery>,
 ) -> Answer<Peeked> {
-    let queue = context.find_queue(name, source).await?;
+    let queue = find_queue(&context.catalog, &context.queues, name, source).await?;
     let (found, redrive) = if dlq {
         (queue.dead()?.clone(), None)
     } else {
@@ -86,7 +87,7 @@ pub(super) async fn redrive_queue(
     Name(name): Name<String>,
     Query(RedriveQuery { source, max }): Query<RedriveQuery>,
 ) -> Answer<Redriven> {
-    let queue = context.find_queue(name, source).await?;
+    let queue = find_queue(&context.catalog, &context.queues, name, source).await?;
     let (client, dead, home) = (&queue.client, queue.dead()?, &queue.found);
     // The service can only move all messages, and it fails for those that the event source buried
     // itself, because they do not say where they came from.
@@ -134,7 +135,7 @@ pub(super) async fn purge_queue(
     Name(name): Name<String>,
     Query(PurgeQuery { source, dlq }): Query<PurgeQuery>,
 ) -> Answer<Purged> {
-    let queue = context.find_queue(name, source).await?;
+    let queue = find_queue(&context.catalog, &context.queues, name, source).await?;
     let (found, facts) = if dlq {
         (queue.dead()?, queue.dead_facts.as_ref())
     } else {

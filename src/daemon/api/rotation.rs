@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use axum::extract::State;
 
+use super::nodes::all_nodes;
 use super::{Answer, ApiContext, Context};
 use crate::admin::api::{ApiError, Code, RotationSpec, RotationView, rfc3339};
 use crate::admin::server::{Document, Json, Query};
@@ -21,7 +22,7 @@ const GRACES: std::ops::RangeInclusive<Duration> =
 /// Shows how far the last rotation is.
 #[utoipa::path(get, path = "/v1/rotation", responses((status = 200, body = RotationView)))]
 pub(super) async fn get_rotation(State(context): Context, _: Query<()>) -> Answer<RotationView> {
-    context.rotation().await
+    rotation_view(&context).await
 }
 
 /// Gives the cluster a new secret. The earlier one ends when all nodes have the new one, or after the grace time.
@@ -36,7 +37,7 @@ pub(super) async fn rotate(
     if !GRACES.contains(&grace) {
         return Err(ApiError::invalid("the grace time must be 5s to 30d"));
     }
-    let nodes = context.nodes().await?;
+    let nodes = all_nodes(&context).await?;
     if let Some(old) = nodes
         .iter()
         .find(|node| node.answered && node.secret.is_none())
@@ -52,43 +53,39 @@ pub(super) async fn rotate(
     context
         .edit(keyring::rotate(Arc::clone(&context.catalog), secret, grace))
         .await?;
-    context.rotation().await
+    rotation_view(&context).await
 }
 
-impl ApiContext {
-    async fn rotation(&self) -> Answer<RotationView> {
-        let nodes = self.nodes().await?;
-        let (key, definitions) = (&self.catalog.cluster_key, self.catalog.read());
-        let keyring = key.keyring.borrow().clone();
-        let waiting = nodes
-            .into_iter()
-            .filter(|node| node.secret != Some(keyring.newest().id()));
-        let settings = definitions.settings.iter().filter(|(name, setting)| {
-            let both = SettingRows::key(&name.row_name()).ok().zip(setting.row());
-            both.is_some_and(|(place, row)| key.is_exposed(&place, row))
-        });
-        let own = definitions
-            .certificates
-            .0
-            .iter()
-            .filter(|(name, one)| one.is_own() && certificates::is_exposed(key, name, one));
-        let alerts = definitions.alerts.0.iter().filter(|(name, one)| {
-            AlertRows::key(name).is_ok_and(|place| key.is_exposed(&place, &one.value))
-        });
-        let logins = definitions
-            .components()
-            .filter(|one| self.catalog.is_login_exposed(&one.value));
-        let exposed = (settings.map(|(name, _)| name.to_string()))
-            .chain(own.map(|(name, _)| format!("the key of certificate {name}")))
-            .chain(alerts.map(|(name, _)| format!("the URL of alert {name}")))
-            .chain(
-                logins.map(|one| format!("the registry password of component {}", one.value.name)),
-            );
-        Ok(Json(RotationView {
-            number: keyring.newest().number,
-            deadline: keyring.deadline().map(rfc3339),
-            waiting_for: waiting.map(|node| node.name).collect(),
-            exposed: exposed.collect(),
-        }))
-    }
+async fn rotation_view(context: &ApiContext) -> Answer<RotationView> {
+    let nodes = all_nodes(context).await?;
+    let (key, definitions) = (&context.catalog.cluster_key, context.catalog.read());
+    let keyring = key.keyring.borrow().clone();
+    let waiting = nodes
+        .into_iter()
+        .filter(|node| node.secret != Some(keyring.newest().id()));
+    let settings = definitions.settings.iter().filter(|(name, setting)| {
+        let both = SettingRows::key(&name.row_name()).ok().zip(setting.row());
+        both.is_some_and(|(place, row)| key.is_exposed(&place, row))
+    });
+    let own = definitions
+        .certificates
+        .0
+        .iter()
+        .filter(|(name, one)| one.is_own() && certificates::is_exposed(key, name, one));
+    let alerts = definitions.alerts.0.iter().filter(|(name, one)| {
+        AlertRows::key(name).is_ok_and(|place| key.is_exposed(&place, &one.value))
+    });
+    let logins = definitions
+        .components()
+        .filter(|one| context.catalog.is_login_exposed(&one.value));
+    let exposed = (settings.map(|(name, _)| name.to_string()))
+        .chain(own.map(|(name, _)| format!("the key of certificate {name}")))
+        .chain(alerts.map(|(name, _)| format!("the URL of alert {name}")))
+        .chain(logins.map(|one| format!("the registry password of component {}", one.value.name)));
+    Ok(Json(RotationView {
+        number: keyring.newest().number,
+        deadline: keyring.deadline().map(rfc3339),
+        waiting_for: waiting.map(|node| node.name).collect(),
+        exposed: exposed.collect(),
+    }))
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use axum::extract::State;
 use tokio::sync::oneshot;
 
-use super::{Answer, ApiContext, Context, millis, sources};
+use super::{Answer, Context, millis, sources};
 use crate::admin::api::{ApiError, Code, List, NextQuery, NextView, RunView, rfc3339};
 use crate::admin::server::{Json, Name, Query};
 use crate::base::clock::Clock;
@@ -13,6 +13,8 @@ use crate::base::id::SourceName;
 use crate::base::time::Wall;
 use crate::model::Source;
 use crate::model::source::{Cron, Trigger};
+use crate::node::ClusterView;
+use crate::registry::catalog::Catalog;
 use crate::registry::rows::runs;
 use crate::source::cron::history::{Cause, Ended, Ledger, Run, RunId, Status};
 use crate::source::cron::runs::{MANUAL_WAIT, may_request_run};
@@ -30,7 +32,7 @@ pub(super) async fn list_runs(
     Name(name): Name<SourceName>,
     _: Query<()>,
 ) -> Answer<List<RunView>> {
-    let mut views = context.runs(&name)?;
+    let mut views = run_views(&context.catalog, &context.view, &name)?;
     views.sort_by(|a, b| {
         (&b.planned_at, &b.run, b.attempt).cmp(&(&a.planned_at, &a.run, a.attempt))
     });
@@ -49,7 +51,7 @@ pub(super) async fn next_runs(
     Name(name): Name<SourceName>,
     Query(NextQuery { count }): Query<NextQuery>,
 ) -> Answer<NextView> {
-    let (source, cron, ledger) = context.schedule(&name)?;
+    let (source, cron, ledger) = find_schedule(&context.catalog, &name)?;
     let (rules, now) = (Runs::new(&name, &cron).ok(), Clock::wall());
     let floor = rules.as_ref().map(|rules| rules.floor(&ledger, now));
     let count = count.map_or(SHOWN, |count| count as usize);
@@ -71,7 +73,7 @@ pub(super) async fn start_run(
     Name(name): Name<SourceName>,
     _: Query<()>,
 ) -> Answer<RunView> {
-    let (source, ..) = context.schedule(&name)?;
+    let (source, ..) = find_schedule(&context.catalog, &name)?;
     if !source.enabled {
         let error = ApiError::new(Code::Conflict, format!("event source {name} is disabled"));
         return Err(error.hint(format!("`maelctl cron resume {name}` enables it")));
@@ -109,7 +111,7 @@ pub(super) async fn start_run(
         );
         return Err(ApiError::new(Code::Conflict, message).hint("try again in a minute"));
     }
-    Ok(Json(context.open_run(&name, &run)))
+    Ok(Json(open_run(&context.view, &name, &run)))
 }
 
 /// The planned times after a moment, each with the offset of its time zone.
@@ -149,81 +151,86 @@ pub(super) fn notes(source: &Source) -> Vec<String> {
     }
 }
 
-impl ApiContext {
-    /// A schedule and what is known of its runs.
-    fn schedule(&self, name: &SourceName) -> Result<(Arc<Source>, Cron, Ledger), ApiError> {
-        let definitions = self.catalog.read();
-        let source = Arc::clone(&sources::source(&definitions, name)?.value);
-        let Trigger::Cron(cron) = &source.trigger else {
-            let message = format!(
-                "event source {name} is not a schedule but {}",
-                source.trigger.name()
-            );
-            return Err(ApiError::invalid(message).hint("`maelctl cron ls` lists the schedules"));
-        };
-        let (cron, ledger) = (cron.clone(), definitions.ledger(name).unwrap_or_default());
-        Ok((source, cron, ledger))
-    }
+/// A schedule and what is known of its runs.
+fn find_schedule(
+    catalog: &Catalog,
+    name: &SourceName,
+) -> Result<(Arc<Source>, Cron, Ledger), ApiError> {
+    let definitions = catalog.read();
+    let source = Arc::clone(&sources::source(&definitions, name)?.value);
+    let Trigger::Cron(cron) = &source.trigger else {
+        let message = format!(
+            "event source {name} is not a schedule but {}",
+            source.trigger.name()
+        );
+        return Err(ApiError::invalid(message).hint("`maelctl cron ls` lists the schedules"));
+    };
+    let (cron, ledger) = (cron.clone(), definitions.ledger(name).unwrap_or_default());
+    Ok((source, cron, ledger))
+}
 
-    /// The attempts that the ledger of a schedule has.
-    pub(super) fn runs(&self, name: &SourceName) -> Result<Vec<RunView>, ApiError> {
-        let (_, _, ledger) = self.schedule(name)?;
-        let open = ledger.open().iter().map(|run| self.open_run(name, run));
-        let ended = ledger.ended().iter();
-        Ok(open
-            .chain(ended.map(|ended| self.ended_run(name, ended)))
-            .collect())
-    }
+/// The attempts that the ledger of a schedule has.
+pub(super) fn run_views(
+    catalog: &Catalog,
+    view: &ClusterView,
+    name: &SourceName,
+) -> Result<Vec<RunView>, ApiError> {
+    let (_, _, ledger) = find_schedule(catalog, name)?;
+    let open = ledger.open().iter().map(|run| open_run(view, name, run));
+    let ended = ledger.ended().iter();
+    Ok(open
+        .chain(ended.map(|ended| ended_run(view, name, ended)))
+        .collect())
+}
 
-    /// The run that is under way, else the last one that ended, without its output.
-    pub(super) fn last_run(&self, name: &SourceName, ledger: &Ledger) -> Option<RunView> {
-        let mut open = ledger.open().iter();
-        let last = match open.rfind(|run| run.held.is_some()) {
-            Some(run) => self.open_run(name, run),
-            None => self.ended_run(name, ledger.ended().last()?),
-        };
-        Some(RunView {
-            output: None,
-            ..last
-        })
-    }
+/// The run that is under way, else the last one that ended, without its output.
+pub(super) fn last_run(view: &ClusterView, name: &SourceName, ledger: &Ledger) -> Option<RunView> {
+    let mut open = ledger.open().iter();
+    let last = match open.rfind(|run| run.held.is_some()) {
+        Some(run) => open_run(view, name, run),
+        None => ended_run(view, name, ledger.ended().last()?),
+    };
+    Some(RunView {
+        output: None,
+        ..last
+    })
+}
 
-    fn open_run(&self, name: &SourceName, run: &Run) -> RunView {
-        RunView {
-            run: format!("{name}/{}", run.id()),
-            planned_at: rfc3339(run.id().planned),
-            attempt: run.attempt,
-            cause: run.cause,
-            status: run.state(),
-            started_at: run.held.map(|(_, at)| rfc3339(at)),
-            ended_at: None,
-            node: run
-                .held
-                .map(|(holder, _)| self.view.status().node_name(holder.node)),
-            instance: None,
-            http_status: None,
-            problem: None,
-            output: None,
-        }
+fn open_run(view: &ClusterView, name: &SourceName, run: &Run) -> RunView {
+    RunView {
+        run: format!("{name}/{}", run.id()),
+        planned_at: rfc3339(run.id().planned),
+        attempt: run.attempt,
+        cause: run.cause,
+        status: run.state(),
+        started_at: run.held.map(|(_, at)| rfc3339(at)),
+        ended_at: None,
+        node: run
+            .held
+            .map(|(holder, _)| view.status().node_name(holder.node)),
+        instance: None,
+        http_status: None,
+        problem: None,
+        output: None,
     }
+}
 
-    fn ended_run(&self, name: &SourceName, ended: &Ended) -> RunView {
-        let outcome = ended.outcome.clone();
-        RunView {
-            run: format!("{name}/{}", ended.id()),
-            planned_at: rfc3339(ended.id().planned),
-            attempt: ended.attempt,
-            cause: ended.cause,
-            status: outcome.status(),
-            started_at: ended.held.map(|(_, at)| rfc3339(at)),
-            ended_at: Some(rfc3339(ended.at)),
-            node: ended
-                .held
-                .map(|(holder, _)| self.view.status().node_name(holder.node)),
-            instance: outcome.instance,
-            http_status: outcome.http,
-            problem: outcome.problem,
-            output: outcome.output,
-        }
+fn ended_run(view: &ClusterView, name: &SourceName, ended: &Ended) -> RunView {
+    let outcome = ended.outcome.clone();
+    RunView {
+        run: format!("{name}/{}", ended.id()),
+        planned_at: rfc3339(ended.id().planned),
+        attempt: ended.attempt,
+        cause: ended.cause,
+        status: outcome.status(),
+        started_at: ended.held.map(|(_, at)| rfc3339(at)),
+        ended_at: Some(rfc3339(ended.at)),
+        node: ended
+            .held
+            .map(|(holder, _)| view.status().node_name(holder.node)),
+        instance: outcome.instance,
+        http_status: outcome.http,
+        problem: outcome.problem,
+        output: outcome.output,
     }
 }

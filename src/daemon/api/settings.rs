@@ -12,6 +12,7 @@ use crate::admin::api::{
 use crate::admin::server::{Content, Json, Name, Query, etag};
 use crate::crdt::Row;
 use crate::model::cfg::{CfgKey, CfgName, VALUE_MAX};
+use crate::registry::catalog::Catalog;
 use crate::registry::rows::settings::{self, Setting, SettingRows};
 use crate::registry::rows::{Definitions, Rows as _};
 use crate::registry::secrets;
@@ -32,7 +33,7 @@ pub(super) async fn list_settings(State(context): Context, _: Query<()>) -> Answ
         .iter()
         .filter(|(key, _)| is_visible(key));
     let views =
-        settings.map(|(key, setting)| context.setting_view(&definitions, &key, setting, LISTED));
+        settings.map(|(key, setting)| setting_view(&context, &definitions, &key, setting, LISTED));
     Ok(context.list(views.collect()))
 }
 
@@ -59,7 +60,7 @@ pub(super) async fn get_setting(
             ..ApiError::not_found("setting", key.name.as_str(), alike)
         });
     };
-    let view = context.setting_view(&definitions, &key, setting, VALUE_MAX);
+    let view = setting_view(&context, &definitions, &key, setting, VALUE_MAX);
     Ok((etag(&view.version), Json(view)))
 }
 
@@ -88,7 +89,7 @@ pub(super) async fn put_setting(
     };
     let (row, warning) = context.setting_row(&key, &value, query.secret)?;
     let mut answer = if query.dry_run {
-        context.check_setting(&key, &row, &expect)?
+        check_setting(&context.catalog, &key, &row, &expect)?
     } else {
         let (name, expect) = (key.name.clone(), change::expected(expect)?);
         let edited = context.edit(settings::put(key, row, expect)).await?;
@@ -122,36 +123,6 @@ pub(super) async fn delete_setting(
 }
 
 impl ApiContext {
-    /// The answer to a dry run.
-    fn check_setting(
-        &self,
-        key: &CfgKey,
-        row: &Row,
-        expect: &Expect,
-    ) -> Result<PutAnswer, ApiError> {
-        let definitions = self.catalog.read();
-        let setting = definitions.settings.get(key);
-        let current = setting.map(|setting| setting.version().to_string());
-        expect.check(&key.to_string(), current.as_deref())?;
-        let changed = match setting {
-            None => Change::Created,
-            Some(setting) if setting.row() == Some(row) => Change::Unchanged,
-            Some(_) => Change::Updated,
-        };
-        let absent = key
-            .component
-            .as_ref()
-            .filter(|component| definitions.component(component).is_none());
-        let absent = absent.map(|component| format!("component {component} does not exist yet"));
-        Ok(PutAnswer {
-            name: key.name.to_string(),
-            version: current.unwrap_or_default(),
-            changed,
-            warnings: absent.into_iter().collect(),
-            notes: Vec::new(),
-        })
-    }
-
     /// The row that keeps a value, and a warning if it stays a secret.
     pub(super) fn setting_row(
         &self,
@@ -182,41 +153,72 @@ impl ApiContext {
     }
 }
 
+/// The answer to a dry run.
+fn check_setting(
+    catalog: &Catalog,
+    key: &CfgKey,
+    row: &Row,
+    expect: &Expect,
+) -> Result<PutAnswer, ApiError> {
+    let definitions = catalog.read();
+    let setting = definitions.settings.get(key);
+    let current = setting.map(|setting| setting.version().to_string());
+    expect.check(&key.to_string(), current.as_deref())?;
+    let changed = match setting {
+        None => Change::Created,
+        Some(setting) if setting.row() == Some(row) => Change::Unchanged,
+        Some(_) => Change::Updated,
+    };
+    let absent = key
+        .component
+        .as_ref()
+        .filter(|component| definitions.component(component).is_none());
+    let absent = absent.map(|component| format!("component {component} does not exist yet"));
+    Ok(PutAnswer {
+        name: key.name.to_string(),
+        version: current.unwrap_or_default(),
+        changed,
+        warnings: absent.into_iter().collect(),
+        notes: Vec::new(),
+    })
+}
+
+/// A setting without the value and the size of a secret.
+fn setting_view(
+    context: &ApiContext,
+    definitions: &Definitions,
+    key: &CfgKey,
+    setting: &Setting,
+    longest: usize,
+) -> CfgView {
+    let value = setting.row().and_then(secrets::shown);
+    let others: Vec<String> = setting
+        .others()
+        .map(|other| context.sibling(other))
+        .collect();
+    let users = definitions
+        .settings
+        .users(key)
+        .filter(|user| definitions.component(user).is_some());
+    CfgView {
+        name: key.name.to_string(),
+        component: key.component.as_ref().map(ToString::to_string),
+        secret: value.is_none(),
+        size: value.as_ref().map(|value| value.len() as u64),
+        value: value
+            .filter(|value| value.len() <= longest)
+            .and_then(|value| String::from_utf8(value).ok()),
+        users: users.map(ToString::to_string).collect(),
+        version: setting.version().to_string(),
+        updated_at: rfc3339(setting.updated()),
+        conflict: (!others.is_empty()).then(|| ConflictView {
+            others,
+            definitions: Vec::new(),
+        }),
+    }
+}
+
 fn too_large(key: &CfgKey, size: usize) -> ApiError {
     let message = format!("{key} has {size} bytes; a setting can have {VALUE_MAX}");
     ApiError::new(Code::TooLarge, message).hint("use a volume, or add the file to the image")
-}
-
-impl ApiContext {
-    /// A setting without the value and the size of a secret.
-    fn setting_view(
-        &self,
-        definitions: &Definitions,
-        key: &CfgKey,
-        setting: &Setting,
-        longest: usize,
-    ) -> CfgView {
-        let value = setting.row().and_then(secrets::shown);
-        let others: Vec<String> = setting.others().map(|other| self.sibling(other)).collect();
-        let users = definitions
-            .settings
-            .users(key)
-            .filter(|user| definitions.component(user).is_some());
-        CfgView {
-            name: key.name.to_string(),
-            component: key.component.as_ref().map(ToString::to_string),
-            secret: value.is_none(),
-            size: value.as_ref().map(|value| value.len() as u64),
-            value: value
-                .filter(|value| value.len() <= longest)
-                .and_then(|value| String::from_utf8(value).ok()),
-            users: users.map(ToString::to_string).collect(),
-            version: setting.version().to_string(),
-            updated_at: rfc3339(setting.updated()),
-            conflict: (!others.is_empty()).then(|| ConflictView {
-                others,
-                definitions: Vec::new(),
-            }),
-        }
-    }
 }

@@ -3,6 +3,8 @@
 use axum::extract::State;
 use axum::response::IntoResponse;
 
+use super::queue_service::queue_advice;
+use super::schedules::last_run;
 use super::{Answer, ApiContext, Context, change, pollers, schedules};
 use crate::admin::api::{
     ApiError, Expect, List, PutAnswer, PutQuery, Removed, SourceDefinition, SourceView, rfc3339,
@@ -12,6 +14,7 @@ use crate::base::id::SourceName;
 use crate::model::Source;
 use crate::model::component::Kind;
 use crate::model::source::Trigger;
+use crate::registry::catalog::Catalog;
 use crate::registry::rows::{Definitions, Entry, sources};
 
 /// Lists the event sources by name.
@@ -27,7 +30,7 @@ pub(super) async fn list_sources(
         .values()
         .filter(|entry| caller.has(entry.value.component.as_str()));
     let views = visible.map(|entry| {
-        let view = context.source_view(&definitions, entry);
+        let view = source_view(&context, &definitions, entry);
         let problem = unreadable.remove(&entry.value.name).or(view.problem);
         SourceView { problem, ..view }
     });
@@ -46,7 +49,7 @@ pub(super) async fn get_source(
         let entry = source(&definitions, &name)?;
         SourceView {
             next: schedules::next_times(&entry.value, schedules::SHOWN),
-            ..context.source_view(&definitions, entry)
+            ..source_view(&context, &definitions, entry)
         }
     };
     let (pollers, missing) = pollers::list(&context, &name).await;
@@ -88,9 +91,9 @@ pub(super) async fn put_source(
         change::answer(new.name.as_str(), edited)
     };
     answer.notes = schedules::notes(&new);
-    let (warnings, notes) = context.queue_advice(&new).await;
+    let (warnings, notes) = queue_advice(&context.queues, &new).await;
     answer.warnings.extend(warnings);
-    answer.warnings.extend(context.path_lost(&new));
+    answer.warnings.extend(path_lost(&context.catalog, &new));
     answer.notes.extend(notes);
     Ok(answer)
 }
@@ -129,7 +132,7 @@ pub(super) async fn enable_source(
     Name(name): Name<SourceName>,
     _: Query<()>,
 ) -> Result<PutAnswer, ApiError> {
-    context.set_enabled(name, true).await
+    set_enabled(&context, name, true).await
 }
 
 /// Disables an event source and keeps its definition.
@@ -143,7 +146,7 @@ pub(super) async fn disable_source(
     Name(name): Name<SourceName>,
     _: Query<()>,
 ) -> Result<PutAnswer, ApiError> {
-    context.set_enabled(name, false).await
+    set_enabled(&context, name, false).await
 }
 
 /// The definition of an event source.
@@ -157,67 +160,71 @@ pub(super) fn source<'a>(
     })
 }
 
-impl ApiContext {
-    /// Says if a source has a path for a function, whose event is the body alone.
-    fn path_lost(&self, source: &Source) -> Option<String> {
-        let path = match &source.trigger {
-            Trigger::Cron(cron) => &cron.request.path,
-            Trigger::Once(once) => &once.request.path,
-            Trigger::Http(_) | Trigger::Tcp(_) | Trigger::Sqs(_) => return None,
-        };
-        let definitions = self.catalog.read();
-        let component = &definitions.component(&source.component)?.value;
-        (component.kind == Kind::Function && path != "/").then(|| {
-            let name = &source.component;
-            format!(
-                "component {name} is a function and does not get the path {path}, only the body"
-            )
-        })
-    }
+/// Says if a source has a path for a function, whose event is the body alone.
+fn path_lost(catalog: &Catalog, source: &Source) -> Option<String> {
+    let path = match &source.trigger {
+        Trigger::Cron(cron) => &cron.request.path,
+        Trigger::Once(once) => &once.request.path,
+        Trigger::Http(_) | Trigger::Tcp(_) | Trigger::Sqs(_) => return None,
+    };
+    let definitions = catalog.read();
+    let component = &definitions.component(&source.component)?.value;
+    (component.kind == Kind::Function && path != "/").then(|| {
+        let name = &source.component;
+        format!("component {name} is a function and does not get the path {path}, only the body")
+    })
+}
 
-    async fn set_enabled(&self, name: SourceName, enabled: bool) -> Result<PutAnswer, ApiError> {
-        let edit = sources::enable(name.clone(), enabled);
-        Ok(change::answer(name.as_str(), self.edit(edit).await?))
-    }
+async fn set_enabled(
+    context: &ApiContext,
+    name: SourceName,
+    enabled: bool,
+) -> Result<PutAnswer, ApiError> {
+    let edit = sources::enable(name.clone(), enabled);
+    Ok(change::answer(name.as_str(), context.edit(edit).await?))
+}
 
-    fn source_view(&self, definitions: &Definitions, entry: &Entry<Source>) -> SourceView {
-        let source = &entry.value;
-        let ledger = definitions
-            .ledger(&source.name)
-            .filter(|_| matches!(source.trigger, Trigger::Cron(_)));
-        let winner = self.catalog.shadowed_by(&source.name);
-        let shadowed = winner.map(|winner| {
-            format!("event source {winner} has the same host and path, and gets the requests")
-        });
-        let closed = self.tcp_problems.lock().get(&source.name).cloned();
-        let component = &source.component;
-        let is_stopped = definitions.orders.of(component).is_stopped;
-        SourceView {
-            name: source.name.to_string(),
-            version: entry.version.to_string(),
-            kind: source.trigger.name().to_owned(),
-            component: source.component.to_string(),
-            enabled: source.enabled,
-            stopped: is_stopped,
-            definition: source.with_defaults(),
-            orphaned: definitions.component(&source.component).is_none(),
-            conflict: self.conflict(&entry.others, |doc| {
-                let other = Source::parse(&source.name, doc).ok();
-                other.map(|other| other.with_defaults())
-            }),
-            updated_at: rfc3339(entry.updated),
-            next_at: schedules::next_times(source, 1)
-                .pop()
-                .filter(|_| !is_stopped),
-            next: Vec::new(),
-            problem: shadowed
-                .or(closed)
-                .or_else(|| ledger.as_ref().and_then(schedules::problem)),
-            last_run: ledger
-                .as_ref()
-                .and_then(|ledger| self.last_run(&source.name, ledger)),
-            pollers: Vec::new(),
-            missing_nodes: Vec::new(),
-        }
+fn source_view(
+    context: &ApiContext,
+    definitions: &Definitions,
+    entry: &Entry<Source>,
+) -> SourceView {
+    let source = &entry.value;
+    let ledger = definitions
+        .ledger(&source.name)
+        .filter(|_| matches!(source.trigger, Trigger::Cron(_)));
+    let winner = context.catalog.shadowed_by(&source.name);
+    let shadowed = winner.map(|winner| {
+        format!("event source {winner} has the same host and path, and gets the requests")
+    });
+    let closed = context.tcp_problems.lock().get(&source.name).cloned();
+    let component = &source.component;
+    let is_stopped = definitions.orders.of(component).is_stopped;
+    SourceView {
+        name: source.name.to_string(),
+        version: entry.version.to_string(),
+        kind: source.trigger.name().to_owned(),
+        component: source.component.to_string(),
+        enabled: source.enabled,
+        stopped: is_stopped,
+        definition: source.with_defaults(),
+        orphaned: definitions.component(&source.component).is_none(),
+        conflict: context.conflict(&entry.others, |doc| {
+            let other = Source::parse(&source.name, doc).ok();
+            other.map(|other| other.with_defaults())
+        }),
+        updated_at: rfc3339(entry.updated),
+        next_at: schedules::next_times(source, 1)
+            .pop()
+            .filter(|_| !is_stopped),
+        next: Vec::new(),
+        problem: shadowed
+            .or(closed)
+            .or_else(|| ledger.as_ref().and_then(schedules::problem)),
+        last_run: ledger
+            .as_ref()
+            .and_then(|ledger| last_run(&context.view, &source.name, ledger)),
+        pollers: Vec::new(),
+        missing_nodes: Vec::new(),
     }
 }

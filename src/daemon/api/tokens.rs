@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use axum::extract::State;
 
+use super::nodes::all_nodes;
 use super::{Answer, Context, access};
 use crate::admin::api::{ApiError, ApiToken, Code, List, Role, TokenSpec, TokenView, rfc3339};
 use crate::admin::server::{Document, Json, Name, Query};
@@ -50,8 +51,7 @@ pub(super) async fn create_token(
     let mut addresses = spec.addresses;
     if addresses.is_empty() {
         addresses.extend(
-            context
-                .nodes()
+            all_nodes(&context)
                 .await?
                 .into_iter()
                 .filter_map(|node| node.api)

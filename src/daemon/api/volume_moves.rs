@@ -2,11 +2,14 @@
 
 use axum::extract::State;
 
-use super::{Answer, ApiContext, Context};
+use super::nodes::find_node;
+use super::{Answer, Context};
 use crate::admin::api::{ApiError, Code, MoveQuery, MoveView};
 use crate::admin::server::{Json, Name, Query};
 use crate::base::id::NodeId;
+use crate::daemon::cluster::homes::HomeFinder;
 use crate::daemon::rpc::volume_moves::{GetMove, StartMove, movable, move_view};
+use crate::registry::catalog::Catalog;
 
 /// Begins to move a volume to another node, with the components that mount it and their other volumes.
 /// The move goes on after the answer. It is no error if the volume is on that node, or on its way there.
@@ -23,14 +26,14 @@ pub(super) async fn move_volume(
 ) -> Answer<MoveView> {
     let node = query.node.parse();
     let node = node.map_err(|error| ApiError::invalid(format!("node: {error}")))?;
-    let (target, _) = context.find_node(&node).await?;
+    let (target, _) = find_node(&context, &node).await?;
     let to = target.id.parse().map_err(|_| super::stopping())?;
     let (_, from) = movable(&context, &name)?;
     let volume = name.clone();
     let is_alive = context.cluster.live_nodes().contains(&from);
     let started = context.cluster.call(from, &StartMove { volume, to }).await;
     started
-        .map_err(|_| context.unanswered(&name, from, is_alive))?
+        .map_err(|_| unanswered(&context.catalog, &context.homes, &name, from, is_alive))?
         .map(Json)
 }
 
@@ -56,24 +59,28 @@ pub(super) async fn get_move(
     view.ok_or_else(|| ApiError::new(Code::NotFound, format!("volume {name} was never moved")))
 }
 
-impl ApiContext {
-    fn unanswered(&self, volume: &str, node: NodeId, is_alive: bool) -> ApiError {
-        let home = self.catalog.read().homes.having(volume).next();
-        let name = home.map(|(_, home)| self.homes.with(|places| places.name_of(&home)));
-        let name = name.unwrap_or_else(|| node.to_string());
-        let (code, what, hint) = if self.homes.removed.borrow().contains(&node) {
-            let hint = "let its machine join again, or restore the volume on another node and run \
-                        `maelctl comp set NAME --constraint node=OTHER`";
-            (Code::Conflict, "was removed", hint)
-        } else if is_alive {
-            let hint = "the same command shows whether the move has begun";
-            let what = "does not answer or runs an earlier release";
-            (Code::Timeout, what, hint)
-        } else {
-            let hint = "only that node has the data; start it again";
-            (Code::Unavailable, "is down", hint)
-        };
-        let message = format!("volume {volume} is on node {name}, which {what}");
-        ApiError::new(code, message).hint(hint)
-    }
+fn unanswered(
+    catalog: &Catalog,
+    homes: &HomeFinder,
+    volume: &str,
+    node: NodeId,
+    is_alive: bool,
+) -> ApiError {
+    let home = catalog.read().homes.having(volume).next();
+    let name = home.map(|(_, home)| homes.with(|places| places.name_of(&home)));
+    let name = name.unwrap_or_else(|| node.to_string());
+    let (code, what, hint) = if homes.removed.borrow().contains(&node) {
+        let hint = "let its machine join again, or restore the volume on another node and run \
+                    `maelctl comp set NAME --constraint node=OTHER`";
+        (Code::Conflict, "was removed", hint)
+    } else if is_alive {
+        let hint = "the same command shows whether the move has begun";
+        let what = "does not answer or runs an earlier release";
+        (Code::Timeout, what, hint)
+    } else {
+        let hint = "only that node has the data; start it again";
+        (Code::Unavailable, "is down", hint)
+    };
+    let message = format!("volume {volume} is on node {name}, which {what}");
+    ApiError::new(code, message).hint(hint)
 }

@@ -44,7 +44,7 @@ pub(super) async fn remove_volume(
     Name(name): Name<String>,
     Query(query): Query<VolumeQuery>,
 ) -> Answer<VolumeView> {
-    let (volume, others, missing_nodes) = context.find_volume(&name, &query).await?;
+    let (volume, others, missing_nodes) = find_volume(&context, &name, &query).await?;
     let existing = |name: &String| {
         let name = name.parse().ok()?;
         context.catalog.read().component(&name).map(|_| name)
@@ -84,9 +84,7 @@ pub(super) async fn remove_volume(
     }
     if volume.missing && !volume.recreated {
         // The engine is left alone: the operator may have restored the volume in the meantime.
-        context
-            .forget_volume(&volume, is_last && user.is_none())
-            .await?;
+        forget_volume(&context, &volume, is_last && user.is_none()).await?;
         return Ok(Json(volume));
     }
     // Otherwise the old copy would be all that is left, and nothing would say that it is old.
@@ -111,10 +109,10 @@ pub(super) async fn remove_volume(
         let hint = format!("start it again, or `maelctl node rm {node}` if it is gone for good");
         return Err(not_removed(&volume, &why).hint(hint));
     }
-    context.until_unused(&volume).await?;
+    until_unused(&context, &volume).await?;
     // In a task of its own: a removal that outlasts the request must still be completed.
     let removal = telemetry::spawn("remove volume", async move {
-        let removed = context.remove_volume(&volume, is_last).await;
+        let removed = delete_from_node(&context, &volume, is_last).await;
         removed.map(|()| Json(volume))
     });
     removal.await.unwrap_or_else(|_| {
@@ -135,7 +133,7 @@ pub(super) async fn accept_volume(
     Name(name): Name<String>,
     Query(query): Query<VolumeQuery>,
 ) -> Answer<VolumeView> {
-    let (volume, ..) = context.find_volume(&name, &query).await?;
+    let (volume, ..) = find_volume(&context, &name, &query).await?;
     if volume.stale {
         let message = format!("volume {name} on node {} is an old copy", volume.node);
         let hint = "restore the volume on its current node from this copy, and accept it there";
@@ -181,31 +179,6 @@ fn node_of(volume: &VolumeView) -> Result<NodeId, ApiError> {
 }
 
 impl ApiContext {
-    /// The volume that a request names, all other volumes, and the missing nodes.
-    async fn find_volume(
-        &self,
-        name: &str,
-        query: &VolumeQuery,
-    ) -> Result<(VolumeView, Vec<VolumeView>, BTreeSet<NodeId>), ApiError> {
-        let (all, missing) = gather(&self.cluster).await;
-        let (mut found, others): (Vec<_>, Vec<_>) = all.into_iter().partition(|one| {
-            let is_there = |node: &String| one.node == *node || one.node_id == *node;
-            one.name == name && query.node.as_ref().is_none_or(is_there)
-        });
-        let Some(volume) = found.pop() else {
-            let names = others.iter().map(|volume| volume.name.as_str());
-            return Err(self.note_missing(ApiError::not_found("volume", name, names), &missing));
-        };
-        if let Some(other) = found.pop() {
-            let (one, other) = (volume.node, other.node);
-            let message = format!("nodes {other} and {one} both have a volume {name}");
-            return Err(
-                ApiError::new(Code::Conflict, message).hint("say which one with `--on NODE`")
-            );
-        }
-        Ok((volume, others, missing))
-    }
-
     /// Describes the foreign containers that would keep a component from starting. Nodes that do not
     /// answer are skipped, because every start repeats the check.
     pub(super) async fn volume_conflicts(&self, component: &Component) -> Vec<String> {
@@ -222,57 +195,89 @@ impl ApiContext {
         let conflicts = self.cluster.gather(nodes, &request).await;
         conflicts.responses.into_values().flatten().collect()
     }
+}
 
-    /// Waits until the node of a volume has no instance of a component that had the volume. An instance that is
-    /// still starting has no container yet, and Docker would create the volume again for it.
-    async fn until_unused(&self, volume: &VolumeView) -> Result<(), ApiError> {
-        let deadline = self.clock.mono().after(UNUSED_TIMEOUT);
-        let node = node_of(volume)?;
-        loop {
-            let instances = self.cluster.call(node, &ListInstances(None)).await;
-            let is_user = |one: &InstanceView| volume.components.contains(&one.component);
-            let user = instances.map(|all| all.into_iter().find(is_user));
-            // A container is removed a moment after its instance has ended.
-            let has_container = |one: &VolumeView| one.in_use && one.name == volume.name;
-            match (user, self.clock.mono() >= deadline) {
-                (Ok(Some(user)), true) => {
-                    let message = format!("instance {} still uses volume {}", user.id, volume.name);
-                    let hint = "try again when `maelctl ps` no longer shows the instance";
-                    return Err(ApiError::new(Code::Conflict, message).hint(hint));
-                }
-                (Err(error), true) => return Err(removal_failed(volume, &error)),
-                // Docker refuses the removal, and names the container.
-                (Ok(None), true) => return Ok(()),
-                (Ok(None), false) => {
-                    let volumes = self.cluster.call(node, &ListVolumes).await;
-                    if volumes.is_ok_and(|all| !all.iter().any(has_container)) {
-                        return Ok(());
-                    }
-                }
-                (_, false) => {}
+/// The volume that a request names, all other volumes, and the missing nodes.
+async fn find_volume(
+    context: &ApiContext,
+    name: &str,
+    query: &VolumeQuery,
+) -> Result<(VolumeView, Vec<VolumeView>, BTreeSet<NodeId>), ApiError> {
+    let (all, missing) = gather(&context.cluster).await;
+    let (mut found, others): (Vec<_>, Vec<_>) = all.into_iter().partition(|one| {
+        let is_there = |node: &String| one.node == *node || one.node_id == *node;
+        one.name == name && query.node.as_ref().is_none_or(is_there)
+    });
+    let Some(volume) = found.pop() else {
+        let names = others.iter().map(|volume| volume.name.as_str());
+        return Err(context.note_missing(ApiError::not_found("volume", name, names), &missing));
+    };
+    if let Some(other) = found.pop() {
+        let (one, other) = (volume.node, other.node);
+        let message = format!("nodes {other} and {one} both have a volume {name}");
+        return Err(ApiError::new(Code::Conflict, message).hint("say which one with `--on NODE`"));
+    }
+    Ok((volume, others, missing))
+}
+
+/// Waits until the node of a volume has no instance of a component that had the volume. An instance that is
+/// still starting has no container yet, and Docker would create the volume again for it.
+async fn until_unused(context: &ApiContext, volume: &VolumeView) -> Result<(), ApiError> {
+    let deadline = context.clock.mono().after(UNUSED_TIMEOUT);
+    let node = node_of(volume)?;
+    loop {
+        let instances = context.cluster.call(node, &ListInstances(None)).await;
+        let is_user = |one: &InstanceView| volume.components.contains(&one.component);
+        let user = instances.map(|all| all.into_iter().find(is_user));
+        // A container is removed a moment after its instance has ended.
+        let has_container = |one: &VolumeView| one.in_use && one.name == volume.name;
+        match (user, context.clock.mono() >= deadline) {
+            (Ok(Some(user)), true) => {
+                let message = format!("instance {} still uses volume {}", user.id, volume.name);
+                let hint = "try again when `maelctl ps` no longer shows the instance";
+                return Err(ApiError::new(Code::Conflict, message).hint(hint));
             }
-            tokio::time::sleep(UNUSED_CHECK).await;
+            (Err(error), true) => return Err(removal_failed(volume, &error)),
+            // Docker refuses the removal, and names the container.
+            (Ok(None), true) => return Ok(()),
+            (Ok(None), false) => {
+                let volumes = context.cluster.call(node, &ListVolumes).await;
+                if volumes.is_ok_and(|all| !all.iter().any(has_container)) {
+                    return Ok(());
+                }
+            }
+            (_, false) => {}
         }
+        tokio::time::sleep(UNUSED_CHECK).await;
     }
+}
 
-    /// Removes a volume from its node, and what was bound to it there if no other node is known to have
-    /// one with this name.
-    async fn remove_volume(&self, volume: &VolumeView, is_last: bool) -> Result<(), ApiError> {
-        let request = RemoveVolume(volume.name.clone());
-        let removed = self.cluster.call(node_of(volume)?, &request).await;
-        removed.map_err(|error| removal_failed(volume, &error))?;
-        self.forget_volume(volume, is_last).await
-    }
+/// Removes a volume from its node, and what was bound to it there if no other node is known to have
+/// one with this name.
+async fn delete_from_node(
+    context: &ApiContext,
+    volume: &VolumeView,
+    is_last: bool,
+) -> Result<(), ApiError> {
+    let request = RemoveVolume(volume.name.clone());
+    let removed = context.cluster.call(node_of(volume)?, &request).await;
+    removed.map_err(|error| removal_failed(volume, &error))?;
+    forget_volume(context, volume, is_last).await
+}
 
-    /// Releases the claim of a volume that is gone. With `unbind`, homes forget it too.
-    async fn forget_volume(&self, volume: &VolumeView, unbind: bool) -> Result<(), ApiError> {
-        let node = node_of(volume)?;
-        self.edit(volume_claims::release(node, volume.name.clone()))
-            .await?;
-        if unbind {
-            let name = volume.name.clone();
-            self.edit(image_volumes::forget(name, node)).await?;
-        }
-        Ok(())
+/// Releases the claim of a volume that is gone. With `unbind`, homes forget it too.
+async fn forget_volume(
+    context: &ApiContext,
+    volume: &VolumeView,
+    unbind: bool,
+) -> Result<(), ApiError> {
+    let node = node_of(volume)?;
+    context
+        .edit(volume_claims::release(node, volume.name.clone()))
+        .await?;
+    if unbind {
+        let name = volume.name.clone();
+        context.edit(image_volumes::forget(name, node)).await?;
     }
+    Ok(())
 }

@@ -14,6 +14,7 @@ use crate::daemon::api::ApiContext;
 use crate::daemon::monitor::event_log::EventLog;
 use crate::model::event_kind::EventKind;
 use crate::observe::events::Subject;
+use crate::registry::catalog::Catalog;
 use About::{Cluster, Component, Instance, Logs, Project, Session, Setting, Source};
 
 /// What a request is about. A token for some names reaches only what belongs to them.
@@ -137,110 +138,108 @@ fn find(method: &Method, path: &str) -> Option<(&'static str, Role, About, Strin
     Some((pattern, *role, *about, name))
 }
 
-impl ApiContext {
-    /// Refuses a request that is not for this caller. Returns its entry for the event log, unless an edit writes that.
-    pub(super) fn authorize(
-        &self,
-        caller: &Caller,
-        method: &Method,
-        uri: &Uri,
-    ) -> Result<Option<Action>, ApiError> {
-        let path = uri.path();
-        let is_page = method == Method::GET && !path.starts_with("/v1");
-        let other = (
-            "",
-            if is_page { View } else { Admin },
-            Cluster,
-            String::new(),
-        );
-        let (pattern, role, about, name) = find(method, path).unwrap_or(other);
-        if caller.role() < role {
-            return Err(caller
-                .refuse(&format!("{method} {path:.200}"))
-                .hint(format!("that needs the role {role}")));
-        }
-        // No handler takes a parameter that is given twice.
-        let query: BTreeMap<String, String> =
-            serde_urlencoded::from_str(uri.query().unwrap_or_default()).unwrap_or_default();
-        let component = self.component_of(about, &name, &query);
-        if caller.role() < Admin {
-            let is_change = role > View;
-            match (&component, about) {
-                (Some(component), _) if is_change => self.may_use(caller, component)?,
-                (Some(component), _) => caller.require("component", component.as_str())?,
-                (None, Project) => caller.require("project", &name)?,
-                (None, Logs) => {
-                    let all = query.get("components").map_or("", String::as_str);
-                    let hint = |error: ApiError| error.hint("name your components");
-                    all.split(',')
-                        .try_for_each(|one| caller.require("the logs of", one))
-                        .map_err(hint)?;
-                }
-                // The handler refuses a name that is none, and checks a new source.
-                (None, Cluster | Component | Instance | Session | Source | Setting) => {}
-            }
-            if about == Setting {
-                self.may_use_setting(caller, method, component.as_ref(), &name)?;
-            }
-        }
-        let own = || {
-            Subject::Component(
-                component
-                    .as_ref()
-                    .map(ToString::to_string)
-                    .unwrap_or_default(),
-            )
-        };
-        let (subject, text) = match pattern {
-            "backup" => (
-                Subject::Node(self.name.to_string()),
-                "a backup was downloaded",
-            ),
-            "components/{name}/connect" => (own(), "a port was forwarded"),
-            "components/{name}/forget-files" => (own(), "the kept files were removed"),
-            "exec/{name}" => (own(), "a session was opened"),
-            "instances/{name}/stop" => (Subject::Instance(name), "it was told to stop"),
-            "queues/{name}/purge" => (Subject::Queue(name), "purged"),
-            "queues/{name}/redrive" => (Subject::Queue(name), "its dead letters were moved back"),
-            "sources/{name}/run" => (Subject::Source(name), "a run was started"),
-            "volumes/{name}" => (Subject::Volume(name), "removed"),
-            "volumes/{name}/accept" => (Subject::Volume(name), "accepted in its current state"),
-            "volumes/{name}/move" if role > View => (Subject::Volume(name), "a move was started"),
-            _ => return Ok(None),
-        };
-        Ok(Some(Action(subject, component, text)))
+/// Refuses a request that is not for this caller. Returns its entry for the event log, unless an edit writes that.
+pub(super) fn authorize(
+    context: &ApiContext,
+    caller: &Caller,
+    method: &Method,
+    uri: &Uri,
+) -> Result<Option<Action>, ApiError> {
+    let path = uri.path();
+    let is_page = method == Method::GET && !path.starts_with("/v1");
+    let other = (
+        "",
+        if is_page { View } else { Admin },
+        Cluster,
+        String::new(),
+    );
+    let (pattern, role, about, name) = find(method, path).unwrap_or(other);
+    if caller.role() < role {
+        return Err(caller
+            .refuse(&format!("{method} {path:.200}"))
+            .hint(format!("that needs the role {role}")));
     }
-
-    /// The component that a request concerns.
-    fn component_of(
-        &self,
-        about: About,
-        name: &str,
-        query: &BTreeMap<String, String>,
-    ) -> Option<ComponentName> {
-        let of_instance = || Some(name.parse::<InstanceId>().ok()?.component());
-        match about {
-            Component => name.parse().ok(),
-            Instance => of_instance(),
-            Session => {
-                let known = name
-                    .parse()
-                    .ok()
-                    .filter(|name| self.catalog.read().component(name).is_some());
-                known.or_else(of_instance).or_else(|| name.parse().ok())
+    // No handler takes a parameter that is given twice.
+    let query: BTreeMap<String, String> =
+        serde_urlencoded::from_str(uri.query().unwrap_or_default()).unwrap_or_default();
+    let component = component_of(&context.catalog, about, &name, &query);
+    if caller.role() < Admin {
+        let is_change = role > View;
+        match (&component, about) {
+            (Some(component), _) if is_change => context.may_use(caller, component)?,
+            (Some(component), _) => caller.require("component", component.as_str())?,
+            (None, Project) => caller.require("project", &name)?,
+            (None, Logs) => {
+                let all = query.get("components").map_or("", String::as_str);
+                let hint = |error: ApiError| error.hint("name your components");
+                all.split(',')
+                    .try_for_each(|one| caller.require("the logs of", one))
+                    .map_err(hint)?;
             }
-            Source => Some(
-                self.catalog
-                    .read()
-                    .sources
-                    .get(&name.parse().ok()?)?
-                    .value
-                    .component
-                    .clone(),
-            ),
-            Setting => query.get("component")?.parse().ok(),
-            Cluster | Logs | Project => None,
+            // The handler refuses a name that is none, and checks a new source.
+            (None, Cluster | Component | Instance | Session | Source | Setting) => {}
         }
+        if about == Setting {
+            context.may_use_setting(caller, method, component.as_ref(), &name)?;
+        }
+    }
+    let own = || {
+        Subject::Component(
+            component
+                .as_ref()
+                .map(ToString::to_string)
+                .unwrap_or_default(),
+        )
+    };
+    let (subject, text) = match pattern {
+        "backup" => (
+            Subject::Node(context.name.to_string()),
+            "a backup was downloaded",
+        ),
+        "components/{name}/connect" => (own(), "a port was forwarded"),
+        "components/{name}/forget-files" => (own(), "the kept files were removed"),
+        "exec/{name}" => (own(), "a session was opened"),
+        "instances/{name}/stop" => (Subject::Instance(name), "it was told to stop"),
+        "queues/{name}/purge" => (Subject::Queue(name), "purged"),
+        "queues/{name}/redrive" => (Subject::Queue(name), "its dead letters were moved back"),
+        "sources/{name}/run" => (Subject::Source(name), "a run was started"),
+        "volumes/{name}" => (Subject::Volume(name), "removed"),
+        "volumes/{name}/accept" => (Subject::Volume(name), "accepted in its current state"),
+        "volumes/{name}/move" if role > View => (Subject::Volume(name), "a move was started"),
+        _ => return Ok(None),
+    };
+    Ok(Some(Action(subject, component, text)))
+}
+
+/// The component that a request concerns.
+fn component_of(
+    catalog: &Catalog,
+    about: About,
+    name: &str,
+    query: &BTreeMap<String, String>,
+) -> Option<ComponentName> {
+    let of_instance = || Some(name.parse::<InstanceId>().ok()?.component());
+    match about {
+        Component => name.parse().ok(),
+        Instance => of_instance(),
+        Session => {
+            let known = name
+                .parse()
+                .ok()
+                .filter(|name| catalog.read().component(name).is_some());
+            known.or_else(of_instance).or_else(|| name.parse().ok())
+        }
+        Source => Some(
+            catalog
+                .read()
+                .sources
+                .get(&name.parse().ok()?)?
+                .value
+                .component
+                .clone(),
+        ),
+        Setting => query.get("component")?.parse().ok(),
+        Cluster | Logs | Project => None,
     }
 }
 

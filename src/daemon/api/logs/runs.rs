@@ -8,6 +8,7 @@ use crate::base::id::{InstanceId, SourceName};
 use crate::base::time::Wall;
 use crate::daemon::agent::source_logs::{duration_of_run, end_of_run};
 use crate::daemon::api::ApiContext;
+use crate::daemon::api::schedules::run_views;
 use crate::model::component::Kind;
 use crate::runtime::logs::{Selection, Span, Stream};
 
@@ -37,7 +38,7 @@ pub(super) async fn select(
         }
     }
     // The ledger has the last runs, also those that go on or got no answer.
-    let runs = schedule.and_then(|name| context.runs(&name).ok());
+    let runs = schedule.and_then(|name| run_views(&context.catalog, &context.view, &name).ok());
     let attempts = runs.into_iter().flatten().filter(|run| run.run == id);
     let (mut is_known, mut spans) = (false, Vec::new());
     for attempt in attempts {
