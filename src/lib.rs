@@ -6,6 +6,8 @@
 //! proxy delivers the event. Results come back as new facts; nothing calls upward. The cores decide
 //! without IO; the outer layer (feature `daemon`) carries out what they decide.
 
+#![cfg_attr(not(test), warn(clippy::too_many_lines, clippy::allow_attributes))]
+
 pub mod activation;
 pub mod base;
 pub mod crdt;

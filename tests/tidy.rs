@@ -13,10 +13,10 @@ const LIBRARY: &[&[&str]] = &[
     &["model"],
     &["observe", "supervisor"],
     &["activation", "crdt", "deploy", "gossip", "pki", "placement"],
-    &["admin", "proxy", "runtime", "transport"],
-    &["compose", "source"],
-    &["node"],
-    &["registry"],
+    &["proxy", "runtime", "transport"],
+    &["source"],
+    &["admin", "node"],
+    &["compose", "registry"],
     &["daemon"],
 ];
 

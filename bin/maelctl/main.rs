@@ -2,6 +2,8 @@
 //!
 //! Knows nothing of the daemon. Data goes to stdout, everything else to stderr.
 
+#![cfg_attr(not(test), warn(clippy::too_many_lines, clippy::allow_attributes))]
+
 use std::process::ExitCode;
 
 use clap::{CommandFactory as _, Parser as _};

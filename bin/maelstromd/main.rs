@@ -1,5 +1,7 @@
 //! The program of the daemon: flags, settings and exit code. Everything else is in the library.
 
+#![cfg_attr(not(test), warn(clippy::too_many_lines, clippy::allow_attributes))]
+
 #![expect(
     clippy::print_stdout,
     clippy::print_stderr,
