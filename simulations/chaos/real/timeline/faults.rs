@@ -92,12 +92,12 @@ pub fn draw(canvas: &mut Canvas, history: &History, axis: &Axis, top: f64) -> f6
                 r#"rx="2""#,
                 &about,
             );
-            match is_inside {
-                true => canvas.text_middle(from + width / 2.0, at + 12.0, "small", "white", &nodes),
-                false if end > RIGHT + 40.0 => {
-                    canvas.text_end(from - 3.0, at + 12.0, "small", colour, &nodes)
-                }
-                false => canvas.text(from + width + 3.0, at + 12.0, "small", colour, &nodes),
+            if is_inside {
+                canvas.text_middle(from + width / 2.0, at + 12.0, "small", "white", &nodes);
+            } else if end > RIGHT + 40.0 {
+                canvas.text_end(from - 3.0, at + 12.0, "small", colour, &nodes);
+            } else {
+                canvas.text(from + width + 3.0, at + 12.0, "small", colour, &nodes);
             }
         }
         y += ends.len() as f64 * LANE;
