@@ -54,7 +54,7 @@ pub struct Question<A> {
 
 impl<A> fmt::Debug for Question<A> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Question")
+        f.debug_struct("IncomingRpc")
             .field("bytes", &self.bytes.len())
             .finish_non_exhaustive()
     }

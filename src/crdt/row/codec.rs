@@ -122,7 +122,7 @@ fn from_wire(wire: WireSibling) -> Result<Sibling, RowError> {
     }
     let row = wire.row;
     if row.as_ref().is_some_and(|row| row.bytes.len() > ROW_MAX) {
-        return Err(RowError::Invalid("a row is longer than 64 KiB"));
+        return Err(RowError::Invalid("a row is longer than 256 KiB"));
     }
     Ok(Sibling { dot, seen, row })
 }

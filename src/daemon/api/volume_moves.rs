@@ -75,7 +75,7 @@ fn unanswered(
         (Code::Conflict, "was removed", hint)
     } else if is_alive {
         let hint = "the same command shows whether the move has begun";
-        let what = "does not answer or runs an earlier release";
+        let what = "does not answer";
         (Code::Timeout, what, hint)
     } else {
         let hint = "only that node has the data; start it again";

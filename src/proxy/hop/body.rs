@@ -34,7 +34,7 @@ pub(crate) struct PeerBody {
 
 impl fmt::Debug for PeerBody {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Inflow")
+        f.debug_struct("PeerBody")
             .field("is_over", &self.is_over)
             .finish_non_exhaustive()
     }
