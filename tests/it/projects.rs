@@ -146,6 +146,45 @@ fn if_one_component_fails_all_go_back_and_its_last_lines_are_printed() {
 }
 
 #[test]
+fn apply_runs_the_before_job_ahead_of_each_new_version() {
+    let (node, laptop) = (&Daemon::start("process"), shop());
+    laptop.edit(
+        "compose.yaml",
+        "depends_on: [api]",
+        "x-maelstrom: {kind: job, run: false}",
+    );
+    laptop.edit(
+        "compose.yaml",
+        "    depends_on: {migrate: {condition: service_completed_successfully}}\n",
+        "",
+    );
+    laptop.edit("compose.yaml", "{http:", "{before: shop-migrate, http:");
+    laptop.expect(0, node, "apply");
+    assert_eq!(runs(&laptop), 1);
+
+    std::fs::remove_file(laptop.path("go")).expect("removed");
+    laptop.edit("compose.yaml", "VERSION: '1'", "VERSION: '2'");
+    assert_has(
+        &laptop.expect(0, node, "apply --detach"),
+        &["> run    component shop-migrate"],
+    );
+    node.until("the job runs", || runs(&laptop) == 2);
+    assert_eq!(version(node, "shop-web"), "1");
+    laptop.write("go", "");
+    laptop.expect(0, node, "project show shop --wait");
+
+    laptop.edit("compose.yaml", "VERSION: '2'", "VERSION: '3'");
+    laptop.edit("compose.yaml", "before: shop-migrate", "before: external");
+    assert_has(&laptop.expect(1, node, "apply"), &["does not exist"]);
+    laptop.expect(0, node, "comp put external --kind job --command false");
+    assert_has(
+        &laptop.expect(1, node, "apply"),
+        &["external: the job exited with code 1"],
+    );
+    assert_eq!(version(node, "shop-web"), "2");
+}
+
+#[test]
 fn a_project_touches_only_what_it_has_put_and_prunes_only_if_asked() {
     let (node, laptop) = (&Daemon::start("process"), shop());
     laptop.expect(0, node, "comp put shop-api --command by-hand");

@@ -270,6 +270,17 @@ async fn put(
     })
 }
 
+/// Validates the target of `before`. `kind` is `None` if there is no such component.
+pub(super) fn require_job(job: &ComponentName, kind: Option<Kind>) -> Result<(), ApiError> {
+    let problem = match kind {
+        Some(Kind::Job) => return Ok(()),
+        Some(_) => "is not a job",
+        None => "does not exist",
+    };
+    let message = format!("before: component {job}, which runs before a change, {problem}");
+    Err(ApiError::invalid(message).hint(format!("`maelctl comp put {job} --kind job ...`")))
+}
+
 impl Checked {
     /// Expects that nobody else has changed the definition since.
     fn in_force(&self) -> Expect {
@@ -383,21 +394,14 @@ impl ApiContext {
         let Some(job) = &new.before else {
             return Ok(None);
         };
-        let definitions = self.catalog.read();
-        if let Some(old) = old {
-            let mut unlabelled = new.clone();
-            unlabelled.labels.clone_from(&old.value.labels);
-            if definitions.fingerprint(&unlabelled) == definitions.fingerprint(&old.value) {
-                return Ok(None);
-            }
+        if old
+            .as_ref()
+            .is_some_and(|old| !new.is_new_version_of(&old.value))
+        {
+            return Ok(None);
         }
-        let problem = match definitions.component(job) {
-            Some(found) if found.value.kind == Kind::Job => return Ok(Some(job.clone())),
-            Some(_) => "is not a job",
-            None => "does not exist",
-        };
-        let message = format!("before: component {job}, which runs before a change, {problem}");
-        Err(ApiError::invalid(message).hint(format!("`maelctl comp put {job} --kind job ...`")))
+        require_job(job, self.current(job).map(|entry| entry.value.kind))?;
+        Ok(Some(job.clone()))
     }
 
     /// Runs a job before a change of `component`.

@@ -181,15 +181,7 @@ pub(super) async fn delete_project(
             .await?;
     }
     let members = &project.members;
-    let is_job = |name: &ComponentName| {
-        let definitions = context.catalog.read();
-        definitions
-            .component(name)
-            .is_some_and(|one| one.value.kind == Kind::Job)
-    };
-    let mut names = Vec::from_iter(members.components.iter().cloned());
-    // A job cannot be removed while it is the `before` of a component.
-    names.sort_by_cached_key(is_job);
+    let names = context.catalog.read().removal_order(&members.components);
     let edits = members
         .sources
         .iter()

@@ -180,7 +180,7 @@ impl Driver {
                     context.put_member(seen, &target, name).await,
                 ),
                 Step::Run(name) => {
-                    self.run_job(context, seen, name);
+                    self.run_job(context, seen, &target, name);
                     continue;
                 }
                 Step::Ran(name) => {
@@ -218,21 +218,21 @@ impl Driver {
         target: &Content,
     ) -> BTreeMap<ComponentName, Part> {
         let mut parts = BTreeMap::new();
-        for (name, wanted) in &target.components {
-            let differs = context
-                .catalog
-                .read()
-                .differs(name, wanted, &seen.project.members);
+        for name in target.components.keys().chain(target.external_jobs()) {
+            let (wanted, members) = (target.components.get(name), &seen.project.members);
+            let differs =
+                wanted.is_some_and(|wanted| context.catalog.read().differs(name, wanted, members));
             let runs = target.jobs.contains(name);
             let health = match self.jobs.get(name) {
                 Some((health, _)) => health.borrow().clone(),
-                None if runs && (differs || !is_global(context, name)) => Health::Pending,
+                None if runs && (differs || !is_global(context, target, name)) => Health::Pending,
                 None if runs || seen.project.release.put.contains(name) => {
                     self.observer.health(context, name, differs)
                 }
                 None => Health::Ready,
             };
-            let after = wanted.after.clone();
+            let after = wanted.into_iter().flat_map(|wanted| &wanted.after);
+            let after = after.chain(target.migrations.get(name)).cloned().collect();
             parts.insert(
                 name.clone(),
                 Part {
@@ -246,9 +246,15 @@ impl Driver {
         parts
     }
 
-    fn run_job(&mut self, context: &ReleaseController, seen: &Seen, name: ComponentName) {
+    fn run_job(
+        &mut self,
+        context: &ReleaseController,
+        seen: &Seen,
+        target: &Content,
+        name: ComponentName,
+    ) {
         // Each node runs a global job by itself.
-        if self.jobs.contains_key(&name) || is_global(context, &name) {
+        if self.jobs.contains_key(&name) || is_global(context, target, &name) {
             return;
         }
         let ((result, health), dropped) =
@@ -265,11 +271,13 @@ impl Driver {
     }
 }
 
-fn is_global(context: &ReleaseController, name: &ComponentName) -> bool {
+/// A `before` job runs once per release even if it is global.
+fn is_global(context: &ReleaseController, target: &Content, name: &ComponentName) -> bool {
     let definitions = context.catalog.read();
     definitions
         .component(name)
         .is_some_and(|entry| entry.value.is_global)
+        && target.migrations.values().all(|job| job != name)
 }
 
 /// Identifies the run of a job, so that a node that takes over finds it.
@@ -388,9 +396,11 @@ impl ReleaseController {
     async fn finish(&self, seen: &Seen, target: &Content) -> Result<(), EditError> {
         self.put_sources(seen, target).await?;
         let members = seen.project.members.components.iter();
-        for name in members.filter(|name| target.prune && !target.components.contains_key(*name)) {
+        let pruned = members.filter(|name| target.prune && !target.components.contains_key(*name));
+        let pruned = self.catalog.read().removal_order(pruned);
+        for name in pruned {
             // One that is gone already, or that another component needs, does not undo the release.
-            refusal(self.put_member(seen, target, name.clone()).await)?;
+            refusal(self.put_member(seen, target, name).await)?;
         }
         self.writer.edit(seen.enter(Stage::Done)).await.map(drop)
     }
@@ -403,6 +413,7 @@ impl ReleaseController {
         mut problem: Problem,
     ) -> Result<(), EditError> {
         let mut refusals = Vec::new();
+        let names = self.catalog.read().removal_order(&names);
         for name in names {
             let exists = self.catalog.read().component(&name).is_some();
             if exists || before.components.contains_key(&name) {

@@ -207,6 +207,14 @@ impl Component {
         format!("{:016x}", hash64(&bytes))
     }
 
+    /// Whether this is another version of the workload than `old`. Labels do not count, because a restart
+    /// changes one.
+    pub fn is_new_version_of(&self, old: &Self) -> bool {
+        let mut relabelled = self.clone();
+        relabelled.labels.clone_from(&old.labels);
+        relabelled.fingerprint(None) != old.fingerprint(None) || self.cfg != old.cfg
+    }
+
     /// This service as a worker, with the same fingerprint. `None` if its definition is that of a server.
     pub fn as_worker(&self) -> Option<Self> {
         let is_callee = self.protocol.is_some() || !self.expose.is_empty();

@@ -13,6 +13,7 @@ use crate::crdt::{Kind, Register, Write};
 use crate::deploy::release::{Members, Problem, Project, Release, Stage};
 use crate::model::blob::{Artifact, Digest};
 use crate::model::cfg::CfgKey;
+use crate::model::component;
 use crate::model::event_kind::EventKind;
 use crate::observe::events::Subject;
 use crate::registry::audit::AuditEntry;
@@ -56,6 +57,19 @@ impl Definitions {
     pub(crate) fn current_content(&self, name: &ProjectName) -> Option<&Arc<Content>> {
         let id = self.projects.get(name)?.current()?;
         self.releases.get(name, id, Side::Target)
+    }
+
+    /// Sorts jobs last, because a job cannot be removed while it is the `before` of a component.
+    pub(crate) fn removal_order<'a>(
+        &self,
+        names: impl IntoIterator<Item = &'a ComponentName>,
+    ) -> Vec<ComponentName> {
+        let mut names = Vec::from_iter(names.into_iter().cloned());
+        names.sort_by_key(|name| {
+            self.component(name)
+                .is_some_and(|entry| entry.value.kind == component::Kind::Job)
+        });
+        names
     }
 
     /// The targets of the releases that are under way.

@@ -46,6 +46,8 @@ pub(crate) struct Content {
     pub(crate) sources: BTreeMap<SourceName, Value>,
     /// The jobs that run on the way to this state.
     pub(crate) jobs: BTreeSet<ComponentName>,
+    /// The `before` job of each component that gets a new version. It need not belong to the project.
+    pub(crate) migrations: BTreeMap<ComponentName, ComponentName>,
     /// The archives that fill new volumes, by volume.
     pub(crate) seeds: BTreeMap<String, Digest>,
     /// Whether the components of the project that are not named here are removed.
@@ -96,6 +98,13 @@ impl Content {
             sources: self.sources.keys().cloned().collect(),
             settings: settings.collect(),
         }
+    }
+
+    /// The jobs that run for this state without being part of it.
+    pub(crate) fn external_jobs(&self) -> impl Iterator<Item = &ComponentName> {
+        self.jobs
+            .iter()
+            .filter(|job| !self.components.contains_key(*job))
     }
 
     /// What its components need from the blob store, without the seeds.

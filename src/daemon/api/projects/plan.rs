@@ -12,7 +12,8 @@ use crate::base::hash::hash64;
 use crate::base::id::{ComponentName, ProjectName, SourceName};
 use crate::base::time::Wall;
 use crate::daemon::api::ApiContext;
-use crate::deploy::release::{Members, Project};
+use crate::daemon::api::components::require_job;
+use crate::deploy::release::{Members, Project, circle};
 use crate::model::component::{Kind, RestartOrder, VolumeKind};
 use crate::model::event_kind::EventKind;
 use crate::model::source::Trigger;
@@ -63,12 +64,28 @@ impl ApiContext {
                 changed.insert(name.clone(), (old, new));
             }
         }
+        target.migrations = if is_undo {
+            BTreeMap::new()
+        } else {
+            migrations(&definitions, target, &changed)?
+        };
         drop(definitions);
         target.jobs = jobs(target, |name| changed.contains_key(name) && !is_undo);
+        target.jobs.extend(target.migrations.values().cloned());
         let mut plan = ProjectPlan {
             name: name.to_string(),
             ..ProjectPlan::default()
         };
+        for job in target.external_jobs() {
+            let run = planned(
+                Action::Run,
+                "component",
+                job.as_str(),
+                Vec::new(),
+                RUNS.to_owned(),
+            );
+            plan.changes.push(run);
+        }
         for (name, wanted) in &target.components {
             let runs = target.jobs.contains(name);
             let (action, fields, effect) = match changed.get(name) {
@@ -279,6 +296,35 @@ fn jobs(target: &Content, changes: impl Fn(&ComponentName) -> bool) -> BTreeSet<
     let concerned = changed.flat_map(|(name, wanted)| wanted.after.iter().chain([name]));
     let runs = |name: &&ComponentName| target.components.get(*name).is_some_and(|one| one.runs);
     concerned.filter(runs).cloned().collect()
+}
+
+/// The `before` jobs of the changed components. `changed` has their old and new definitions.
+fn migrations(
+    definitions: &Definitions,
+    target: &Content,
+    changed: &BTreeMap<ComponentName, (Option<Component>, Component)>,
+) -> Result<BTreeMap<ComponentName, ComponentName>, ApiError> {
+    let mut migrations = BTreeMap::new();
+    let components = target.components.iter();
+    let mut order =
+        BTreeMap::from_iter(components.map(|(name, one)| (name.clone(), one.after.clone())));
+    for (name, (old, new)) in changed {
+        if let Some(job) = &new.before
+            && old.as_ref().is_none_or(|old| new.is_new_version_of(old))
+        {
+            let current = definitions.component(job).map(|entry| entry.value.kind);
+            require_job(job, changed.get(job).map(|(_, job)| job.kind).or(current))?;
+            order.entry(name.clone()).or_default().insert(job.clone());
+            migrations.insert(name.clone(), job.clone());
+        }
+    }
+    if let Some(names) = circle(&order) {
+        let names = Vec::from_iter(names.iter().map(ComponentName::as_str)).join(", ");
+        return Err(ApiError::invalid(format!(
+            "before: {names} wait for each other"
+        )));
+    }
+    Ok(migrations)
 }
 
 /// What differs between two definitions.
