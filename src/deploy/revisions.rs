@@ -226,11 +226,7 @@ impl Revisions {
         why: ChangeReason,
         doc: Value,
     ) -> u32 {
-        for known in &mut self.revisions {
-            if known.fingerprint == current.0 {
-                known.doc = Some(current.1.clone());
-            }
-        }
+        self.record(current.0, current.1.clone());
         let number = self.next();
         self.revisions.push(Revision {
             number,
@@ -242,6 +238,17 @@ impl Revisions {
         });
         *self = std::mem::take(self).keep_newest(KEPT);
         number
+    }
+
+    /// Stores the document of the current revision. Earlier ones with the same fingerprint keep theirs.
+    pub fn record(&mut self, fingerprint: &str, doc: Value) {
+        if let Some(current) = self
+            .revisions
+            .iter_mut()
+            .rfind(|one| one.fingerprint == fingerprint)
+        {
+            current.doc = Some(doc);
+        }
     }
 
     /// Records the outcome of the revision with this fingerprint, which is about to be replaced: a rollback
@@ -308,7 +315,19 @@ impl Revisions {
     /// The revision that `undo` goes back to: the newest one before `number` whose document is known,
     /// that did not fail, and that `is_other` accepts: a revision may differ only in its settings.
     pub fn before(&self, number: u32, is_other: impl Fn(&Revision) -> bool) -> Option<&Revision> {
+        // Revisions that were undone are not ancestors, so that a second undo goes further back.
+        let (mut ancestors, mut newest) = (BTreeSet::new(), number);
+        for revision in self.iter().rev() {
+            if revision.number <= newest {
+                ancestors.insert(revision.number);
+                if let ChangeReason::Undo { to } | ChangeReason::Rollback { to, .. } = revision.why
+                {
+                    newest = to;
+                }
+            }
+        }
         self.others_before(number)
+            .filter(|revision| ancestors.contains(&revision.number))
             .filter(|revision| !revision.has_failed() && !revision.has_errors())
             .find(|revision| is_other(revision))
     }
@@ -547,5 +566,30 @@ mod tests {
             back.to_string(),
             "rollback of revision 5 to revision 4: it exits"
         );
+    }
+
+    #[test]
+    fn a_second_undo_goes_further_back() {
+        let mut all = of(&["a", "b", "c"]);
+        for (number, current, to, restored) in [(3, "c", 2, "b"), (4, "b", 1, "a")] {
+            assert_eq!(all.before(number, |_| true).map(|one| one.number), Some(to));
+            let why = ChangeReason::Undo { to };
+            all.push(
+                (current, &json!({})),
+                restored.into(),
+                Wall(3),
+                why,
+                json!({}),
+            );
+        }
+        assert_eq!(all.before(5, |_| true), None);
+    }
+
+    #[test]
+    fn a_superseded_revision_keeps_its_document_when_its_fingerprint_returns() {
+        let mut all = of(&["a", "b", "a"]);
+        let first = all.get(1).cloned();
+        all.record("a", json!({"is": "a", "min": 2}));
+        assert_eq!(all.get(1).cloned(), first);
     }
 }

@@ -185,6 +185,21 @@ fn apply_runs_the_before_job_ahead_of_each_new_version() {
 }
 
 #[test]
+fn a_revision_that_a_new_secret_supersedes_keeps_its_definition_and_time() {
+    let (node, laptop) = (&Daemon::start("process"), shop());
+    laptop.expect(0, node, "apply");
+    let revisions = || node.get_json("/v1/components/shop-api/revisions")["items"].clone();
+    let first = revisions()[0].clone();
+    laptop.write(".env", "TOKEN=second-secret\n");
+    laptop.expect(0, node, "apply");
+    laptop.expect(0, node, "comp set shop-api --env VERSION=2");
+    let all = revisions();
+    assert_eq!(all[2]["definition"], first["definition"], "{all}");
+    assert_eq!(all[2]["at"], first["at"], "{all}");
+    assert_ne!(all[1]["at"], first["at"], "{all}");
+}
+
+#[test]
 fn a_project_touches_only_what_it_has_put_and_prunes_only_if_asked() {
     let (node, laptop) = (&Daemon::start("process"), shop());
     laptop.expect(0, node, "comp put shop-api --command by-hand");

@@ -6,7 +6,7 @@ use std::ops::Deref;
 use std::sync::Arc;
 
 use super::releases::{Content, Side, Wanted};
-use super::{Definitions, ReleaseRows, Rows, SettingRows, json_row, values};
+use super::{Definitions, ReleaseRows, Rows, SettingRows, json_row, revisions, values};
 use crate::base::id::{ComponentName, ProjectName};
 use crate::crdt::row::ROW_MAX;
 use crate::crdt::{Kind, Register, Write};
@@ -191,6 +191,12 @@ impl Seen {
         let both = Edit::new(move |definitions, now| {
             let mut edited = put.check(definitions, now)?;
             let present = definitions.member_settings(&name, &members);
+            if present != wanted.settings
+                && let Some(write) = revisions::recorded(definitions, &name)?
+                && edited.writes.iter().all(|other| other.key != write.key)
+            {
+                edited.writes.push(write);
+            }
             let names = BTreeSet::from_iter(present.keys().chain(wanted.settings.keys()));
             for setting in names {
                 let row = wanted.settings.get(setting).map(|row| row.row());

@@ -45,8 +45,32 @@ impl Definitions {
         let entry = self.component(name)?;
         let copies = self.revisions.0.get(name).into_iter().flat_map(values);
         let kept = Revisions::merge(copies.filter_map(Revisions::parse));
-        Some(kept.with(self.fingerprint(&entry.value), entry.updated))
+        // Changing a setting starts a revision without writing the component's row.
+        let settings = self.settings.resolve(&entry.value).into_iter();
+        let updated = settings
+            .filter_map(|one| Some(one.setting?.updated()))
+            .fold(entry.updated, Wall::max);
+        Some(kept.with(self.fingerprint(&entry.value), updated))
     }
+}
+
+/// The revisions with the document of the current one. Stored without it, a revision would lose its
+/// definition when a changed setting supersedes it.
+fn complete(definitions: &Definitions, name: &ComponentName) -> Option<Revisions> {
+    let current = &definitions.component(name)?.value;
+    let mut revisions = definitions.revisions(name)?;
+    revisions.record(&definitions.fingerprint(current), current.to_doc());
+    Some(revisions)
+}
+
+/// The write that stores the current revision before a changed setting supersedes it.
+pub(super) fn recorded(
+    definitions: &Definitions,
+    name: &ComponentName,
+) -> Result<Option<Write>, EditError> {
+    complete(definitions, name)
+        .map(|revisions| write(name, &revisions))
+        .transpose()
 }
 
 fn write(name: &ComponentName, revisions: &Revisions) -> Result<Write, EditError> {
@@ -95,7 +119,7 @@ pub(crate) fn marked(
     number: u32,
     outcome: Outcome,
 ) -> Result<Option<Write>, EditError> {
-    let revisions = definitions.revisions(name);
+    let revisions = complete(definitions, name);
     let marked =
         revisions.and_then(|mut revisions| revisions.mark(number, outcome).then_some(revisions));
     marked.map(|revisions| write(name, &revisions)).transpose()

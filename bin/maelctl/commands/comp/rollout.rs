@@ -48,7 +48,7 @@ pub(crate) struct Status {
 #[command(
     before_help = "Examples:\n  maelctl comp rollout undo hello\n  maelctl comp rollout undo hello --to 3 --wait\n",
     after_help = "This puts the whole definition of that revision again, with its scale, as a new \
-                  revision."
+                  revision. A second undo goes further back."
 )]
 pub(crate) struct Undo {
     /// Name of the component
