@@ -153,26 +153,9 @@ impl World {
             .filter(|_| self.rng.below(3) > 0)
             .for_each(|version| *version = self.tick + 1);
         self.contents.insert(id, (target, before));
-        let release = Release {
-            number: project.as_ref().map_or(1, |one| one.release.number + 1),
-            id,
-            began: Wall(0),
-            driver: node.registry.node(),
-            is_undo: false,
-            stage: Stage::Rolling,
-            put: BTreeSet::new(),
-            ran: BTreeSet::new(),
-        };
-        let (earlier, members) = (project.and_then(|one| one.current()), Members::default());
-        node.write(
-            &Project {
-                release,
-                earlier,
-                members,
-            },
-            Versions::new(),
-            self.tick,
-        );
+        let release = Release::new(project.as_ref(), id, Wall(0), node.registry.node());
+        let project = Project::begin(project.as_ref(), release, Members::default());
+        node.write(&project, Versions::new(), self.tick);
     }
 
     fn sync(&mut self, to: usize) {

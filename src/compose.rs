@@ -66,7 +66,7 @@ pub struct Files {
     /// The name of the project.
     pub name: String,
     /// The folder of the first file.
-    dir: PathBuf,
+    pub dir: PathBuf,
     root: Node,
     variables: Variables,
     profiles: BTreeSet<String>,

@@ -35,7 +35,7 @@ pub use overview::{
 };
 pub use project::{
     Action, BlobList, ComponentSpec, PlannedChange, ProjectPlan, ProjectSpec, ProjectView,
-    ReleaseQuery, ReleaseState,
+    ReleaseQuery, ReleaseState, ReleaseView,
 };
 pub use query::{
     ComponentQuery, DeleteSettingQuery, EVENTS_MAX, EventQuery, INVOKE_TIMEOUT_MAX, InvokeQuery,

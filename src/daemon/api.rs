@@ -154,6 +154,7 @@ fn routes() -> OpenApiRouter<Arc<ApiContext>> {
         .routes(routes!(rollouts::undo_component))
         .routes(routes!(projects::list_projects))
         .routes(routes!(projects::get_spec))
+        .routes(routes!(projects::list_releases))
         .routes(routes!(blobs::missing_blobs))
         .routes(routes!(sources::list_sources))
         .routes(routes!(

@@ -7,6 +7,7 @@
 //! Knows nothing of definitions: the caller compares them, and says how each component is.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -18,13 +19,16 @@ use crate::base::time::{Mono, Wall};
 /// exit when they first need something that is missing.
 pub const STEADY: Duration = Duration::from_secs(3);
 
+/// How many earlier releases are kept, with their definitions and images.
+const HISTORY_MAX: usize = 9;
+
 /// A project, as the registry stores it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Project {
     /// The latest release, whatever has become of it.
     pub release: Release,
-    /// The ID of the last release before it that succeeded.
-    pub earlier: Option<u64>,
+    /// Earlier releases, newest first.
+    pub history: Vec<Release>,
     pub members: Members,
 }
 
@@ -57,8 +61,13 @@ pub struct Release {
     pub began: Wall,
     /// The node that executes it while it is live and can write. Initially the one that received it.
     pub driver: NodeId,
-    /// Whether it takes back the release before it.
-    pub is_undo: bool,
+    /// The number of the last release that had succeeded when this one began.
+    pub parent: Option<u32>,
+    /// For an undo, the number of the release that it restores.
+    pub undo_to: Option<u32>,
+    pub author: Option<String>,
+    /// The git commit that the client reported.
+    pub commit: Option<String>,
     pub stage: Stage,
     /// The components that it has changed.
     pub put: BTreeSet<ComponentName>,
@@ -82,6 +91,15 @@ pub enum Stage {
 pub struct Problem {
     pub component: Option<ComponentName>,
     pub text: String,
+}
+
+impl fmt::Display for Problem {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Some(component) = &self.component {
+            write!(f, "{component}: ")?;
+        }
+        f.write_str(&self.text)
+    }
 }
 
 /// One component of a release, as the node that carries it out sees it now.
@@ -122,6 +140,25 @@ pub enum Step {
 }
 
 impl Release {
+    /// The next release of `project`.
+    pub fn new(project: Option<&Project>, id: u64, began: Wall, driver: NodeId) -> Self {
+        Self {
+            number: project.map_or(1, |project| project.release.number.saturating_add(1)),
+            id,
+            began,
+            driver,
+            parent: project
+                .and_then(Project::current)
+                .map(|current| current.number),
+            undo_to: None,
+            author: None,
+            commit: None,
+            stage: Stage::Rolling,
+            put: BTreeSet::new(),
+            ran: BTreeSet::new(),
+        }
+    }
+
     pub fn is_open(&self) -> bool {
         matches!(self.stage, Stage::Rolling | Stage::GoingBack(_))
     }
@@ -196,10 +233,51 @@ impl Release {
 }
 
 impl Project {
-    /// The ID of the last release that succeeded.
-    pub fn current(&self) -> Option<u64> {
-        let is_done = self.release.stage == Stage::Done;
-        is_done.then_some(self.release.id).or(self.earlier)
+    /// The project after `release` has begun.
+    pub fn begin(previous: Option<&Self>, release: Release, members: Members) -> Self {
+        let mut history = Vec::from_iter(previous.into_iter().flat_map(Self::releases).cloned());
+        // A series of failures must not evict the release that is still running.
+        if history.len() > HISTORY_MAX
+            && let Some(oldest) = history
+                .iter()
+                .rposition(|one| Some(one.number) != release.parent)
+        {
+            history.remove(oldest);
+        }
+        // Keeps the row small: it is rewritten at every step.
+        for old in &mut history {
+            old.put.clear();
+        }
+        Self {
+            release,
+            history,
+            members,
+        }
+    }
+
+    /// Newest first.
+    pub fn releases(&self) -> impl Iterator<Item = &Release> {
+        std::iter::once(&self.release).chain(&self.history)
+    }
+
+    /// The releases that succeeded, newest first.
+    pub fn succeeded(&self) -> impl Iterator<Item = &Release> {
+        self.releases().filter(|one| one.stage == Stage::Done)
+    }
+
+    /// The last release that succeeded.
+    pub fn current(&self) -> Option<&Release> {
+        self.succeeded().next()
+    }
+
+    /// The release that introduced the current state, and that an undo therefore reverts.
+    pub fn origin(&self) -> Option<&Release> {
+        let mut releases = self.succeeded();
+        let mut origin = releases.next()?;
+        while let Some(number) = origin.undo_to {
+            origin = releases.find(|one| one.number == number)?;
+        }
+        Some(origin)
     }
 
     /// Merges copies that were written at the same time; their order does not matter.
@@ -245,5 +323,32 @@ pub fn circle<N: Ord + Clone>(after: &BTreeMap<N, BTreeSet<N>>) -> Option<Vec<N>
         if left.len() == before.len() {
             return Some(Vec::from_iter(left.into_iter().cloned())).filter(|all| !all.is_empty());
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn after(previous: Option<&Project>, stage: Stage) -> Project {
+        let release = Release {
+            stage,
+            ..Release::new(previous, 0, Wall(1), NodeId(1))
+        };
+        Project::begin(previous, release, Members::default())
+    }
+
+    #[test]
+    fn the_history_is_bounded_and_keeps_the_running_release() {
+        let failed = Stage::Failed(Problem {
+            component: None,
+            text: String::new(),
+        });
+        let mut project = after(None, Stage::Done);
+        for _ in 0..20 {
+            project = after(Some(&project), failed.clone());
+        }
+        assert_eq!(project.history.len(), HISTORY_MAX);
+        assert_eq!(project.current().map(|one| one.number), Some(1));
     }
 }

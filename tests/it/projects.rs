@@ -200,6 +200,37 @@ fn a_revision_that_a_new_secret_supersedes_keeps_its_definition_and_time() {
 }
 
 #[test]
+fn the_history_lists_releases_and_each_undo_goes_further_back() {
+    let (node, laptop) = (&Daemon::start("process"), Laptop::new());
+    for number in 1..=3 {
+        let env = serde_json::json!({"VERSION": number.to_string()});
+        let doc = serde_json::json!({"command": "sleep 600", "kind": "worker", "env": env});
+        let spec = serde_json::json!({"components": {"p-a": {"definition": doc}}});
+        let path = format!("/v1/projects/p?commit=c0ffee{number}");
+        assert_eq!(node.api("PUT", &path, &spec.to_string()).0, 200);
+        laptop.expect(0, node, "project show p --wait");
+    }
+    for (flags, code, expected) in [
+        ("", 0, "2"),
+        ("", 0, "1"),
+        ("", 5, "1"),
+        (" --to 9", 5, "1"),
+        (" --to 3", 0, "3"),
+    ] {
+        laptop.expect(code, node, &format!("project undo p{flags}"));
+        assert_eq!(version(node, "p-a"), expected);
+    }
+    assert_has(
+        &laptop.expect(0, node, "project history p"),
+        &["current, done (undo to 3)", "c0ffee1"],
+    );
+    let newest = &node.get_json("/v1/projects/p/releases")["items"][0];
+    assert_eq!(newest["number"], 6);
+    assert_eq!(newest["commit"], "c0ffee3");
+    assert!(newest["author"].is_string(), "{newest}");
+}
+
+#[test]
 fn a_project_touches_only_what_it_has_put_and_prunes_only_if_asked() {
     let (node, laptop) = (&Daemon::start("process"), shop());
     laptop.expect(0, node, "comp put shop-api --command by-hand");

@@ -3,7 +3,8 @@
 //! Reads the file and sends what it brings. The node makes the plan and carries it out.
 
 use std::io::IsTerminal as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use maelstrom::admin::Code;
 use maelstrom::admin::api::{ProjectPlan, ReleaseQuery};
@@ -162,7 +163,8 @@ impl Diff {
         let query = ReleaseQuery {
             dry_run: true,
             prune: self.prune,
-            base: None,
+            commit: git_commit(&files.dir),
+            ..ReleaseQuery::default()
         };
         let mut plan = client.release(name, Some(&brought.spec), &query).await?;
         if brought.add_unresolved(&plan.unresolved, context).await? {
@@ -174,6 +176,27 @@ impl Diff {
         plan.warnings.extend(Vec::from_iter(unknown));
         Ok((brought, query, plan))
     }
+}
+
+/// The commit that is checked out in `dir`. `None` without git or a repository.
+fn git_commit(dir: &Path) -> Option<String> {
+    let describe = [
+        "describe",
+        "--always",
+        "--dirty",
+        "--abbrev=12",
+        "--exclude=*",
+    ];
+    let output = Command::new("git")
+        .arg("-C")
+        .arg(dir)
+        .args(describe)
+        .output()
+        .ok()?;
+    output
+        .status
+        .success()
+        .then(|| String::from_utf8_lossy(&output.stdout).trim().to_owned())
 }
 
 pub(crate) async fn diff(args: Diff, context: &Context) -> Result<(), Failure> {

@@ -20,6 +20,9 @@ use crate::{interrupt, names};
 /// How many lines of the component that has failed are printed.
 const LAST_LINES: u32 = 15;
 
+/// Characters of a problem in a table that is not wide.
+const PROBLEM_MAX: usize = 60;
+
 #[derive(Debug, Subcommand)]
 #[command(
     before_help = "Examples:\n  maelctl project ls\n  maelctl project show shop\n  maelctl project undo shop\n",
@@ -43,15 +46,21 @@ pub(crate) enum Project {
         #[command(flatten)]
         time: WaitOptions,
     },
+    /// List the last ten releases of a project
+    #[command(before_help = "Examples:\n  maelctl project history shop\n")]
+    History(Name),
     /// Take back the last release, or end the one that is under way
     #[command(
-        before_help = "Examples:\n  maelctl project undo shop\n",
+        before_help = "Examples:\n  maelctl project undo shop\n  maelctl project undo shop --to 3\n",
         after_help = "Definitions, files, secrets and routes go back. The data of volumes do not, and no job runs. A \
-                      second undo takes back the first."
+                      second undo goes further back."
     )]
     Undo {
         #[command(flatten)]
         which: Name,
+        /// The release to restore, as listed by `project history`
+        #[arg(long, value_name = "RELEASE")]
+        to: Option<u32>,
         #[command(flatten)]
         confirm: Confirm,
         #[command(flatten)]
@@ -157,11 +166,13 @@ pub(crate) async fn run(command: Project, context: &Context) -> Result<(), Failu
                 show(&view, context)
             }
         }
+        Project::History(which) => history(&which.name, context).await,
         Project::Undo {
             which,
+            to,
             confirm,
             time,
-        } => undo(&which.name, confirm, time, context).await,
+        } => undo(&which.name, to, confirm, time, context).await,
         Project::Rm { which, confirm } => remove(&which.name, confirm, context).await,
     }
 }
@@ -179,6 +190,26 @@ async fn list(context: &Context) -> Result<(), Failure> {
             optional(project.sources.values().find(|one| one.starts_with("http")))
         });
     context.list(&list, &table, "no projects; `maelctl apply` puts one")
+}
+
+async fn history(name: &str, context: &Context) -> Result<(), Failure> {
+    let list = context.client.releases(name).await?;
+    let table = context
+        .table(&list.items, |release| release.number)
+        .column("RELEASE", |release| release.number)
+        .column("STATE", |release| {
+            let current = if release.current { "current, " } else { "" };
+            let undo = optional(release.undo_to.map(|to| format!(" (undo to {to})")));
+            format!("{current}{}{undo}", release.state)
+        })
+        .column("AGE", |release| context.ago(&release.began_at))
+        .wide("TIME", |release| &release.began_at)
+        .column("AUTHOR", |release| optional(release.author.as_ref()))
+        .column("COMMIT", |release| optional(release.commit.as_ref()))
+        .long("PROBLEM", PROBLEM_MAX, |release| {
+            optional(release.problem.as_ref())
+        });
+    context.list(&list, &table, "no releases")
 }
 
 fn show(view: &ProjectView, context: &Context) -> Result<(), Failure> {
@@ -211,12 +242,14 @@ fn problem(view: &ProjectView) -> String {
 
 async fn undo(
     name: &str,
+    to: Option<u32>,
     confirm: Confirm,
     time: WaitOptions,
     context: &Context,
 ) -> Result<(), Failure> {
     let query = ReleaseQuery {
         dry_run: true,
+        to,
         ..ReleaseQuery::default()
     };
     let plan = context.client.release(name, None, &query).await?;

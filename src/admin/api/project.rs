@@ -57,6 +57,10 @@ pub struct ReleaseQuery {
     pub prune: bool,
     /// The `base` of a plan. If the release would now be another one, the answer is 409.
     pub base: Option<String>,
+    /// For an undo, the number of the release to restore.
+    pub to: Option<u32>,
+    /// The git commit to record in the history.
+    pub commit: Option<String>,
 }
 
 /// What a release changes.
@@ -122,6 +126,23 @@ pub struct ProjectView {
     pub components: BTreeMap<String, String>,
     /// For each event source, what it listens to.
     pub sources: BTreeMap<String, String>,
+}
+
+/// An entry in the history of a project.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct ReleaseView {
+    pub number: u32,
+    pub state: ReleaseState,
+    /// Whether it is the last release that succeeded.
+    pub current: bool,
+    pub began_at: String,
+    pub author: Option<String>,
+    /// The git commit, with `-dirty` if tracked files were modified.
+    pub commit: Option<String>,
+    /// For an undo, the release that it restored.
+    pub undo_to: Option<u32>,
+    /// Why it was rolled back.
+    pub problem: Option<String>,
 }
 
 /// Blobs by their digests.

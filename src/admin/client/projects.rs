@@ -14,7 +14,7 @@ use tokio::sync::watch;
 use super::http_client::CHANGE_TIMEOUT;
 use super::{Client, ClientError};
 use crate::admin::api::{
-    BlobList, Expect, List, ProjectPlan, ProjectSpec, ProjectView, ReleaseQuery,
+    BlobList, Expect, List, ProjectPlan, ProjectSpec, ProjectView, ReleaseQuery, ReleaseView,
 };
 use crate::model::blob::Digest;
 
@@ -32,6 +32,11 @@ impl Client {
 
     pub async fn project(&self, name: &str) -> Result<ProjectView, ClientError> {
         self.get(&["projects", name], &()).await
+    }
+
+    /// The history of a project, newest first.
+    pub async fn releases(&self, name: &str) -> Result<List<ReleaseView>, ClientError> {
+        self.get(&["projects", name, "releases"], &()).await
     }
 
     /// What a project consists of now, without its secrets.

@@ -9,12 +9,13 @@ use axum::extract::State;
 use super::{Answer, ApiContext, Context, change};
 use crate::admin::api::{
     ApiError, Code, ComponentSpec, List, ProjectPlan, ProjectSpec, ProjectView, ReleaseQuery,
-    ReleaseState, rfc3339,
+    ReleaseState, ReleaseView, rfc3339,
 };
 use crate::admin::server::{Document, Json, Name, Query};
 use crate::base::clock::Clock;
 use crate::base::id::{ComponentName, ProjectName};
 use crate::crdt::Expect;
+use crate::daemon::monitor::event_log::AUTHOR;
 use crate::deploy::release::{Problem, Project, Release, Stage};
 use crate::model::Component;
 use crate::model::blob::Artifact;
@@ -23,10 +24,13 @@ use crate::registry::edit::EditError;
 use crate::registry::rollout_view;
 use crate::registry::rows::projects::{self, Begin, Seen};
 use crate::registry::rows::releases::{Content, Side};
-use crate::registry::rows::{components, sources};
+use crate::registry::rows::{Definitions, components, sources};
 
 mod plan;
 mod spec;
+
+/// Fits a SHA-256 commit ID with a suffix.
+const COMMIT_MAX: usize = 80;
 
 /// Lists the projects by name.
 #[utoipa::path(get, path = "/v1/projects", responses((status = 200, body = List<ProjectView>)))]
@@ -49,6 +53,30 @@ pub(super) async fn get_project(
     _: Query<()>,
 ) -> Answer<ProjectView> {
     Ok(Json(context.project_view(&name, &*context.project(&name)?)))
+}
+
+/// Lists the last ten releases of a project, newest first.
+#[utoipa::path(get, path = "/v1/projects/{name}/releases", responses((status = 200, body = List<ReleaseView>)))]
+pub(super) async fn list_releases(
+    State(context): Context,
+    Name(name): Name<ProjectName>,
+    _: Query<()>,
+) -> Answer<List<ReleaseView>> {
+    let project = context.project(&name)?;
+    let views = project.releases().map(|release| {
+        let (state, problem) = outcome(release);
+        ReleaseView {
+            number: release.number,
+            state,
+            current: project.current() == Some(release),
+            began_at: rfc3339(release.began),
+            author: release.author.clone(),
+            commit: release.commit.clone(),
+            undo_to: release.undo_to,
+            problem: problem.map(ToString::to_string),
+        }
+    });
+    Ok(context.list(views.collect()))
 }
 
 /// Shows what a project consists of now, without its secrets.
@@ -105,12 +133,12 @@ pub(super) async fn put_project(
 ) -> Answer<ProjectPlan> {
     let (mut target, unresolved) = context.check_spec(&name, document.read()?).await?;
     target.prune = query.prune;
-    let plan = context.release(name, target, false, &query).await?;
+    let plan = context.release(name, target, None, &query).await?;
     Ok(Json(ProjectPlan { unresolved, ..plan }))
 }
 
-/// Begins a release that brings back what a project was before its last release. No job runs for it. A release
-/// that is under way is given up instead.
+/// Begins a release that restores release `to`, or else the state before the current one. No job runs for it.
+/// Without `to`, a release in progress is rolled back instead.
 #[utoipa::path(
     post,
     path = "/v1/projects/{name}/undo",
@@ -123,7 +151,7 @@ pub(super) async fn undo_project(
     Query(query): Query<ReleaseQuery>,
 ) -> Answer<ProjectPlan> {
     let project = context.project(&name)?;
-    if project.release.is_open() {
+    if project.release.is_open() && query.to.is_none() {
         let plan = ProjectPlan {
             name: name.to_string(),
             release: Some(format!("{:016x}", project.release.id)),
@@ -136,25 +164,12 @@ pub(super) async fn undo_project(
         }
         return Ok(Json(plan));
     }
-    let before = project.current().and_then(|id| {
-        let definitions = context.catalog.read();
-        definitions.releases.get(&name, id, Side::Before).cloned()
-    });
-    let Some(before) = before.filter(|before| !before.components.is_empty()) else {
-        let message = format!("project {name} has no earlier release to go back to");
-        let hint = format!("`maelctl project rm {name}` removes the project");
-        return Err(ApiError::new(Code::NotFound, message).hint(hint));
-    };
-    let target = Content::clone(&before);
-    let mut plan = context.release(name, target, true, &query).await?;
+    let (to, target) = undo_target(&context.catalog.read(), &name, &project, query.to)?;
+    let mut plan = context.release(name, target, Some(to), &query).await?;
     let number = project.release.number;
-    if matches!(project.release.stage, Stage::Failed(_)) {
+    if matches!(project.release.stage, Stage::Failed(_)) && query.to.is_none() {
         plan.warnings.push(format!(
             "release {number} has failed, and was taken back already; this also takes back the last one that succeeded"
-        ));
-    } else if project.release.is_undo {
-        plan.warnings.push(format!(
-            "release {number} was an undo; this brings back what it took back"
         ));
     }
     Ok(Json(plan))
@@ -200,6 +215,48 @@ pub(super) async fn delete_project(
     Ok(Json(view))
 }
 
+/// The number of the release that an undo restores, and its state.
+fn undo_target(
+    definitions: &Definitions,
+    name: &ProjectName,
+    project: &Project,
+    to: Option<u32>,
+) -> Result<(u32, Content), ApiError> {
+    let content = |release: &Release, side| {
+        definitions
+            .releases
+            .get(name, release.id, side)
+            .map(|content| Content::clone(content))
+    };
+    let Some(number) = to else {
+        let found = project
+            .origin()
+            .and_then(|origin| origin.parent.zip(content(origin, Side::Before)));
+        return found.ok_or_else(|| {
+            let message = format!("project {name} has no earlier release to go back to");
+            let hint = format!("`maelctl project rm {name}` removes the project");
+            ApiError::new(Code::NotFound, message).hint(hint)
+        });
+    };
+    let release = project.succeeded().find(|one| one.number == number);
+    let found = release.and_then(|one| content(one, Side::Target).zip(content(one, Side::Before)));
+    let (target, before) = found.ok_or_else(|| {
+        let message = format!("project {name} has no successful release {number}");
+        let hint = format!("`maelctl project history {name}` lists its releases");
+        ApiError::new(Code::NotFound, message).hint(hint)
+    })?;
+    Ok((number, target.applied_to(before)))
+}
+
+fn outcome(release: &Release) -> (ReleaseState, Option<&Problem>) {
+    match &release.stage {
+        Stage::Rolling => (ReleaseState::Rolling, None),
+        Stage::GoingBack(problem) => (ReleaseState::GoingBack, Some(problem)),
+        Stage::Done => (ReleaseState::Done, None),
+        Stage::Failed(problem) => (ReleaseState::Failed, Some(problem)),
+    }
+}
+
 fn because(text: &str) -> Problem {
     let (component, text) = (None, text.to_owned());
     Problem { component, text }
@@ -230,7 +287,7 @@ impl ApiContext {
         &self,
         name: ProjectName,
         mut target: Content,
-        is_undo: bool,
+        undo_to: Option<u32>,
         query: &ReleaseQuery,
     ) -> Result<ProjectPlan, ApiError> {
         let project = self.catalog.read().projects.get(&name).cloned();
@@ -248,7 +305,8 @@ impl ApiContext {
                 .unwrap_or_default(),
             &target,
         )?;
-        let (mut plan, before) = self.plan(&name, project.as_deref(), &mut target, is_undo)?;
+        let (mut plan, before) =
+            self.plan(&name, project.as_deref(), &mut target, undo_to.is_some())?;
         if query.base.as_ref().is_some_and(|base| *base != plan.base) {
             return Err(change::refusal(EditError::Overtaken));
         }
@@ -274,17 +332,23 @@ impl ApiContext {
                 warning.map(|why| format!("only one node has {}: {why}", artifact.digest()));
             plan.warnings.extend(warning);
         }
+        let restored = project
+            .iter()
+            .flat_map(|one| one.releases())
+            .find(|one| Some(one.number) == undo_to);
+        let commit = restored.map_or(&query.commit, |restored| &restored.commit);
         let release = Release {
-            number: project
+            undo_to,
+            author: AUTHOR.try_with(Clone::clone).ok(),
+            commit: commit
                 .as_ref()
-                .map_or(1, |one| one.release.number.saturating_add(1)),
-            id: self.admission.random(),
-            began: Clock::wall(),
-            driver: self.node,
-            is_undo,
-            stage: Stage::Rolling,
-            put: BTreeSet::new(),
-            ran: BTreeSet::new(),
+                .map(|commit| commit.chars().take(COMMIT_MAX).collect()),
+            ..Release::new(
+                project.as_deref(),
+                self.admission.random(),
+                Clock::wall(),
+                self.node,
+            )
         };
         plan.release = Some(format!("{:016x}", release.id));
         let begin = Begin {
@@ -299,12 +363,7 @@ impl ApiContext {
 
     fn project_view(&self, name: &ProjectName, project: &Project) -> ProjectView {
         let release = &project.release;
-        let (state, problem) = match &release.stage {
-            Stage::Rolling => (ReleaseState::Rolling, None),
-            Stage::GoingBack(problem) => (ReleaseState::GoingBack, Some(problem)),
-            Stage::Done => (ReleaseState::Done, None),
-            Stage::Failed(problem) => (ReleaseState::Failed, Some(problem)),
-        };
+        let (state, problem) = outcome(release);
         let components = project.members.components.iter();
         let components =
             components.map(|one| (one.to_string(), self.component_state(name, project, one)));
@@ -321,7 +380,7 @@ impl ApiContext {
             state,
             number: release.number,
             release: format!("{:016x}", release.id),
-            undo: release.is_undo,
+            undo: release.undo_to.is_some(),
             began_at: rfc3339(release.began),
             problem: problem.map(|problem| problem.text.clone()),
             failed: problem.and_then(|problem| Some(problem.component.as_ref()?.to_string())),

@@ -10,7 +10,7 @@ use super::{Definitions, ReleaseRows, Rows, SettingRows, json_row, revisions, va
 use crate::base::id::{ComponentName, ProjectName};
 use crate::crdt::row::ROW_MAX;
 use crate::crdt::{Kind, Register, Write};
-use crate::deploy::release::{Members, Problem, Project, Release, Stage};
+use crate::deploy::release::{Members, Project, Release, Stage};
 use crate::model::blob::{Artifact, Digest};
 use crate::model::cfg::CfgKey;
 use crate::model::component;
@@ -55,7 +55,7 @@ impl Definitions {
 
     /// What the last release of a project that succeeded has put.
     pub(crate) fn current_content(&self, name: &ProjectName) -> Option<&Arc<Content>> {
-        let id = self.projects.get(name)?.current()?;
+        let id = self.projects.get(name)?.current()?.id;
         self.releases.get(name, id, Side::Target)
     }
 
@@ -120,11 +120,16 @@ impl From<Begin> for Edit {
             {
                 return Err(EditError::Overtaken);
             }
-            let earlier = project.and_then(|project| project.current());
-            let kept =
-                earlier.map(|id| [Side::Target, Side::Before].map(|one| one.row_name(&name, id)));
-            let old = definitions.releases.of(&name);
-            let old = old.filter(|row| !kept.iter().flatten().any(|kept| kept == *row));
+            let project = Project::begin(project.as_deref(), release, members);
+            let release = &project.release;
+            let rows = |one: &Release| {
+                [Side::Target, Side::Before].map(|side| side.row_name(&name, one.id))
+            };
+            let kept = BTreeSet::from_iter(project.succeeded().flat_map(rows));
+            let old = definitions
+                .releases
+                .of(&name)
+                .filter(|row| !kept.contains(*row));
             let mut writes = old
                 .map(|row| ReleaseRows::write(row, None))
                 .collect::<Result<Vec<_>, _>>()?;
@@ -142,13 +147,12 @@ impl From<Begin> for Edit {
                     Some(row),
                 )?);
             }
-            let what = if release.is_undo { ", an undo," } else { "" };
-            let text = format!("release {}{what} has begun", release.number);
-            let project = Project {
-                release,
-                earlier,
-                members,
+            let what = if release.undo_to.is_some() {
+                ", an undo,"
+            } else {
+                ""
             };
+            let text = format!("release {}{what} has begun", release.number);
             writes.push(ProjectRows::write(&name, Some(json_row(&project)))?);
             Ok(Edited::of(writes).logged(audit(EventKind::Rollout, &name, text)))
         })
@@ -215,14 +219,10 @@ impl Seen {
         let (what, text) = match &stage {
             Stage::Rolling => (EventKind::Rollout, format!("release {number} goes on")),
             Stage::Done => (EventKind::RolledOut, format!("release {number} is done")),
-            Stage::GoingBack(Problem { component, text }) => {
-                let whose = component.iter().map(|name| format!("{name}: "));
-                let text = format!(
-                    "release {number} is given up: {}{text}",
-                    String::from_iter(whose)
-                );
-                (EventKind::RolloutFailed, text)
-            }
+            Stage::GoingBack(problem) => (
+                EventKind::RolloutFailed,
+                format!("release {number} is given up: {problem}"),
+            ),
             Stage::Failed(_) => (
                 EventKind::RolledBack,
                 format!("release {number} was taken back"),

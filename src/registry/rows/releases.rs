@@ -100,6 +100,21 @@ impl Content {
         }
     }
 
+    /// The complete state after a release of this target, including what it did not prune.
+    pub(crate) fn applied_to(self, mut before: Self) -> Self {
+        before
+            .components
+            .retain(|name, _| !self.prune && !self.components.contains_key(name));
+        before.sources.retain(|name, doc| {
+            Source::parse(name, doc)
+                .is_ok_and(|source| before.components.contains_key(&source.component))
+        });
+        before.components.extend(self.components);
+        before.sources.extend(self.sources);
+        before.host = self.host;
+        before
+    }
+
     /// The jobs that run for this state without being part of it.
     pub(crate) fn external_jobs(&self) -> impl Iterator<Item = &ComponentName> {
         self.jobs

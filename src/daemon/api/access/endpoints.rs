@@ -81,7 +81,8 @@ const ENDPOINTS: &[(&str, &str, Role, About)] = &[
     ("GET", "projects", View, Cluster),
     ("GET", "projects/{name}", View, Project),
     ("PUT DELETE", "projects/{name}", Deploy, Project),
-    ("GET", "projects/{name}/spec", View, Project),
+    ("GET", "projects/{name}/releases", View, Project),
+("GET", "projects/{name}/spec", View, Project),
     ("POST", "projects/{name}/undo", Deploy, Project),
     ("GET", "queues", View, Cluster),
     // They use the credentials of the node.
