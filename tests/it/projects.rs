@@ -231,6 +231,23 @@ fn the_history_lists_releases_and_each_undo_goes_further_back() {
 }
 
 #[test]
+fn a_waiting_release_names_its_job_and_an_unchanged_service_without_a_node() {
+    let (node, laptop) = (&Daemon::start("process"), shop());
+    let db = "  db:\n    command: sleep 600\n    x-maelstrom: {kind: worker, instances: {min: 0}, constraints: [disk=ssd]}\n  web:";
+    laptop.edit("compose.yaml", "  web:", db);
+    laptop.expect(0, node, "apply");
+    std::fs::remove_file(laptop.path("go")).expect("removed");
+    laptop.edit("compose.yaml", "VERSION: '1'", "VERSION: '2'");
+    laptop.expect(0, node, "apply --detach");
+    node.until("both reasons are printed", || {
+        let output = laptop.expect(7, node, "project show shop --wait --timeout 5s");
+        output.contains("waiting: shop-migrate: the job is running")
+            && output.contains("waiting: shop-db: no node can run it")
+    });
+    laptop.write("go", "");
+}
+
+#[test]
 fn a_project_touches_only_what_it_has_put_and_prunes_only_if_asked() {
     let (node, laptop) = (&Daemon::start("process"), shop());
     laptop.expect(0, node, "comp put shop-api --command by-hand");

@@ -20,6 +20,9 @@ use crate::{interrupt, names};
 /// How many lines of the component that has failed are printed.
 const LAST_LINES: u32 = 15;
 
+/// A reason for waiting is printed once it was seen in this many polls, about two seconds.
+const WAITING_POLLS: u32 = 10;
+
 /// Characters of a problem in a table that is not wide.
 const PROBLEM_MAX: usize = 60;
 
@@ -230,6 +233,7 @@ fn show(view: &ProjectView, context: &Context) -> Result<(), Failure> {
         )
         .field("state", view.state)
         .field("problem", problem(view))
+        .field("waiting", view.waiting.join("\n"))
         .field("components", lines(&view.components))
         .field("sources", lines(&view.sources));
     context.show(view, &view.name, details)
@@ -355,6 +359,7 @@ async fn follow(
         false,
         format!("the release of {name} has not ended"),
     );
+    let mut waiting = BTreeMap::<String, u32>::new();
     let view = time.until(&problem, &hint, async || {
         let view = match context.client.project(name).await {
             Err(error @ ClientError::Refused(_)) => return Err(error.into()),
@@ -393,6 +398,13 @@ async fn follow(
                 .and_then(|before| before.components.get(component));
             if before.is_some_and(|before| before != state) && state != "no instance" {
                 context.say(&format!("{component}: {state}"));
+            }
+        }
+        for reason in &view.waiting {
+            let polls = waiting.entry(reason.clone()).or_default();
+            *polls += 1;
+            if *polls == WAITING_POLLS {
+                context.say(&format!("waiting: {reason}"));
             }
         }
         printed = Some(view);

@@ -122,6 +122,9 @@ pub struct ProjectView {
     /// The host name of the project.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host: Option<String>,
+    /// What the release in progress is waiting for.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub waiting: Vec<String>,
     /// For each component, how it is in a few words.
     pub components: BTreeMap<String, String>,
     /// For each event source, what it listens to.

@@ -28,6 +28,7 @@ use crate::registry::rows::{Definitions, components, sources};
 
 mod plan;
 mod spec;
+mod waiting;
 
 /// Fits a SHA-256 commit ID with a suffix.
 const COMMIT_MAX: usize = 80;
@@ -368,6 +369,7 @@ impl ApiContext {
         let components =
             components.map(|one| (one.to_string(), self.component_state(name, project, one)));
         let components = components.collect();
+        let waiting = waiting::reasons(&self.catalog, &self.view, name, project);
         let definitions = self.catalog.read();
         let sources = project.members.sources.iter().filter_map(|name| {
             Some((
@@ -387,6 +389,7 @@ impl ApiContext {
             host: definitions
                 .current_content(name)
                 .and_then(|content| content.host.clone()),
+            waiting,
             components,
             sources: sources.collect(),
         }

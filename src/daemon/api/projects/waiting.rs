@@ -1,0 +1,82 @@
+//! Explains what a release is waiting for. Uses only replicated state, so every node can respond.
+
+use crate::base::id::ProjectName;
+use crate::deploy::release::{Project, Stage};
+use crate::deploy::{Revision, progress};
+use crate::model::Component;
+use crate::model::component::Kind;
+use crate::model::instance::InstanceState;
+use crate::node::ClusterView;
+use crate::placement::scheduler::needs;
+use crate::registry::catalog::Catalog;
+use crate::registry::rows::releases::Side;
+use crate::registry::rows::revisions;
+
+/// One line per component. Includes unchanged ones: a migration hangs if its database has no node.
+pub(super) fn reasons(
+    catalog: &Catalog,
+    view: &ClusterView,
+    name: &ProjectName,
+    project: &Project,
+) -> Vec<String> {
+    let release = &project.release;
+    if release.stage != Stage::Rolling {
+        return Vec::new();
+    }
+    let target = catalog
+        .read()
+        .releases
+        .get(name, release.id, Side::Target)
+        .cloned();
+    let Some(target) = target else {
+        return vec!["its definitions have not reached this node".to_owned()];
+    };
+    let names = target.components.keys().chain(target.external_jobs());
+    names
+        .filter_map(|name| {
+            let entry = catalog.read().component(name).cloned()?;
+            let is_due = target.jobs.contains(name) && !release.ran.contains(name);
+            if entry.value.orders.is_stopped || (entry.value.kind == Kind::Job && !is_due) {
+                return None;
+            }
+            let revision = revisions::in_force(&catalog.read(), name)?;
+            Some(format!(
+                "{name}: {}",
+                reason(view, &entry.value, &revision)?
+            ))
+        })
+        .collect()
+}
+
+fn reason(view: &ClusterView, component: &Component, revision: &Revision) -> Option<String> {
+    let (name, placement, needs) = (&component.name, view.placement(), needs(component));
+    let status = view.status();
+    let (_, nodes) = progress(
+        revision,
+        Some(0),
+        status.instance_reports(name),
+        status.start_failures(name),
+    );
+    let ready: u32 = nodes.values().map(|node| node.ready).sum();
+    let has = |state| status.instance_reports(name).any(|one| one.state == state);
+    let mut loads = status.loads.get(name).into_iter().flatten();
+    Some(if ready == 0 && !placement.fits_anywhere(&needs) {
+        format!("no node can run it: {}", placement.explain_no_fit(&needs))
+    } else if let Some(problem) = nodes.values().find_map(|node| node.problem.as_ref()) {
+        format!("it fails to start: {problem}")
+    } else if has(InstanceState::Pulling) {
+        "its image is being pulled".to_owned()
+    } else if has(InstanceState::Starting) {
+        "an instance has started and is not ready yet".to_owned()
+    } else if let Some((node, what)) =
+        loads.find_map(|(node, load)| Some((*node, load.waits_for.as_ref()?)))
+    {
+        format!("node {} waits for {what}", status.node_name(node))
+    } else if component.kind == Kind::Job && ready > 0 {
+        format!("the job is running; `maelctl logs {name}` shows its output")
+    } else if ready < component.min_instances {
+        format!("{ready} of {} instances are ready", component.min_instances)
+    } else {
+        return None;
+    })
+}
