@@ -10,7 +10,7 @@ use maelstrom::base::id::{ComponentName, NodeId};
 use maelstrom::base::rng::Rng;
 use maelstrom::base::time::{Mono, Wall};
 use maelstrom::crdt::{Expect, Hlc, Key, Kind, Registry, Row, Write};
-use maelstrom::deploy::release::{Health, Members, Part, Project, Release, Stage, Step};
+use maelstrom::deploy::release::{Health, Members, Part, Problem, Project, Release, Stage, Step};
 use maelstrom::model::blob::Digest;
 use maelstrom::placement::Candidate;
 use maelstrom::placement::controller::{DEFAULT_BACKOFF, ElectionView, Scope, WorkQueue};
@@ -134,6 +134,9 @@ impl World {
                 self.begin(at)
             }
             6 => self.nodes[at].full_until = self.tick + self.rng.below(40),
+            7..=14 if self.nodes[at].down_until.max(self.nodes[at].full_until) <= self.tick => {
+                self.fail_rollout(at)
+            }
             _ => {}
         }
     }
@@ -156,6 +159,23 @@ impl World {
         let release = Release::new(project.as_ref(), id, Wall(0), node.registry.node());
         let project = Project::begin(project.as_ref(), release, Members::default());
         node.write(&project, Versions::new(), self.tick);
+    }
+
+    /// The rollout controller, which may run on any node, rolls back one service of a finished release.
+    fn fail_rollout(&mut self, at: usize) {
+        let (node, web) = (&mut self.nodes[at], name("web"));
+        if let Some(mut project) = node.project()
+            && project.release.stage == Stage::Done
+            && project.release.is_baking(Wall(0))
+            && project.release.put.contains(&web)
+        {
+            let before = self.contents[&project.release.id].1[&web];
+            project.release.stage = Stage::GoingBack(Problem {
+                component: Some(web.clone()),
+                text: "it fails requests".to_owned(),
+            });
+            node.write(&project, [(web, before)].into(), self.tick);
+        }
     }
 
     fn sync(&mut self, to: usize) {

@@ -4,7 +4,7 @@
 //! so any node can go on where another one has ended. [`Release::next`] decides the next step, and
 //! [`Project::merge`] what follows if two nodes have acted at the same time.
 //!
-//! Knows nothing of definitions: the caller compares them, and says how each component is.
+//! The caller observes the components and executes the steps.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -14,6 +14,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::base::id::{ComponentName, NodeId, SourceName};
 use crate::base::time::{Mono, Wall};
+use crate::deploy::Revision;
+use crate::model::Component;
+use crate::model::trial::TRIAL_MAX;
 
 /// How long all components must be ready for a release to be done. Many programs start and answer, but
 /// exit when they first need something that is missing.
@@ -73,6 +76,22 @@ pub struct Release {
     pub put: BTreeSet<ComponentName>,
     /// The jobs that have run for it, and succeeded.
     pub ran: BTreeSet<ComponentName>,
+    /// Once it is done, the fingerprints of the revisions that it has introduced.
+    pub revisions: BTreeMap<ComponentName, String>,
+    /// What its rollback has left in place.
+    pub kept: BTreeMap<ComponentName, KeepReason>,
+}
+
+/// Why a rollback does not revert something.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, strum::Display)]
+#[serde(rename_all = "kebab-case")]
+pub enum KeepReason {
+    #[strum(to_string = "the job has run, and its effects are not reverted")]
+    Migration,
+    #[strum(to_string = "it keeps its new image, which may have upgraded the files in its volumes")]
+    Data,
+    #[strum(to_string = "it was changed after the release")]
+    Modified,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -156,11 +175,50 @@ impl Release {
             stage: Stage::Rolling,
             put: BTreeSet::new(),
             ran: BTreeSet::new(),
+            revisions: BTreeMap::new(),
+            kept: BTreeMap::new(),
         }
     }
 
     pub fn is_open(&self) -> bool {
         matches!(self.stage, Stage::Rolling | Stage::GoingBack(_))
+    }
+
+    /// Whether a component's current revision comes from this release.
+    pub fn introduced(&self, name: &ComponentName, revision: &Revision) -> bool {
+        match self.stage {
+            Stage::Rolling => self.put.contains(name) && revision.at() >= self.began,
+            Stage::Done => self.revisions.get(name) == Some(&revision.fingerprint),
+            Stage::GoingBack(_) | Stage::Failed(_) => false,
+        }
+    }
+
+    /// Whether a failed rollout rolls the release back even if it is done. Rolling back a first release
+    /// would remove the project, and rolling back an undo would redeploy what the operator rejected.
+    pub fn is_baking(&self, now: Wall) -> bool {
+        self.parent.is_some() && self.undo_to.is_none() && now.since(self.began) < TRIAL_MAX
+    }
+
+    /// Why the rollback must leave a component as it is. `before` and `target` are its definitions before
+    /// and in this release.
+    pub fn keeps(
+        &self,
+        current: &Component,
+        before: Option<&Component>,
+        target: Option<&Component>,
+    ) -> Option<KeepReason> {
+        let name = &current.name;
+        if matches!(&self.stage, Stage::GoingBack(problem) if problem.component.as_ref() == Some(name))
+        {
+            return None;
+        }
+        let mut known = before.into_iter().chain(target);
+        if !self.revisions.is_empty() && known.all(|known| current.is_new_version_of(known)) {
+            return Some(KeepReason::Modified);
+        }
+        current
+            .may_have_upgraded_data(before?)
+            .then_some(KeepReason::Data)
     }
 
     /// The steps that are due. `ready_since` is the caller's memory of since when all parts are ready.
@@ -247,6 +305,7 @@ impl Project {
         // Keeps the row small: it is rewritten at every step.
         for old in &mut history {
             old.put.clear();
+            old.revisions.clear();
         }
         Self {
             release,
@@ -301,6 +360,7 @@ impl Project {
             merged.members.extend(other.members);
             release.put.extend(other.release.put);
             if other.release.id == release.id {
+                release.revisions.extend(other.release.revisions);
                 release.ran.extend(other.release.ran);
             }
         }
@@ -350,5 +410,41 @@ mod tests {
         }
         assert_eq!(project.history.len(), HISTORY_MAX);
         assert_eq!(project.current().map(|one| one.number), Some(1));
+    }
+
+    #[test]
+    fn only_a_recent_release_with_a_predecessor_is_baking() {
+        let first = after(None, Stage::Done);
+        let mut second = after(Some(&first), Stage::Done).release;
+        assert!(!first.release.is_baking(Wall(2)));
+        assert!(second.is_baking(Wall(2)));
+        assert!(!second.is_baking(Wall(2).after(TRIAL_MAX)));
+        second.undo_to = Some(1);
+        assert!(!second.is_baking(Wall(2)));
+    }
+
+    #[test]
+    fn a_rollback_keeps_an_upgraded_database_unless_it_is_what_failed() {
+        for (failed, image, mount, expected) in [
+            ("web", "db:2", "data:/data", Some(KeepReason::Data)),
+            ("db", "db:2", "data:/data", None),
+            ("web", "db:1", "data:/data", None),
+            ("web", "db:2", "data:/data:ro", None),
+        ] {
+            let [old, new] = ["db:1", image].map(|image| {
+                let doc = serde_json::json!({"image": image, "volumes": [mount]});
+                Component::parse(&"db".parse().expect("a name"), &doc).expect("valid")
+            });
+            let problem = Problem {
+                component: failed.parse().ok(),
+                text: String::new(),
+            };
+            let release = after(None, Stage::GoingBack(problem)).release;
+            assert_eq!(
+                release.keeps(&new, Some(&old), Some(&new)),
+                expected,
+                "{failed} {image} {mount}"
+            );
+        }
     }
 }

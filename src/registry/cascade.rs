@@ -104,6 +104,7 @@ mod tests {
             ends: false,
             home: None,
             serves: false,
+            why: crate::deploy::ChangeReason::Put,
         })
     }
 

@@ -127,6 +127,20 @@ fn web_and_db(sample: &Sample<'_>) {
         .laptop
         .write("shop.yaml", &sample.run(0, "export shop"));
     sample.run(0, "diff -f shop.yaml");
+
+    let upgrade = "services:
+  db: {image: 'sample-db:2', build: upgrade}
+  web: {entrypoint: [sh, -c, exit 1]}";
+    sample
+        .laptop
+        .write("upgrade/Dockerfile", "FROM sample-db:1\nENV DB_VERSION=2\n");
+    sample.laptop.write("upgrade.yaml", upgrade);
+    assert_has(
+        &sample.apply(1, "-f upgrade.yaml"),
+        &["not rolled back: shop-db"],
+    );
+    assert_has(&sample.exec("db", "env"), &["DB_VERSION=2"]);
+    assert_has(&sample.page("/"), &["visits 3"]);
 }
 
 fn healthy_first(sample: &Sample<'_>) {

@@ -7,6 +7,7 @@ use crate::support::cluster::Cluster;
 use crate::support::daemon::Daemon;
 use crate::support::full_disk::ClusterDisks;
 use crate::support::laptop::{Laptop, assert_has, outcome};
+use crate::support::visitors::under_load;
 use crate::support::{maelctl, sample};
 
 /// A laptop with a project whose job waits for the file `go`, and counts its runs in the file `runs`.
@@ -245,6 +246,61 @@ fn a_waiting_release_names_its_job_and_an_unchanged_service_without_a_node() {
             && output.contains("waiting: shop-db: no node can run it")
     });
     laptop.write("go", "");
+}
+
+/// Writes a project whose `web` responds to `/release` with `status`, and whose services all change with it.
+fn write_site(laptop: &Laptop, status: u16, workers: &[&str]) {
+    let environment =
+        serde_json::json!({"VERSION": status.to_string(), "STATUS": status.to_string()});
+    let mut services = serde_json::json!({
+        "migrate": {"command": ["true"], "x-maelstrom": {"kind": "job"}},
+        "web": {
+            "command": [sample::testapp()],
+            "environment": environment,
+            "x-maelstrom": {"before": "shop-migrate", "restart": "stop-first", "http": {"host": "api.localhost"}},
+        },
+    });
+    for worker in workers {
+        services[worker] = serde_json::json!({"command": "sleep 600", "environment": environment});
+    }
+    let file = serde_json::json!({"name": "shop", "services": services});
+    laptop.write("compose.yaml", &format!("{file:#}"));
+}
+
+#[test]
+fn a_service_that_fails_after_apply_has_returned_rolls_back_the_whole_release() {
+    let (cluster, laptop) = (Cluster::start("late-rollback", 2), Laptop::new());
+    let node = &cluster.nodes[0];
+    write_site(&laptop, 200, &["worker", "patched", "pruned"]);
+    laptop.expect(0, node, "apply");
+    assert_eq!(node.ask("api.localhost", "/release").0, 200);
+    write_site(&laptop, 500, &["worker", "patched", "added"]);
+    laptop.expect(0, node, "apply --prune");
+    laptop.expect(0, node, "comp set shop-patched --env VERSION=hotfix");
+
+    under_load(&[node.http], "/release", || {
+        cluster.until("the release is rolled back", || {
+            node.get_json("/v1/projects/shop")["state"] == "failed"
+        });
+    });
+
+    let versions =
+        ["shop-web", "shop-worker", "shop-pruned", "shop-patched"].map(|name| version(node, name));
+    assert_eq!(versions, ["200", "200", "200", "hotfix"]);
+    laptop.expect(5, node, "comp show shop-added");
+    assert_has(
+        &laptop.expect(1, node, "project show shop --wait"),
+        &[
+            "got a 5xx",
+            "not rolled back: shop-migrate",
+            "not rolled back: shop-patched",
+        ],
+    );
+    assert_has(
+        &laptop.expect(0, node, "project show shop"),
+        &["shop-pruned"],
+    );
+    laptop.expect(5, node, "comp rollout undo shop-worker");
 }
 
 #[test]

@@ -233,6 +233,7 @@ fn show(view: &ProjectView, context: &Context) -> Result<(), Failure> {
         )
         .field("state", view.state)
         .field("problem", problem(view))
+        .field("kept", lines(&view.kept))
         .field("waiting", view.waiting.join("\n"))
         .field("components", lines(&view.components))
         .field("sources", lines(&view.sources));
@@ -386,6 +387,9 @@ async fn follow(
             );
         }
         if [ReleaseState::Done, ReleaseState::Failed].contains(&view.state) {
+            for (component, reason) in &view.kept {
+                context.say(&format!("not rolled back: {component}: {reason}"));
+            }
             return Ok(Some(view));
         }
         for (component, state) in view

@@ -122,6 +122,9 @@ pub struct ProjectView {
     /// The host name of the project.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host: Option<String>,
+    /// What the rollback of the latest release has left in place, with the reason for each component.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub kept: BTreeMap<String, String>,
     /// What the release in progress is waiting for.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub waiting: Vec<String>,

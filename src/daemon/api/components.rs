@@ -259,6 +259,7 @@ async fn put(
         expect: change::expected(expect)?,
         ends,
         home: checked.home,
+        why: ChangeReason::Put,
         serves: rollout_view::serves(&context.catalog, &context.view, &name),
     };
     let edited = context.edit(put.into()).await?;

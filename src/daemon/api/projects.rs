@@ -389,6 +389,11 @@ impl ApiContext {
             host: definitions
                 .current_content(name)
                 .and_then(|content| content.host.clone()),
+            kept: release
+                .kept
+                .iter()
+                .map(|(name, reason)| (name.to_string(), reason.to_string()))
+                .collect(),
             waiting,
             components,
             sources: sources.collect(),

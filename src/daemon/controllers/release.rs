@@ -18,6 +18,7 @@ use crate::daemon::agent::cron_store::CronStore;
 use crate::daemon::cluster::homes::HomeFinder;
 use crate::daemon::controllers::{BoxError, Controller};
 use crate::daemon::monitor::audit::AuditedWriter;
+use crate::deploy::ChangeReason;
 use crate::deploy::release::{Health, Part, Problem, Project, Stage, Step};
 use crate::model::component::Kind;
 use crate::model::{Component, Source};
@@ -28,7 +29,7 @@ use crate::registry::edit::{Edit, EditError};
 use crate::registry::rollout_view;
 use crate::registry::rows::projects::Seen;
 use crate::registry::rows::releases::{Content, Side, dropped_sources};
-use crate::registry::rows::{components, sources};
+use crate::registry::rows::{components, revisions, sources};
 use crate::source::event_sender::EventSender;
 
 mod health;
@@ -200,7 +201,9 @@ impl Driver {
                     for job in target.jobs.difference(&release.ran) {
                         context.event_sender.end(job, &delivery(seen, job)).await;
                     }
-                    return context.restore(seen, &before, names, problem).await;
+                    return context
+                        .restore(seen, &before, &target, names, problem)
+                        .await;
                 }
             };
             if let Some(text) = refusal(done)? {
@@ -227,7 +230,8 @@ impl Driver {
                 Some((health, _)) => health.borrow().clone(),
                 None if runs && (differs || !is_global(context, target, name)) => Health::Pending,
                 None if runs || seen.project.release.put.contains(name) => {
-                    self.observer.health(context, name, differs)
+                    self.observer
+                        .health(context, &seen.project.release, name, differs)
                 }
                 None => Health::Ready,
             };
@@ -316,9 +320,11 @@ impl ReleaseController {
         name: ComponentName,
     ) -> Result<(), EditError> {
         let Some(wanted) = content.components.get(&name) else {
-            return self
-                .edit_in(seen, components::remove(name, Expect::Any))
-                .await;
+            let remove = components::remove(name.clone(), Expect::Any);
+            let edit = seen.with(Some(remove), |_, project| {
+                _ = project.release.put.insert(name)
+            });
+            return self.writer.edit(edit).await.map(drop);
         };
         let (new, coming) = {
             let definitions = self.catalog.read();
@@ -348,7 +354,11 @@ impl ReleaseController {
             .homes
             .bind(&self.catalog, new, &coming)
             .map_err(|error| EditError::Refused(error.to_string()))?;
+        // Recorded as an undo, so that neither failed requests nor a later undo bring the bad revision back.
+        let restored = revisions::matching(&self.catalog.read(), &component)
+            .filter(|_| seen.project.release.stage != Stage::Rolling);
         let put = components::Put {
+            why: restored.map_or(ChangeReason::Put, |to| ChangeReason::Undo { to }),
             component,
             says_kind: true,
             expect: Expect::Any,
@@ -409,14 +419,31 @@ impl ReleaseController {
         &self,
         seen: &Seen,
         before: &Content,
+        target: &Content,
         names: BTreeSet<ComponentName>,
         mut problem: Problem,
     ) -> Result<(), EditError> {
         let mut refusals = Vec::new();
         let names = self.catalog.read().removal_order(&names);
         for name in names {
-            let exists = self.catalog.read().component(&name).is_some();
-            if exists || before.components.contains_key(&name) {
+            let current = self.catalog.read().component(&name).cloned();
+            let [old, new] = [before, target].map(|content| {
+                self.catalog
+                    .read()
+                    .wanted(&name, content.components.get(&name)?)
+                    .ok()
+            });
+            if let Some(current) = &current
+                && let Some(reason) =
+                    seen.project
+                        .release
+                        .keeps(&current.value, old.as_ref(), new.as_ref())
+            {
+                let keep = seen.with(None, move |_, project| {
+                    _ = project.release.kept.insert(name, reason)
+                });
+                self.writer.edit(keep).await?;
+            } else if current.is_some() || before.components.contains_key(&name) {
                 let why = refusal(self.put_member(seen, before, name.clone()).await)?;
                 refusals.extend(why.map(|why| format!("; {name} could not go back: {why}")));
             }

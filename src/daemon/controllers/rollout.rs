@@ -14,6 +14,7 @@ use crate::daemon::agent::Services;
 use crate::daemon::controllers::{BoxError, Controller};
 use crate::daemon::monitor::audit::AuditedWriter;
 use crate::deploy::{CHECK_INTERVAL, Decision, Revision, Trials, decide};
+use crate::model::trial::TRIAL_MAX;
 use crate::node::ClusterView;
 use crate::placement::controller::Scope;
 use crate::registry::catalog::Catalog;
@@ -100,9 +101,12 @@ impl RolloutController {
         drop(status);
         let is_other =
             |good: &Revision| revisions::is_other(&self.catalog.read(), name, good, fingerprint);
+        // After the bake time a failed start is an outage, which an old definition would not fix.
+        let mut rollout = component.rollout;
+        rollout.rollback &= age < TRIAL_MAX;
         let Decision { outcome, back_to } = evidence
-            .decide(&all, (number, age), component.rollout, is_other)
-            .or_else(|| decide(&all, number, &observed?, component.rollout, is_other))?;
+            .decide(&all, (number, age), rollout, is_other)
+            .or_else(|| decide(&all, number, &observed?, rollout, is_other))?;
         if let Some(problem) = outcome.problem() {
             tracing::warn!(component = %name, revision = number, back_to, problem, "a rollout failed");
         }

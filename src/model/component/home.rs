@@ -9,8 +9,8 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 use crate::base::id::NodeId;
-use crate::model::component::fields::uncovered;
-use crate::model::component::{Component, Kind, Volume, VolumeKind};
+use crate::model::component::fields::{uncovered, writes_to};
+use crate::model::component::{Component, Kind, Volume, VolumeKind, Workload};
 use crate::model::constraint::{Constraint, NODE};
 use crate::model::volume_move::Access;
 
@@ -81,6 +81,16 @@ impl Component {
         let written = self.named_volumes().filter(|volume| !volume.read_only);
         let written = written.filter(|_| is_one);
         written.map(|volume| volume.source.as_str()).collect()
+    }
+
+    /// Whether it may have converted its volumes to a format that the image of `old` cannot read.
+    pub fn may_have_upgraded_data(&self, old: &Self) -> bool {
+        let (Workload::Image(new), Workload::Image(old)) = (&self.workload, &old.workload) else {
+            return false;
+        };
+        self.kind != Kind::Job
+            && writes_to(&self.volumes, &self.image_volumes)
+            && (&new.reference, &new.pinned) != (&old.reference, &old.pinned)
     }
 
     /// Whether it may write to a folder of its host.

@@ -8,9 +8,11 @@ use std::sync::Arc;
 use super::releases::{Content, Side, Wanted};
 use super::{Definitions, ReleaseRows, Rows, SettingRows, json_row, revisions, values};
 use crate::base::id::{ComponentName, ProjectName};
+use crate::base::time::Wall;
 use crate::crdt::row::ROW_MAX;
 use crate::crdt::{Kind, Register, Write};
-use crate::deploy::release::{Members, Project, Release, Stage};
+use crate::deploy::Revision;
+use crate::deploy::release::{KeepReason, Members, Problem, Project, Release, Stage};
 use crate::model::blob::{Artifact, Digest};
 use crate::model::cfg::CfgKey;
 use crate::model::component;
@@ -231,7 +233,24 @@ impl Seen {
         let entry = audit(what, &self.name, text);
         let note = Edit::new(|_, _| Ok(Edited::default().logged(entry)));
         self.with(Some(note), |definitions, project| {
-            project.release.stage = stage;
+            let release = &mut project.release;
+            if stage == Stage::Done {
+                let introduced = release.put.iter().filter_map(|name| {
+                    let revision = revisions::in_force(definitions, name)?;
+                    release
+                        .introduced(name, &revision)
+                        .then(|| (name.clone(), revision.fingerprint))
+                });
+                release.revisions = introduced.collect();
+            } else {
+                release.kept.extend(
+                    release
+                        .ran
+                        .iter()
+                        .map(|job| (job.clone(), KeepReason::Migration)),
+                );
+            }
+            release.stage = stage;
             if !project.release.is_open() {
                 let members = &mut project.members;
                 members
@@ -247,6 +266,36 @@ impl Seen {
             }
         })
     }
+}
+
+/// The write that starts rolling back the release of a failed revision. It is committed with the outcome
+/// of the rollout, so a crash cannot leave a release half rolled back.
+pub(super) fn roll_back(
+    definitions: &Definitions,
+    component: &ComponentName,
+    revision: &Revision,
+    problem: &str,
+    now: Wall,
+) -> Result<Option<Write>, EditError> {
+    let found = definitions.projects.iter().find(|(_, project)| {
+        project.release.is_baking(now) && project.release.introduced(component, revision)
+    });
+    let Some((name, project)) = found else {
+        return Ok(None);
+    };
+    let mut project = Project::clone(project);
+    project.release.stage = Stage::GoingBack(Problem {
+        component: Some(component.clone()),
+        text: problem.to_owned(),
+    });
+    // What the release has pruned becomes a member again.
+    if let Some(before) = definitions
+        .releases
+        .get(name, project.release.id, Side::Before)
+    {
+        project.members.extend(before.members());
+    }
+    ProjectRows::write(name, Some(json_row(&project))).map(Some)
 }
 
 /// Removes the rows of a project, and none of its members.

@@ -147,6 +147,16 @@ pub(crate) fn is_other(
     old.is_none_or(|old| definitions.fingerprint(&old) != now)
 }
 
+/// The number of the newest revision with this definition, whatever its settings were.
+pub(crate) fn matching(definitions: &Definitions, component: &Component) -> Option<u32> {
+    let (name, fingerprint) = (&component.name, definitions.fingerprint(component));
+    let all = definitions.revisions(name)?;
+    let found = all
+        .iter()
+        .rfind(|one| !is_other(definitions, name, one, &fingerprint))?;
+    Some(found.number)
+}
+
 /// The revision to go back to, and its document: revision `to`, or else the newest earlier one that
 /// did not fail.
 pub(crate) fn earlier(

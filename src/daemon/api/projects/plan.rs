@@ -93,6 +93,13 @@ impl ApiContext {
                 None => continue,
                 Some((old, new)) => {
                     self.check_nodes_for(new, &mut plan.warnings)?;
+                    if is_undo
+                        && old
+                            .as_ref()
+                            .is_some_and(|old| old.may_have_upgraded_data(new))
+                    {
+                        plan.warnings.push(format!("{name}: the older image may not be able to read the files in its volumes"));
+                    }
                     let left = old.as_ref().and_then(|old| new.left_data(old));
                     plan.warnings
                         .extend(left.map(|left| format!("{name}: {left}")));

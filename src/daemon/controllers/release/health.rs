@@ -9,7 +9,7 @@ use crate::base::id::ComponentName;
 use crate::base::telemetry;
 use crate::base::time::Mono;
 use crate::daemon::agent::cron_store::WARM;
-use crate::deploy::release::Health;
+use crate::deploy::release::{Health, Release};
 use crate::deploy::{ChangeReason, Outcome, Revision, progress};
 use crate::model::Component;
 use crate::model::component::Kind;
@@ -36,6 +36,7 @@ impl Observer {
     pub(super) fn health(
         &mut self,
         context: &ReleaseController,
+        release: &Release,
         name: &ComponentName,
         differs: bool,
     ) -> Health {
@@ -49,6 +50,12 @@ impl Observer {
         };
         drop(definitions);
         if let (true, ChangeReason::Rollback { problem, .. }) = (differs, &revision.why) {
+            return Health::Failed(problem.clone());
+        }
+        if let Some(Outcome::Errors { problem }) = &revision.outcome
+            && release.undo_to.is_none()
+            && release.introduced(name, &revision)
+        {
             return Health::Failed(problem.clone());
         }
         match component.kind {

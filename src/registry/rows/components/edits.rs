@@ -13,7 +13,7 @@ use crate::registry::audit::{AuditEntry, changed_fields, verb};
 use crate::registry::edit::{Edit, EditError, Edited};
 use crate::registry::rows::{
     Definitions, OrderRows, RevisionRows, Rows as _, SettingRows, homes, json_row, orders,
-    revisions, sources, volume_claims, volume_moves,
+    projects, revisions, sources, volume_claims, volume_moves,
 };
 use crate::registry::workers;
 
@@ -30,6 +30,7 @@ pub(crate) struct Put {
     pub(crate) home: Option<Home>,
     /// Whether instances of the definition in force serve.
     pub(crate) serves: bool,
+    pub(crate) why: ChangeReason,
 }
 
 impl From<Put> for Edit {
@@ -37,8 +38,14 @@ impl From<Put> for Edit {
         Self::new(move |definitions, now| {
             let component = workers::checked(definitions, new.component, new.says_kind)?;
             let name = &component.name;
-            let why = ChangeReason::Put;
-            let mut writes = put(definitions, &component, new.expect, why, new.serves, now)?;
+            let mut writes = put(
+                definitions,
+                &component,
+                new.expect,
+                new.why,
+                new.serves,
+                now,
+            )?;
             if let Some(home) = &new.home {
                 writes.splice(..0, definitions.homes.replaced(name, home)?);
                 writes.splice(
@@ -87,12 +94,20 @@ pub(crate) fn judge(
     back_to: Option<u32>,
 ) -> Edit {
     Edit::new(move |definitions, now| {
-        if revisions::in_force(definitions, &name).is_none_or(|one| one.number != number) {
+        let Some(revision) =
+            revisions::in_force(definitions, &name).filter(|one| one.number == number)
+        else {
             // Another node was faster.
             return Ok(Edited::default());
-        }
+        };
+        let release = match outcome.problem() {
+            Some(problem) if definitions.require_component(&name)?.rollout.rollback => {
+                projects::roll_back(definitions, &name, &revision, problem, now)?
+            }
+            Some(_) | None => None,
+        };
         let event = judged(number, &outcome, back_to);
-        let edited = match outcome {
+        let mut edited = match outcome {
             Outcome::Failed { problem } | Outcome::Errors { problem } if back_to.is_some() => {
                 let of = number;
                 let why = |to| ChangeReason::Rollback { of, to, problem };
@@ -105,6 +120,7 @@ pub(crate) fn judge(
                 Edited::of(revisions::marked(definitions, &name, number, outcome)?)
             }
         };
+        edited.writes.extend(release);
         Ok(match event {
             Some((what, text)) => edited.logged(AuditEntry::component(what, &name, text)),
             None => edited,
@@ -267,6 +283,7 @@ mod tests {
                 ends: false,
                 home: None,
                 serves: false,
+                why: ChangeReason::Put,
             };
             let warnings = make(registry, put.into()).concat();
             let orders = Definitions::of(registry).orders.of(&name);
