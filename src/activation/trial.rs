@@ -86,6 +86,16 @@ impl Activation {
         })
     }
 
+    /// The time since the current revision's first response. `None` without a ready instance, because no
+    /// timer would then refresh what the caller derives from it.
+    pub fn bake_age(&self, now: Mono) -> Option<Duration> {
+        let first = self
+            .trial
+            .first_answer
+            .filter(|_| self.trial.stage != Stage::Over)?;
+        (self.count(|one| one.state == State::Ready) > 0).then(|| now.since(first))
+    }
+
     /// Begins the trial of another revision. If that is the revision of the standby, the standby serves again.
     pub(super) fn begin_trial(&mut self, fingerprint: &str, out: &mut Vec<Effect>) {
         let next = Trial::new(self.endpoints.meter(fingerprint));

@@ -19,6 +19,12 @@ const TELLING: u64 = 3;
 /// So many requests that only the old revision answered convict the new one, whoever sent them.
 const RESCUED: u64 = 5;
 
+/// How long a deploy waits for the verdict on a revision that fails some requests.
+const VERDICT_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The same if it fails all of them. Outlasts the start of [`Stage::Long`], which forces a verdict.
+const OUTAGE_VERDICT_TIMEOUT: Duration = Duration::from_secs(330);
+
 /// The reports of all nodes together.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct Evidence {
@@ -74,6 +80,19 @@ impl Evidence {
     /// Whether the revision fails so many requests that it may go back soon.
     pub fn is_in_doubt(&self) -> bool {
         is_unusual(self.all.failed, self.all.answers(), self.usual_share)
+    }
+
+    /// Whether a deploy should wait for the verdict, `age` after the first response. Bounded, because a few
+    /// failures on a quiet site never lead to one.
+    pub fn awaits_verdict(&self, age: Duration) -> bool {
+        let is_outage = self.all.good == 0
+            && is_too_many(self.all.failed, self.all.answers(), self.usual_share);
+        let timeout = if is_outage {
+            OUTAGE_VERDICT_TIMEOUT
+        } else {
+            VERDICT_TIMEOUT
+        };
+        self.is_in_doubt() && age < timeout
     }
 
     /// Whether the revision has failed its trial.
@@ -383,5 +402,26 @@ mod tests {
             (undone.outcome, undone.back_to),
             (Outcome::Errors { problem }, None)
         );
+    }
+
+    #[test]
+    fn a_deploy_waits_longer_for_a_revision_that_fails_everything_but_never_forever() {
+        for (good, failed, expected) in [
+            (9, 0, [false, false, false]),
+            (0, 1, [true, false, false]),
+            (0, 9, [true, true, false]),
+        ] {
+            let report = TrialReport {
+                tally: Tally {
+                    good,
+                    failed,
+                    ..Tally::default()
+                },
+                ..TrialReport::default()
+            };
+            let evidence = Evidence::of([&report].into_iter());
+            let waits = [1, 100, 400].map(|age| evidence.awaits_verdict(Duration::from_secs(age)));
+            assert_eq!(waits, expected, "{good} good, {failed} failed");
+        }
     }
 }

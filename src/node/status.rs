@@ -148,6 +148,9 @@ pub struct ComponentLoad {
     /// The current revision has answered, so the node sends the owner a [`TrialReport`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_trial: bool,
+    /// The current revision fails requests here and may be rolled back: see [`Evidence::awaits_verdict`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub awaits_verdict: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -201,6 +204,9 @@ impl LoadSample {
             used_memory: activation.used_memory(),
             waits_for,
             has_trial: trial.is_some(),
+            awaits_verdict: activation
+                .bake_age(now)
+                .is_some_and(|age| Evidence::of(trial.iter()).awaits_verdict(age)),
             ..ComponentLoad::default()
         };
         for instance in activation.instances() {
@@ -251,6 +257,7 @@ impl ComponentLoad {
             || self.waits_for.is_some() != now.waits_for.is_some()
             || self.failure != now.failure
             || self.has_trial != now.has_trial
+            || self.awaits_verdict != now.awaits_verdict
             || self.used_memory.abs_diff(now.used_memory) > self.used_memory / 8
     }
 
@@ -671,6 +678,12 @@ impl StatusView {
         let trials: Option<Vec<_>> = on_trial.map(|(node, _)| self.trial(name, *node)).collect();
         let trials = trials.into_iter().flatten();
         Evidence::of(trials.filter(|trial| trial.version == fingerprint))
+    }
+
+    /// Whether any node reports [`ComponentLoad::awaits_verdict`].
+    pub fn awaits_verdict(&self, name: &ComponentName) -> bool {
+        let mut loads = self.loads.get(name).into_iter().flatten();
+        loads.any(|(_, load)| load.awaits_verdict)
     }
 
     /// Whether instances of the definition with this fingerprint serve.

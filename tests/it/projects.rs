@@ -304,6 +304,27 @@ fn a_service_that_fails_after_apply_has_returned_rolls_back_the_whole_release() 
 }
 
 #[test]
+fn apply_fails_if_the_release_fails_every_request_of_a_busy_site() {
+    let (node, laptop) = (&Daemon::start("process"), Laptop::new());
+    write_site(&laptop, 200, &["worker"]);
+    laptop.expect(0, node, "apply");
+    write_site(&laptop, 500, &["worker"]);
+    std::thread::scope(|scope| {
+        let apply = scope.spawn(|| laptop.expect(1, node, "apply"));
+        // A verdict takes 100 failures of one client. At this rate that outlasts the wait of an idle site.
+        while !apply.is_finished() {
+            node.ask("api.localhost", "/release");
+            std::thread::sleep(maelstrom::deploy::release::STEADY / 30);
+        }
+        assert_has(&apply.join().expect("it fails"), &["got a 5xx"]);
+    });
+    assert_eq!(
+        [version(node, "shop-web"), version(node, "shop-worker")],
+        ["200", "200"]
+    );
+}
+
+#[test]
 fn a_project_touches_only_what_it_has_put_and_prunes_only_if_asked() {
     let (node, laptop) = (&Daemon::start("process"), shop());
     laptop.expect(0, node, "comp put shop-api --command by-hand");

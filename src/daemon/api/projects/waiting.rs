@@ -64,6 +64,11 @@ fn reason(view: &ClusterView, component: &Component, revision: &Revision) -> Opt
         format!("no node can run it: {}", placement.explain_no_fit(&needs))
     } else if let Some(problem) = nodes.values().find_map(|node| node.problem.as_ref()) {
         format!("it fails to start: {problem}")
+    } else if status.awaits_verdict(name) {
+        format!(
+            "revision {} fails requests and may be rolled back",
+            revision.number
+        )
     } else if has(InstanceState::Pulling) {
         "its image is being pulled".to_owned()
     } else if has(InstanceState::Starting) {

@@ -52,16 +52,17 @@ impl Observer {
         if let (true, ChangeReason::Rollback { problem, .. }) = (differs, &revision.why) {
             return Health::Failed(problem.clone());
         }
-        if let Some(Outcome::Errors { problem }) = &revision.outcome
-            && release.undo_to.is_none()
-            && release.introduced(name, &revision)
-        {
+        // A first revision has no baseline, and so gets no verdict on its responses.
+        let is_baking =
+            revision.number > 1 && release.undo_to.is_none() && release.introduced(name, &revision);
+        if is_baking && let Some(Outcome::Errors { problem }) = &revision.outcome {
             return Health::Failed(problem.clone());
         }
         match component.kind {
             _ if component.orders.is_stopped => Health::Ready,
             Kind::Job if component.is_global => global_runs(context, &component, &revision),
             Kind::Job => Health::Ready,
+            _ if is_baking && context.view.status().awaits_verdict(name) => Health::Pending,
             Kind::Service | Kind::Function | Kind::Worker => {
                 self.instances(context, &component, &revision)
             }
