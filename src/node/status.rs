@@ -274,6 +274,7 @@ impl ComponentLoad {
             connected: self.connected,
             used_memory: self.used_memory,
             current: u32::try_from(current).unwrap_or(u32::MAX),
+            is_failing: self.awaits_verdict && current > 0,
         }
     }
 }

@@ -164,6 +164,8 @@ pub struct Running {
     pub connected: u32,
     /// The memory that an instance was seen to use, in bytes.
     pub used_memory: u64,
+    /// Instances of the current definition fail requests, which pauses the rollout on all nodes.
+    pub is_failing: bool,
 }
 
 impl Running {
@@ -656,7 +658,9 @@ impl Scheduler {
             },
             full_elsewhere: elsewhere >= max && max > 0,
             keep_old: here.has_old()
-                && definition.is_some_and(|definition| self.must_wait(entry, definition, targets)),
+                && (entry.observed.running.values().any(|node| node.is_failing)
+                    || definition
+                        .is_some_and(|definition| self.must_wait(entry, definition, targets))),
             fingerprint_hash: definition
                 .filter(|_| count.max(last) > 0 || here != Running::default())
                 .map_or(0, |definition| {

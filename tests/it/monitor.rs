@@ -165,6 +165,44 @@ fn a_second_bad_release_goes_back_to_the_good_one_and_so_does_a_third_after_that
 }
 
 #[test]
+fn a_rollout_pauses_while_its_first_instance_fails_requests() {
+    let cluster = start("rollout-pause", 1, json!({"min": 2}));
+    let node = &cluster.nodes[0];
+    until_replaced(node, 1);
+    assert_eq!(ask(node, "POST", "/release", 1), 200);
+    let (dir, app) = (node.dir.display(), testapp());
+    // Only one instance starts before the file `go` exists.
+    let script = format!(
+        "mkdir {dir}/first || until test -e {dir}/go; do sleep 0.05; done; exec {}",
+        app.display()
+    );
+    put(
+        node,
+        500,
+        json!({"min": 2, "command": ["sh", "-c", script]}),
+    );
+    node.until("the first instance fails a request", || {
+        ask(node, "POST", "/release", 1) == 500
+    });
+    node.until("the rollout is paused", || {
+        node.api("GET", "/v1/components/api/plan", "")
+            .1
+            .contains("its turn in the rollout")
+    });
+
+    std::fs::write(node.dir.join("go"), "").expect("written");
+    node.until("the second instance is ready", || {
+        rollout(node)["ready"] == 2
+    });
+    assert_eq!(rollout(node)["old"], 1);
+
+    node.until("successful requests resume the rollout", || {
+        ask(node, "POST", "/status/200", 1);
+        rollout(node)["old"] == 0
+    });
+}
+
+#[test]
 fn a_job_whose_runs_fail_after_a_release_goes_back() {
     let node = Daemon::start("process");
     let put = |command| {

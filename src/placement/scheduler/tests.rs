@@ -87,6 +87,7 @@ impl Cluster {
                             starting: 0,
                             used_memory: 0,
                             connected: 0,
+                            is_failing: false,
                         },
                     )
                 };
