@@ -57,10 +57,18 @@ struct World {
     contents: BTreeMap<u64, (Versions, Versions)>,
     /// The releases whose job has succeeded somewhere.
     migrated: BTreeSet<u64>,
+    /// Without faults, releases only race with each other, and their jobs must not overlap.
+    has_faults: bool,
+    /// The tick at which the job of each release ends.
+    jobs: BTreeMap<u64, u64>,
 }
 
 fn name(text: &str) -> ComponentName {
     text.parse().expect("a name")
+}
+
+fn components() -> BTreeSet<ComponentName> {
+    PROJECT.iter().map(|(one, _)| name(one)).collect()
 }
 
 /// Every eleventh version of a component does not work.
@@ -74,6 +82,11 @@ impl Node {
         Project::merge(
             copies.filter_map(|one| serde_json::from_slice(&one.row.as_ref()?.bytes).ok()),
         )
+    }
+
+    fn lock_holder(&self) -> Option<u64> {
+        let project = self.project()?;
+        Project::lock_holder([((), &project)], &components()).map(|((), holder)| holder.release.id)
     }
 
     fn versions(&self) -> Versions {
@@ -121,6 +134,7 @@ impl World {
     fn fault(&mut self) {
         let at = self.rng.below(self.nodes.len() as u64) as usize;
         match self.rng.below(40) {
+            _ if !self.has_faults => self.begin(at),
             0 => {
                 self.nodes[at].down_until = self.tick + self.rng.below(40);
                 self.nodes[at].queue = WorkQueue::new(DEFAULT_BACKOFF);
@@ -157,7 +171,14 @@ impl World {
             .for_each(|version| *version = self.tick + 1);
         self.contents.insert(id, (target, before));
         let release = Release::new(project.as_ref(), id, Wall(0), node.registry.node());
-        let project = Project::begin(project.as_ref(), release, Members::default());
+        let project = Project::begin(
+            project.as_ref(),
+            release,
+            Members {
+                components: components(),
+                ..Members::default()
+            },
+        );
         node.write(&project, Versions::new(), self.tick);
     }
 
@@ -201,6 +222,15 @@ impl World {
             is_stale: false,
             candidates: self.reached(at).into_iter().map(candidate).collect(),
         };
+        let is_locking = self.nodes[at]
+            .project()
+            .is_some_and(|one| one.release.is_open() && !one.release.is_locked);
+        let voters = view
+            .candidates
+            .iter()
+            .filter(|node| is_locking && !node.lacks_disk);
+        let holders =
+            Vec::from_iter(voters.map(|node| self.nodes[node.id.0 as usize].lock_holder()));
         let node = &mut self.nodes[at];
         let open = node.project().filter(|project| project.release.is_open());
         node.queue
@@ -256,6 +286,10 @@ impl World {
         for step in project.release.next(&parts, ready_since, now) {
             let (release, mut written) = (&mut project.release, Versions::new());
             match step {
+                Step::Lock if holders.iter().all(|holder| *holder == Some(id)) => {
+                    release.is_locked = true
+                }
+                Step::Lock => continue,
                 Step::Put(one) if one.as_str() == "web" && runs && !self.migrated.contains(&id) => {
                     return Err("a component is changed after the job before it has run");
                 }
@@ -264,13 +298,19 @@ impl World {
                     release.put.insert(one);
                 }
                 Step::Run(_) => {
-                    job_ends.get_or_insert_with(|| tick + 1 + self.rng.below(10));
+                    let end = job_ends.get_or_insert_with(|| tick + 1 + self.rng.below(10));
+                    self.jobs.insert(id, *end);
+                    if !self.has_faults && self.jobs.values().filter(|end| tick < **end).count() > 1
+                    {
+                        return Err("the jobs of two releases never run concurrently");
+                    }
                     continue;
                 }
                 Step::Ran(job) => _ = (self.migrated.insert(id), release.ran.insert(job)),
                 Step::Finish => release.stage = Stage::Done,
                 Step::GiveUp(problem) => release.stage = Stage::GoingBack(problem),
                 Step::Restore(all, problem) => {
+                    self.jobs.remove(&id);
                     written.extend(all.into_iter().map(|one| (one.clone(), before[&one])));
                     release.stage = Stage::Failed(problem);
                 }
@@ -354,6 +394,8 @@ pub fn play(seed: u64) -> Result<Option<bool>, Violation> {
         nodes,
         contents: BTreeMap::new(),
         migrated: BTreeSet::new(),
+        has_faults: !seed.is_multiple_of(4),
+        jobs: BTreeMap::new(),
     };
     while world.tick < TICKS {
         world.tick += 1;

@@ -10,11 +10,9 @@ pub mod release;
 mod revisions;
 mod status;
 mod trials;
-mod turns;
 
 pub use analysis::Evidence;
 pub use evaluate::{Decision, Observation, decide};
 pub use revisions::{ChangeReason, KEPT, Outcome, Revision, Revisions};
 pub use status::{InstanceReport, NodeProgress, StartFailure, State, progress};
 pub use trials::{CHECK_INTERVAL, Trials};
-pub use turns::{Deploy, Turns};

@@ -3,7 +3,6 @@
 
 pub mod book;
 pub mod checks;
-pub mod deploy;
 pub mod faults;
 pub mod machine;
 pub mod process;

@@ -37,7 +37,6 @@ mod calls;
 mod certificates;
 mod change;
 mod components;
-mod deploys;
 mod events;
 mod exec;
 mod history;

@@ -8,12 +8,12 @@ pub(crate) mod blobs;
 pub(crate) mod client;
 pub(crate) mod codec;
 pub(crate) mod cron;
-pub(crate) mod deploy_lock;
 pub(crate) mod instances;
 pub(crate) mod logs;
 pub(crate) mod monitor;
 pub(crate) mod nodes;
 pub(crate) mod pollers;
+pub(crate) mod releases;
 pub(crate) mod server;
 pub(crate) mod stream;
 pub(crate) mod volume_moves;
@@ -95,7 +95,6 @@ pub(crate) fn router(services: &Arc<Services>, monitor: &Arc<Monitor>, node: Loc
         .route::<cron::GetRuns>(&services.catalog)
         .route::<cron::GrantRun>(&services.cron_store)
         .route::<cron::WarmUp>(&services.cron_store)
-        .route::<deploy_lock::DeployCall>(services)
         .route::<instances::FindJob>(&services.jobs)
         .route::<instances::GetCounters>(&services.view)
         .route::<instances::ListInstances>(services)
@@ -108,6 +107,7 @@ pub(crate) fn router(services: &Arc<Services>, monitor: &Arc<Monitor>, node: Loc
         .route::<nodes::DescribeNode>(&Arc::new(node))
         .route::<pollers::ListPollers>(services)
         .route::<pollers::ListQueueErrors>(&services.queue_statuses)
+        .route::<releases::GetLockHolder>(&services.catalog)
         .route::<volume_moves::GetMove>(services)
         .route::<volume_moves::StartMove>(services)
         .route::<volumes::FindConflict>(&services.volume_guard)

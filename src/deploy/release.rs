@@ -4,6 +4,12 @@
 //! so any node can go on where another one has ended. [`Release::next`] decides the next step, and
 //! [`Project::merge`] what follows if two nodes have acted at the same time.
 //!
+//! A change of one component with a `before` job is a release too, in a row of its own.
+//!
+//! An open release locks its components. Two nodes can each begin one before they see the other's, so a release
+//! runs no job until every live node names it as the [`Project::lock_holder`]. From then on none of them
+//! accepts another. The two sides of a partition do not exclude each other.
+//!
 //! The caller observes the components and executes the steps.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -72,6 +78,8 @@ pub struct Release {
     /// The git commit that the client reported.
     pub commit: Option<String>,
     pub stage: Stage,
+    /// Whether all nodes have confirmed its lock. Only releases with jobs request that.
+    pub is_locked: bool,
     /// The components that it has changed.
     pub put: BTreeSet<ComponentName>,
     /// The jobs that have run for it, and succeeded.
@@ -144,6 +152,8 @@ pub enum Health {
 /// What the node that carries out a release has to do.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Step {
+    /// Set [`Release::is_locked`] if every live node names this release as the lock holder.
+    Lock,
     /// Write the component, and add it to [`Release::put`] in the same edit.
     Put(ComponentName),
     /// Run the job, unless it runs already.
@@ -172,6 +182,7 @@ impl Release {
             undo_to: None,
             author: None,
             commit: None,
+            is_locked: false,
             stage: Stage::Rolling,
             put: BTreeSet::new(),
             ran: BTreeSet::new(),
@@ -221,6 +232,11 @@ impl Release {
             .then_some(KeepReason::Data)
     }
 
+    /// Identifies the run of a job, so that a node that takes over finds it.
+    pub fn delivery(&self, job: &ComponentName) -> String {
+        format!("release/{:016x}/{job}", self.id)
+    }
+
     /// The steps that are due. `ready_since` is the caller's memory of since when all parts are ready.
     pub fn next(
         &self,
@@ -232,6 +248,9 @@ impl Release {
             Stage::Rolling => {}
             Stage::GoingBack(why) => return vec![Step::Restore(self.put.clone(), why.clone())],
             Stage::Done | Stage::Failed(_) => return Vec::new(),
+        }
+        if !self.is_locked && parts.values().any(|part| part.runs) {
+            return vec![Step::Lock];
         }
         let mut problems = parts.iter();
         if let Some(problem) = problems.find_map(|(name, part)| self.problem(name, part)) {
@@ -339,6 +358,18 @@ impl Project {
         Some(origin)
     }
 
+    /// The open release that has priority for any of these components.
+    pub fn lock_holder<'a, K>(
+        all: impl IntoIterator<Item = (K, &'a Self)>,
+        components: &BTreeSet<ComponentName>,
+    ) -> Option<(K, &'a Self)> {
+        all.into_iter()
+            .filter(|(_, one)| {
+                one.release.is_open() && !one.members.components.is_disjoint(components)
+            })
+            .min_by_key(|(_, one)| (!one.release.is_locked, one.release.id))
+    }
+
     /// Merges copies that were written at the same time; their order does not matter.
     ///
     /// One release wins. Each side has written components too, and of those the registry keeps the later
@@ -360,6 +391,7 @@ impl Project {
             merged.members.extend(other.members);
             release.put.extend(other.release.put);
             if other.release.id == release.id {
+                release.is_locked |= other.release.is_locked;
                 release.revisions.extend(other.release.revisions);
                 release.ran.extend(other.release.ran);
             }

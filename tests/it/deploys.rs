@@ -111,6 +111,51 @@ fn a_deploy_takes_effect_although_its_component_and_its_node_restart_while_its_j
     daemon.until("it answers", || daemon.answers());
     let shop = daemon.get_json("/v1/components/shop");
     assert_eq!(shop["definition"]["env"]["MARK"], "2", "{shop}");
+    assert_eq!(shop["definition"]["labels"]["restarted"], "now", "{shop}");
+    assert_eq!(said(&dir.join("said")), "begin\nend\n");
+}
+
+#[test]
+fn simultaneous_deploys_at_all_nodes_never_overlap_their_jobs() {
+    let cluster = Cluster::start("deploy-race", 3);
+    let log = cluster.nodes[0].dir.join("said");
+    let script = format!("echo begin >> {0}; sleep 1; echo end >> {0}", log.display());
+    let job = json!({"kind": "job", "command": ["sh", "-c", script]});
+    cluster.nodes[0].put("components", "migrate", &job.to_string());
+    cluster.everywhere("/v1/components/migrate", 200);
+    let deploys = cluster
+        .nodes
+        .iter()
+        .zip(["shop", "shop", "admin"])
+        .map(|(node, name)| {
+            let line = format!(
+                "comp put {name} --command true --before migrate --env NODE={}",
+                node.http
+            );
+            begin(node, &Vec::from_iter(line.split(' ')))
+        });
+    for deploy in Vec::from_iter(deploys) {
+        let (code, text) = end(deploy);
+        assert_eq!(code, 0, "{text}");
+    }
+    assert_eq!(said(&log), "begin\nend\n".repeat(3));
+}
+
+#[test]
+fn a_deploy_survives_a_crash_of_its_node_and_runs_its_job_once() {
+    let daemon = Daemon::start("process");
+    let (dir, site) = (daemon.dir.clone(), daemon.site.clone());
+    put_job(&daemon, &dir);
+    let words = ["comp", "put", "shop", "--command=true", "--before=migrate"];
+    let mut deploy = begin(&daemon, &words);
+    daemon.until("the job runs", || said(&dir.join("said")) == "begin\n");
+    deploy.kill().expect("killed");
+    end(deploy);
+    let daemon = Daemon::start_at(daemon.kill_9(), "process", site, &[]);
+    std::fs::write(dir.join("go"), "").expect("written");
+    daemon.until("the component exists", || {
+        daemon.api("GET", "/v1/components/shop", "").0 == 200
+    });
     assert_eq!(said(&dir.join("said")), "begin\nend\n");
 }
 

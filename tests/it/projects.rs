@@ -325,6 +325,33 @@ fn apply_fails_if_the_release_fails_every_request_of_a_busy_site() {
 }
 
 #[test]
+fn a_project_release_and_a_component_change_with_a_migration_exclude_each_other() {
+    let (node, laptop) = (&Daemon::start("process"), shop());
+    let change = || {
+        let patch = r#"{"before": "shop-migrate", "env": {"VERSION": "2"}}"#;
+        node.api("PATCH", "/v1/components/shop-api", patch)
+    };
+    std::fs::remove_file(laptop.path("go")).expect("removed");
+    laptop.expect(0, node, "apply --detach");
+    node.until("the job runs", || runs(&laptop) == 1);
+    assert_has(&change().1, &["release 1 of project shop is under way"]);
+    laptop.write("go", "");
+    laptop.expect(0, node, "project show shop --wait");
+
+    std::fs::remove_file(laptop.path("go")).expect("removed");
+    std::thread::scope(|scope| {
+        let change = scope.spawn(change);
+        node.until("the job runs again", || runs(&laptop) == 2);
+        assert_has(
+            &laptop.expect(6, node, "apply"),
+            &["component shop-api is being changed"],
+        );
+        laptop.write("go", "");
+        assert_eq!(change.join().expect("a response").0, 200);
+    });
+}
+
+#[test]
 fn a_project_touches_only_what_it_has_put_and_prunes_only_if_asked() {
     let (node, laptop) = (&Daemon::start("process"), shop());
     laptop.expect(0, node, "comp put shop-api --command by-hand");

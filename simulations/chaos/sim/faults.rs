@@ -223,11 +223,6 @@ impl World {
                 self.turn(host);
             }
             Act::Delete { .. } => {}
-            Act::Deploy {
-                host,
-                component: index,
-                takes_ms,
-            } => self.deploy(host, component(index), Duration::from_millis(takes_ms)),
             Act::Rest { host, component } => {
                 if self.order(host, component, |orders| orders.stop(true)) {
                     self.seen.note("component stopped");

@@ -15,7 +15,7 @@ use maelstrom::base::rng::Rng;
 use maelstrom::base::time::{Mono, Now};
 use maelstrom::crdt::replica::Replica;
 use maelstrom::crdt::{Register, Row};
-use maelstrom::deploy::{Trials, Turns};
+use maelstrom::deploy::Trials;
 use maelstrom::gossip::Peer;
 use maelstrom::gossip::relay_policy::Detour;
 use maelstrom::model::component::Home;
@@ -33,7 +33,6 @@ use maelstrom::placement::forwarding::Destination;
 use maelstrom::placement::scheduler::DesiredCount;
 use maelstrom::source::cron::Ledger;
 
-use super::deploy::Deploying;
 use super::queue::Poller;
 use super::request::{ForwardedRequest, Permit, Request};
 use super::schedule::ScheduleWorker;
@@ -93,9 +92,6 @@ pub struct Process {
     pub homes: BTreeMap<ComponentName, Arc<Home>>,
     pub moves: BTreeMap<ComponentName, Arc<VolumeMove>>,
     pub sending: BTreeMap<ComponentName, Sending>,
-    /// The deploys that this node knows, and those that came to it.
-    pub turns: Turns,
-    pub deploys: BTreeMap<String, Deploying>,
     pub trials: Trials,
     pub rollouts: WorkQueue<ComponentName>,
     pub sources: BTreeMap<SourceName, Source>,
@@ -187,8 +183,6 @@ impl Process {
             homes: BTreeMap::new(),
             moves: BTreeMap::new(),
             sending: BTreeMap::new(),
-            turns: Turns::default(),
-            deploys: BTreeMap::new(),
             trials: Trials::default(),
             rollouts: WorkQueue::new(DEFAULT_BACKOFF),
             sources: BTreeMap::new(),

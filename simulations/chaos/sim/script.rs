@@ -234,12 +234,6 @@ pub enum Act {
         host: usize,
         component: usize,
     },
-    /// A component is changed with a job that runs first, for this long.
-    Deploy {
-        host: usize,
-        component: usize,
-        takes_ms: u64,
-    },
     /// An operator stops a component until it is started again.
     Rest {
         host: usize,
@@ -331,7 +325,6 @@ impl Act {
                 | Self::Stop { .. }
                 | Self::Rename { .. }
                 | Self::Copy { .. }
-                | Self::Deploy { .. }
                 | Self::Ask { .. }
                 | Self::Visit { .. }
                 | Self::Send { .. }
@@ -414,7 +407,7 @@ impl Script {
         }
         let mut rng = root.child("quiet");
         if rng.below(4) == 0 && !is_short {
-            steps.extend(draw_quiet(&mix, hosts, end, &mut rng));
+            steps.extend(draw_quiet(hosts, end, &mut rng));
         }
         let mut rng = root.child("visits");
         if rng.below(3) == 0 {
@@ -896,23 +889,14 @@ fn draw_trial(component: usize, hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec
     (0..8).map(step).collect()
 }
 
-/// What people do in a healthy cluster, after all other faults: they deploy at the same moment, start a
-/// copy of a data directory, and restart one daemon after the other.
-fn draw_quiet(mix: &Mix, hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec<Step> {
+/// What people do in a healthy cluster, after all other faults: they start a copy of a data directory,
+/// and restart one daemon after the other.
+fn draw_quiet(hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec<Step> {
     let step = |after: u64, act: Act| Step {
         at_ms: end_ms + after,
         act,
     };
     let mut steps = vec![step(0, Act::Heal), step(0, Act::Weather { air: Air::CALM })];
-    let component = rng.below(mix.components.len() as u64) as usize;
-    for _ in 0..2 + rng.below(3) {
-        let act = Act::Deploy {
-            host: rng.below(hosts as u64) as usize,
-            component,
-            takes_ms: 1_000 + rng.below(6_000),
-        };
-        steps.push(step(QUIET_MS + rng.below(2) * rng.below(2_000), act));
-    }
     for host in 0..hosts {
         let of = (host + 1 + rng.below(hosts as u64 - 1) as usize) % hosts;
         steps.push(step(QUIET_MS, Act::Copy { host, of }));

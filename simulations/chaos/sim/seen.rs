@@ -45,7 +45,6 @@ pub const SOMETIMES: &[&str] = &[
     "volume moved",
     "move of a volume failed",
     "copy refused",
-    "deploy waited for another",
     "drained",
     "partition handed over",
     "partition held twice for a moment",

@@ -4,9 +4,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use maelstrom::base::id::{ComponentName, NodeId, SourceName};
+use maelstrom::base::id::{NodeId, SourceName};
 use maelstrom::base::time::Mono;
-use maelstrom::deploy::Deploy;
 use maelstrom::gossip::relay_policy::{Traffic, Way};
 use maelstrom::gossip::{Evidence, Peer};
 use maelstrom::node::{Answer as NodeAnswer, Request as NodeRequest};
@@ -68,8 +67,6 @@ pub enum Ask {
     Node(NodeRequest),
     Runs(SourceName),
     Grant(SourceName, RunId),
-    /// A deploy of a component asks for its turn, or has ended.
-    Turn(ComponentName, Deploy, bool),
 }
 
 #[derive(Debug, Clone)]
@@ -77,8 +74,6 @@ pub enum Answer {
     Node(NodeAnswer),
     Runs(Option<Ledger>),
     Granted(bool),
-    /// The deploy that comes before the one that asks.
-    Turn(Option<Deploy>),
 }
 
 /// What the answer to a call is for.
@@ -88,8 +83,6 @@ pub enum Waits {
     Node(u64),
     Runs(SourceName),
     Grant(SourceName, RunId),
-    /// A deploy with this ID.
-    Turn(String),
 }
 
 impl World {
@@ -466,13 +459,6 @@ impl World {
             }
             Ask::Runs(source) => Answer::Runs(process.ledger(&source).cloned()),
             Ask::Grant(source, id) => Answer::Granted(self.grants(host, &source, id)),
-            Ask::Turn(component, deploy, true) => {
-                process.turns.end(&component, &deploy.id);
-                Answer::Turn(None)
-            }
-            Ask::Turn(component, deploy, false) => {
-                Answer::Turn(process.turns.ask(&component, &deploy, now.mono))
-            }
         })
     }
 
@@ -506,14 +492,6 @@ impl World {
             (Waits::Grant(source, id), answer) => {
                 let is_granted = matches!(answer, Some(Answer::Granted(true)));
                 self.work_schedule(host, &source, Input::Vote(id, is_granted));
-            }
-            (Waits::Turn(id), answer) => {
-                // Who does not answer knows of no other deploy.
-                let before = match answer {
-                    Some(Answer::Turn(before)) => before,
-                    _ => None,
-                };
-                self.turn_answered(host, &id, before.is_some());
             }
         }
         self.turn(host);

@@ -86,8 +86,6 @@ pub enum Todo {
         attempt: u64,
     },
     Guards(ComponentName),
-    /// A deploy asks for its turn again, says that it is still there, or has run its job.
-    Deploys(String),
     /// An instance ends because the process with this start has stopped it.
     Gone(InstanceId, Option<u64>),
     /// An instance ends by itself, and whether it was successful.
@@ -500,7 +498,6 @@ impl World {
                     self.turn(host);
                 }
             }
-            Todo::Deploys(id) => self.ask_for_turn(host, &id),
             Todo::Arrives(request) => self.arrive(host, request),
             Todo::NoBody(id) => self.no_body(host, id),
             Todo::Overdue(id) => self.overdue(host, id),

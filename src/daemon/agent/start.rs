@@ -8,6 +8,7 @@ use std::sync::atomic::AtomicBool;
 use parking_lot::Mutex;
 use tokio::sync::{RwLock, mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
+use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::admission::AdmissionHandle;
@@ -38,7 +39,6 @@ use crate::daemon::config::Config;
 use crate::daemon::lifecycle::shutdown::Shutdown;
 use crate::daemon::monitor::audit::AuditedWriter;
 use crate::daemon::monitor::event_log::EventLog;
-use crate::deploy::Turns;
 use crate::gossip::Peer;
 use crate::model::event_kind::EventKind;
 use crate::node::status::NodeInfo;
@@ -96,7 +96,8 @@ pub(crate) struct Services {
     pub(crate) controller_errors: Arc<Mutex<BTreeMap<String, ControllerErrorView>>>,
     /// Deploys that run a job share this lock, and an upgrade takes it alone.
     pub(crate) deploys: Arc<RwLock<()>>,
-    pub(crate) turns: Mutex<Turns>,
+    /// Cancelled when shutdown or an upgrade begins.
+    pub(crate) stopping: CancellationToken,
 }
 
 /// The running node.
@@ -203,7 +204,7 @@ pub(crate) fn start(
         queue_statuses: Arc::default(),
         controller_errors: Arc::default(),
         deploys: Arc::default(),
-        turns: Mutex::default(),
+        stopping: shutdown.sources.clone(),
         host_ports: Arc::default(),
         tcp_problems: Mutex::default(),
         me,

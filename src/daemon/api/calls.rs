@@ -1,15 +1,20 @@
 //! Calls that run a job: what has become of it, and its end by order of the caller. The connection on
 //! which the call came may be gone, and so may the process of the node that took it.
 
+use std::sync::Arc;
+
 use axum::extract::State;
 use http::HeaderMap;
 
 use super::{Answer, ApiContext, Context};
 use crate::admin::api::{ApiError, CALL, CallView, Code};
 use crate::admin::server::{Json, Name, Query};
-use crate::base::id::CallId;
-use crate::daemon::api::deploys::delivery_before;
+use crate::base::id::{CallId, ComponentName};
 use crate::daemon::rpc::instances::FindJob;
+use crate::deploy::release::{Problem, Stage};
+use crate::registry::rows::Definitions;
+use crate::registry::rows::projects::Seen;
+use crate::registry::rows::releases::Side;
 use crate::runtime::delivery::{EndSignal, JobState};
 
 /// The id that the client has chosen for a call, if there is one.
@@ -52,13 +57,9 @@ pub(super) async fn end_call(
 
 impl ApiContext {
     async fn job_of(&self, id: &CallId, end: Option<EndSignal>) -> Answer<CallView> {
-        let deploy = {
-            let turns = self.turns.lock();
-            let running = turns.running(id.as_str());
-            running.map(|(component, deploy)| (deploy.job.clone(), delivery_before(component)))
-        };
-        let (component, id_of_job) = match deploy {
-            Some((job, id)) => (Some(job), id),
+        let deploy = release_of(&self.catalog.read(), id);
+        let (component, id_of_job) = match &deploy {
+            Some((seen, job)) => (Some(job.clone()), seen.project.release.delivery(job)),
             None => (None, delivery(id)),
         };
         let call = FindJob {
@@ -66,7 +67,20 @@ impl ApiContext {
             id: id_of_job,
             end,
         };
-        match self.jobs.find(&call).await {
+        let found = self.jobs.find(&call).await;
+        // Otherwise the job would start after its client has given up.
+        if let Some((seen, job)) = deploy
+            && call.end.is_some()
+            && found.0.is_none()
+            && seen.project.release.ran.is_empty()
+        {
+            let problem = Problem {
+                component: Some(job),
+                text: "it was interrupted".to_owned(),
+            };
+            self.edit(seen.enter(Stage::GoingBack(problem))).await?;
+        }
+        match found {
             (Some(found), _) => Ok(Json(CallView {
                 instance: found.instance.to_string(),
                 exit_code: match found.state {
@@ -84,4 +98,19 @@ impl ApiContext {
             }
         }
     }
+}
+
+/// The open release that a call has begun, and its job.
+fn release_of(definitions: &Definitions, id: &CallId) -> Option<(Seen, ComponentName)> {
+    definitions.projects.open().find_map(|(name, project)| {
+        let target = definitions
+            .releases
+            .get(&name, project.release.id, Side::Target)?;
+        let job = target
+            .jobs
+            .first()
+            .filter(|_| target.call.as_ref() == Some(id))?;
+        let project = Arc::clone(project);
+        Some((Seen { name, project }, job.clone()))
+    })
 }

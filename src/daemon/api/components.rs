@@ -9,11 +9,10 @@ use http::HeaderMap;
 use serde_json::Value;
 
 use super::access::Caller;
-use super::deploys::delivery_before;
-use super::{Answer, ApiContext, Context, change};
+use super::{Answer, ApiContext, Context, calls, change};
 use crate::admin::api::{
-    ApiError, Code, ComponentDefinition, ComponentView, ConflictView, Expect, HomeView, List,
-    Problem, PutAnswer, PutQuery, Removed, rfc3339,
+    ApiError, ComponentDefinition, ComponentView, ConflictView, Expect, HomeView, List, Problem,
+    PutAnswer, PutQuery, Removed, rfc3339,
 };
 use crate::admin::server::{Document, Json, Name, Query, etag};
 use crate::base::disk::on_disk;
@@ -29,8 +28,10 @@ use crate::model::units::format_duration;
 use crate::placement::scheduler;
 use crate::registry::image_digest::pin;
 use crate::registry::rollout_view;
-use crate::registry::rows::{Definitions, Entry, components, orders, revisions};
+use crate::registry::rows::{Definitions, Entry, components, orders};
 use crate::registry::workers;
+
+mod release;
 
 /// How long a put waits for the disk, to say which files a program cannot read.
 const NOTES_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(2);
@@ -223,7 +224,7 @@ async fn put(
     }: PutQuery,
     headers: &HeaderMap,
 ) -> Result<PutAnswer, ApiError> {
-    let mut checked = context.check(&name, &change, dry_run).await?;
+    let checked = context.check(&name, &change, dry_run).await?;
     let job = context.job_before(&checked)?;
     if dry_run {
         let Checked {
@@ -232,38 +233,27 @@ async fn put(
         let answer = change::dry_run(name.as_str(), &new, old.as_deref(), &expect)?;
         return Ok(PutAnswer { notes, ..answer });
     }
-    let mut turn = None;
-    let expect = match (job, expect) {
-        (None, Expect::Any) if matches!(change, Wanted::Merged(_)) => checked.in_force(),
-        (None, expect) => expect,
-        (Some(job), expect) => {
-            turn = Some(context.take_turn(&name, &job, headers).await?);
-            let begun = context.current(&name);
-            let version = |entry: &Option<Arc<Entry<Component>>>| {
-                let entry = entry.as_ref();
-                entry.map(|entry| entry.version.to_string())
-            };
-            expect.check(name.as_str(), version(&begun).as_deref())?;
-            context.run_before(&name, &job).await?;
-            context.is_still(&name, begun.as_ref())?;
-            if version(&context.current(&name)) != version(&checked.old) {
-                // Another deploy came before this one, or the scale was changed meanwhile.
-                checked = context.check(&name, &change, dry_run).await?;
-            }
+    let edited = if let Some(job) = job {
+        let version = checked.old.as_ref().map(|old| old.version.to_string());
+        expect.check(name.as_str(), version.as_deref())?;
+        release::run(context, &checked, job, calls::chosen_id(headers)?, ends).await?
+    } else {
+        let expect = if expect == Expect::Any && matches!(change, Wanted::Merged(_)) {
             checked.in_force()
-        }
+        } else {
+            expect
+        };
+        let put = components::Put {
+            component: checked.new,
+            says_kind: checked.says_kind,
+            expect: change::expected(expect)?,
+            ends,
+            home: checked.home,
+            why: ChangeReason::Put,
+            serves: rollout_view::serves(&context.catalog, &context.view, &name),
+        };
+        context.edit(put.into()).await?
     };
-    let put = components::Put {
-        component: checked.new,
-        says_kind: checked.says_kind,
-        expect: change::expected(expect)?,
-        ends,
-        home: checked.home,
-        why: ChangeReason::Put,
-        serves: rollout_view::serves(&context.catalog, &context.view, &name),
-    };
-    let edited = context.edit(put.into()).await?;
-    drop(turn);
     let answer = change::answer(name.as_str(), edited);
     Ok(PutAnswer {
         notes: checked.notes,
@@ -357,37 +347,6 @@ impl ApiContext {
         })
     }
 
-    /// Whether a component has the instances that it had before the job ran. A version that failed
-    /// meanwhile and was rolled back does not count: it is replaced anyway.
-    fn is_still(
-        &self,
-        name: &ComponentName,
-        begun: Option<&Arc<Entry<Component>>>,
-    ) -> Result<(), ApiError> {
-        let definitions = self.catalog.read();
-        let now = definitions.component(name);
-        // A restart only changes a label.
-        let fingerprint = |entry: &Entry<Component>| {
-            let mut unlabelled = Component::clone(&entry.value);
-            unlabelled.labels.clear();
-            definitions.fingerprint(&unlabelled)
-        };
-        let is_same = now.map(|now| fingerprint(now)) == begun.map(|begun| fingerprint(begun));
-        let in_force = || revisions::in_force(&definitions, name);
-        let is_rollback = || {
-            in_force().is_some_and(|revision| matches!(revision.why, ChangeReason::Rollback { .. }))
-        };
-        if is_same || is_rollback() {
-            return Ok(());
-        }
-        let message = format!(
-            "component {name} was not changed, although the job that runs before a change has run: \
-             somebody else has changed it meanwhile"
-        );
-        let version = now.map(|entry| entry.version.to_string());
-        Err(ApiError::conflict(message, version.as_deref()))
-    }
-
     /// The job that has to run before this definition takes effect. `None` if the change leads to no
     /// new instances. Another label does not count, because that is how instances are restarted.
     fn job_before(&self, checked: &Checked) -> Result<Option<ComponentName>, ApiError> {
@@ -403,25 +362,6 @@ impl ApiContext {
         }
         require_job(job, self.current(job).map(|entry| entry.value.kind))?;
         Ok(Some(job.clone()))
-    }
-
-    /// Runs a job before a change of `component`.
-    async fn run_before(
-        &self,
-        component: &ComponentName,
-        job: &ComponentName,
-    ) -> Result<(), ApiError> {
-        tracing::info!(%component, %job, "running a job before a change");
-        let failed = |problem: String| {
-            let message = format!(
-                "nothing was changed, because the job {job}, which runs before a change, failed: \
-                 {problem}"
-            );
-            let hint = format!("`maelctl logs {job}` shows its output");
-            ApiError::new(Code::Upstream, message).hint(hint)
-        };
-        let ran = (self.event_sender).run_job(job, delivery_before(component), false);
-        ran.await.map_err(failed)
     }
 
     /// What may be unexpected about a definition.

@@ -22,7 +22,7 @@ use crate::model::blob::Artifact;
 use crate::model::component::Kind;
 use crate::registry::edit::EditError;
 use crate::registry::rollout_view;
-use crate::registry::rows::projects::{self, Begin, Seen};
+use crate::registry::rows::projects::{self, Begin, Owner, Seen};
 use crate::registry::rows::releases::{Content, Side};
 use crate::registry::rows::{Definitions, components, sources};
 
@@ -189,7 +189,7 @@ pub(super) async fn delete_project(
     if project.release.is_open() {
         // So that its driver puts nothing back.
         let seen = Seen {
-            name: name.clone(),
+            name: Owner::Project(name.clone()),
             project: Arc::clone(&project),
         };
         context
@@ -249,6 +249,45 @@ fn undo_target(
     Ok((number, target.applied_to(before)))
 }
 
+/// Fails with [`Code::Busy`] if a release locks any of these components.
+pub(super) fn check_unlocked(
+    definitions: &Definitions,
+    components: &BTreeSet<ComponentName>,
+) -> Result<(), ApiError> {
+    let Some((
+        owner,
+        Project {
+            release, members, ..
+        },
+    )) = definitions.projects.lock_holder(components)
+    else {
+        return Ok(());
+    };
+    let (number, began) = (release.number, rfc3339(release.began));
+    let (message, hint) = match &owner {
+        Owner::Project(name) => (
+            format!("release {number} of project {name} is under way since {began}"),
+            format!(
+                "`maelctl project show {name} --wait` follows it, and `maelctl project undo {name}` ends it"
+            ),
+        ),
+        Owner::Component(name) => {
+            let job = members
+                .components
+                .iter()
+                .find(|one| *one != name)
+                .unwrap_or(name);
+            (
+                format!(
+                    "component {name} is being changed: another deploy runs job {job} since {began}"
+                ),
+                format!("try again later; `maelctl logs {job}` shows its output"),
+            )
+        }
+    };
+    Err(ApiError::new(Code::Busy, message).hint(hint))
+}
+
 fn outcome(release: &Release) -> (ReleaseState, Option<&Problem>) {
     match &release.stage {
         Stage::Rolling => (ReleaseState::Rolling, None),
@@ -276,7 +315,10 @@ impl ApiContext {
         why: &str,
     ) -> Result<(), ApiError> {
         if project.release.stage == Stage::Rolling {
-            let seen = Seen { name, project };
+            let seen = Seen {
+                name: Owner::Project(name),
+                project,
+            };
             self.edit(seen.enter(Stage::GoingBack(because(why))))
                 .await?;
         }
@@ -292,12 +334,8 @@ impl ApiContext {
         query: &ReleaseQuery,
     ) -> Result<ProjectPlan, ApiError> {
         let project = self.catalog.read().projects.get(&name).cloned();
-        if let Some(open) = project.as_ref().filter(|one| one.release.is_open()) {
-            let (number, began) = (open.release.number, rfc3339(open.release.began));
-            let message = format!("release {number} of project {name} is under way since {began}");
-            return Err(ApiError::new(Code::Busy, message).hint(format!(
-                "`maelctl project show {name} --wait` follows it, and `maelctl project undo {name}` ends it"
-            )));
+        if let Some(project) = &project {
+            check_unlocked(&self.catalog.read(), &project.members.components)?;
         }
         self.may_release(
             &project
@@ -308,6 +346,7 @@ impl ApiContext {
         )?;
         let (mut plan, before) =
             self.plan(&name, project.as_deref(), &mut target, undo_to.is_some())?;
+        check_unlocked(&self.catalog.read(), &target.members().components)?;
         if query.base.as_ref().is_some_and(|base| *base != plan.base) {
             return Err(change::refusal(EditError::Overtaken));
         }
@@ -353,7 +392,7 @@ impl ApiContext {
         };
         plan.release = Some(format!("{:016x}", release.id));
         let begin = Begin {
-            name,
+            name: Owner::Project(name),
             release,
             target,
             base: (project, before),

@@ -1,4 +1,4 @@
-//! Executes project releases. `deploy::release` decides the steps.
+//! Executes the releases of projects and single components. `deploy::release` decides the steps.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -9,15 +9,19 @@ use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::base::clock::Clock;
-use crate::base::id::{ComponentName, ProjectName};
+use crate::base::id::ComponentName;
 use crate::base::telemetry;
 use crate::base::time::Mono;
 use crate::crdt::Expect;
 use crate::daemon::agent::Services;
 use crate::daemon::agent::cron_store::CronStore;
+use crate::daemon::agent::deliveries::JobSearch;
+use crate::daemon::cluster::Cluster;
 use crate::daemon::cluster::homes::HomeFinder;
 use crate::daemon::controllers::{BoxError, Controller};
 use crate::daemon::monitor::audit::AuditedWriter;
+use crate::daemon::rpc::instances::FindJob;
+use crate::daemon::rpc::releases::GetLockHolder;
 use crate::deploy::ChangeReason;
 use crate::deploy::release::{Health, Part, Problem, Project, Stage, Step};
 use crate::model::component::Kind;
@@ -27,11 +31,13 @@ use crate::placement::controller::Scope;
 use crate::registry::catalog::Catalog;
 use crate::registry::edit::{Edit, EditError};
 use crate::registry::rollout_view;
-use crate::registry::rows::projects::Seen;
+use crate::registry::rows::projects::{Owner, Seen};
 use crate::registry::rows::releases::{Content, Side, dropped_sources};
 use crate::registry::rows::{components, revisions, sources};
+use crate::runtime::delivery::EndSignal;
 use crate::source::event_sender::EventSender;
 
+mod component;
 mod health;
 
 use health::Observer;
@@ -44,12 +50,17 @@ const LOOK: Duration = Duration::from_millis(200);
 /// the registries, if a message was lost.
 const ROW_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// A job is killed ten seconds after SIGTERM.
+const TERMINATION_TIMEOUT: Duration = Duration::from_secs(15);
+
 /// What this node knows of a release beyond its row.
 #[derive(Debug, Default)]
 pub(super) struct Driver {
     first_seen: Option<Mono>,
     ready_since: Option<Mono>,
     observer: Observer,
+    /// When the rollback began to terminate the jobs.
+    terminating_since: Option<Mono>,
     /// The jobs that this node waits for. It no longer does when the guard is dropped.
     jobs: BTreeMap<ComponentName, (watch::Receiver<Health>, DropGuard)>,
 }
@@ -57,13 +68,13 @@ pub(super) struct Driver {
 /// An open release. A project's next release is another key, and so starts with fresh state.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct ReleaseKey {
-    project: ProjectName,
+    owner: Owner,
     id: u64,
 }
 
 impl fmt::Display for ReleaseKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.project.fmt(f)
+        self.owner.fmt(f)
     }
 }
 
@@ -73,6 +84,8 @@ pub(super) struct ReleaseController {
     writer: AuditedWriter,
     view: Arc<ClusterView>,
     homes: HomeFinder,
+    cluster: Cluster,
+    jobs: Arc<JobSearch>,
     clock: Clock,
     event_sender: EventSender,
     cron_store: Arc<CronStore>,
@@ -88,6 +101,8 @@ impl ReleaseController {
             writer: services.audited_writer(),
             view: Arc::clone(&services.view),
             homes: services.homes.clone(),
+            cluster: services.cluster.clone(),
+            jobs: Arc::clone(&services.jobs),
             clock: services.clock,
             event_sender: services.event_sender.clone(),
             cron_store: Arc::clone(&services.cron_store),
@@ -104,14 +119,10 @@ impl Controller for ReleaseController {
     fn keys(&mut self) -> BTreeSet<ReleaseKey> {
         self.changes.mark_unchanged();
         self.open.clear();
-        for (name, project) in self.catalog.read().projects.iter() {
-            if project.release.is_open() {
-                let key = ReleaseKey {
-                    project: name.clone(),
-                    id: project.release.id,
-                };
-                self.open.insert(key, Arc::clone(project));
-            }
+        for (owner, project) in self.catalog.read().projects.open() {
+            let id = project.release.id;
+            self.open
+                .insert(ReleaseKey { owner, id }, Arc::clone(project));
         }
         self.open.keys().cloned().collect()
     }
@@ -122,7 +133,7 @@ impl Controller for ReleaseController {
 
     async fn reconcile(&mut self, key: &ReleaseKey, driver: &mut Driver) -> Result<(), BoxError> {
         let seen = Seen {
-            name: key.project.clone(),
+            name: key.owner.clone(),
             project: Arc::clone(&self.open[key]),
         };
         let me = self.view.me();
@@ -176,6 +187,11 @@ impl Driver {
         let parts = self.parts(context, seen, &target);
         for step in release.next(&parts, &mut self.ready_since, now) {
             let (component, done) = match step {
+                Step::Lock => return context.lock(seen, waited).await,
+                Step::Put(name) if matches!(seen.name, Owner::Component(_)) => {
+                    let done = component::commit(context, seen, &name, &before, &target).await;
+                    (Some(name), done)
+                }
                 Step::Put(name) => (
                     Some(name.clone()),
                     context.put_member(seen, &target, name).await,
@@ -197,9 +213,8 @@ impl Driver {
                         .map(drop);
                 }
                 Step::Restore(names, problem) => {
-                    self.jobs.clear();
-                    for job in target.jobs.difference(&release.ran) {
-                        context.event_sender.end(job, &delivery(seen, job)).await;
+                    if !self.terminate_jobs(context, seen, &target).await {
+                        return Ok(());
                     }
                     return context
                         .restore(seen, &before, &target, names, problem)
@@ -223,8 +238,11 @@ impl Driver {
         let mut parts = BTreeMap::new();
         for name in target.components.keys().chain(target.external_jobs()) {
             let (wanted, members) = (target.components.get(name), &seen.project.members);
-            let differs =
-                wanted.is_some_and(|wanted| context.catalog.read().differs(name, wanted, members));
+            let differs = wanted.is_some_and(|wanted| {
+                // The release of a single component ends with its put.
+                matches!(seen.name, Owner::Component(_))
+                    || context.catalog.read().differs(name, wanted, members)
+            });
             let runs = target.jobs.contains(name);
             let health = match self.jobs.get(name) {
                 Some((health, _)) => health.borrow().clone(),
@@ -250,6 +268,32 @@ impl Driver {
         parts
     }
 
+    /// Returns whether the jobs have exited. Until then the lock must be held, or the next migration would overlap.
+    async fn terminate_jobs(
+        &mut self,
+        context: &ReleaseController,
+        seen: &Seen,
+        target: &Content,
+    ) -> bool {
+        self.jobs.clear();
+        let (release, now) = (&seen.project.release, context.clock.mono());
+        let mut is_running = false;
+        for job in target.jobs.difference(&release.ran) {
+            let request = FindJob {
+                component: Some(job.clone()),
+                id: release.delivery(job),
+                end: self
+                    .terminating_since
+                    .is_none()
+                    .then_some(EndSignal::Terminate),
+            };
+            let (found, _) = context.jobs.find(&request).await;
+            is_running |= found.is_some_and(|found| found.is_running());
+        }
+        let waited = now.since(*self.terminating_since.get_or_insert(now));
+        !is_running || waited >= TERMINATION_TIMEOUT
+    }
+
     fn run_job(
         &mut self,
         context: &ReleaseController,
@@ -265,7 +309,10 @@ impl Driver {
             (watch::channel(Health::Pending), CancellationToken::new());
         self.jobs
             .insert(name.clone(), (health, dropped.clone().drop_guard()));
-        let (sender, delivery) = (context.event_sender.clone(), delivery(seen, &name));
+        let (sender, delivery) = (
+            context.event_sender.clone(),
+            seen.project.release.delivery(&name),
+        );
         telemetry::spawn("job of a release", async move {
             let ran = dropped.run_until_cancelled(sender.run_job(&name, delivery, true));
             if let Some(ran) = ran.await {
@@ -284,11 +331,6 @@ fn is_global(context: &ReleaseController, target: &Content, name: &ComponentName
         && target.migrations.values().all(|job| job != name)
 }
 
-/// Identifies the run of a job, so that a node that takes over finds it.
-fn delivery(seen: &Seen, job: &ComponentName) -> String {
-    format!("release/{:016x}/{job}", seen.project.release.id)
-}
-
 /// Why an edit can never be made. The error is one that may pass.
 fn refusal(done: Result<(), EditError>) -> Result<Option<String>, EditError> {
     match done {
@@ -304,6 +346,31 @@ fn refusal(done: Result<(), EditError>) -> Result<Option<String>, EditError> {
 }
 
 impl ReleaseController {
+    /// Records the lock once all nodes confirm it.
+    async fn lock(&self, seen: &Seen, waited: Duration) -> Result<(), EditError> {
+        let mut nodes = self.cluster.live_nodes();
+        // A node with a full disk can neither replicate this release nor begin another.
+        nodes.retain(|node| {
+            self.view
+                .status()
+                .nodes
+                .get(node)
+                .is_none_or(|info| !info.lacks_disk)
+        });
+        let request = GetLockHolder(seen.project.members.components.clone());
+        let holders = self.cluster.broadcast(nodes, &request).await;
+        let is_confirmed = holders.values().all(|holder| match holder {
+            Ok(Some(id)) => *id == seen.project.release.id,
+            // Treated like a partition in the end, so that one broken node cannot block all deploys.
+            Ok(None) | Err(_) => waited >= ROW_TIMEOUT,
+        });
+        if is_confirmed {
+            let lock = seen.with(None, |_, project| project.release.is_locked = true);
+            self.writer.edit(lock).await?;
+        }
+        Ok(())
+    }
+
     /// Makes an edit if the release has not moved on.
     async fn edit_in(&self, seen: &Seen, edit: Edit) -> Result<(), EditError> {
         self.writer

@@ -52,7 +52,7 @@ impl Daemon {
     /// requests have ended, gives up the event sources, and ends the admin API. This takes a
     /// second, or at most the drain timeout for each step. The daemon can still be stopped instead.
     pub async fn make_room(&mut self) {
-        // Only this process knows the definition that follows the job. The job has a time limit.
+        // The client of a deploy waits for its response on a connection to this process. The job has a time limit.
         let deploys = Arc::clone(&self.node.services.deploys);
         if deploys.try_write().is_err() {
             tracing::info!("the upgrade waits for a deploy whose job is running");

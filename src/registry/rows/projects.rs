@@ -2,12 +2,14 @@
 //! how copies of a row are merged.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 use std::ops::Deref;
+use std::str::FromStr;
 use std::sync::Arc;
 
 use super::releases::{Content, Side, Wanted};
 use super::{Definitions, ReleaseRows, Rows, SettingRows, json_row, revisions, values};
-use crate::base::id::{ComponentName, ProjectName};
+use crate::base::id::{ComponentName, NameError, ProjectName};
 use crate::base::time::Wall;
 use crate::crdt::row::ROW_MAX;
 use crate::crdt::{Kind, Register, Write};
@@ -21,30 +23,97 @@ use crate::observe::events::Subject;
 use crate::registry::audit::AuditEntry;
 use crate::registry::edit::{Edit, EditError, Edited, not_found};
 
+/// What a release belongs to.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Owner {
+    Project(ProjectName),
+    /// A `comp put` or `comp set` with a `before` job.
+    Component(ComponentName),
+}
+
+/// The row name. No project name contains `@`.
+impl fmt::Display for Owner {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Project(name) => write!(f, "{name}"),
+            Self::Component(name) => write!(f, "@{name}"),
+        }
+    }
+}
+
+impl FromStr for Owner {
+    type Err = NameError;
+
+    fn from_str(text: &str) -> Result<Self, NameError> {
+        match text.strip_prefix('@') {
+            Some(name) => name.parse().map(Self::Component),
+            None => text.parse().map(Self::Project),
+        }
+    }
+}
+
 /// It is read like the map of all projects.
 #[derive(Debug, Default)]
-pub(crate) struct ProjectRows(BTreeMap<ProjectName, Arc<Project>>);
+pub(crate) struct ProjectRows {
+    projects: BTreeMap<ProjectName, Arc<Project>>,
+    components: BTreeMap<ComponentName, Arc<Project>>,
+}
+
+impl ProjectRows {
+    pub(crate) fn of(&self, owner: &Owner) -> Option<&Arc<Project>> {
+        match owner {
+            Owner::Project(name) => self.projects.get(name),
+            Owner::Component(name) => self.components.get(name),
+        }
+    }
+
+    /// The rows with a release in progress.
+    pub(crate) fn open(&self) -> impl Iterator<Item = (Owner, &Arc<Project>)> {
+        let projects = self
+            .projects
+            .iter()
+            .map(|(name, row)| (Owner::Project(name.clone()), row));
+        let components = self
+            .components
+            .iter()
+            .map(|(name, row)| (Owner::Component(name.clone()), row));
+        projects
+            .chain(components)
+            .filter(|(_, row)| row.release.is_open())
+    }
+
+    pub(crate) fn lock_holder(
+        &self,
+        components: &BTreeSet<ComponentName>,
+    ) -> Option<(Owner, &Project)> {
+        Project::lock_holder(self.open().map(|(owner, row)| (owner, &**row)), components)
+    }
+}
 
 impl Deref for ProjectRows {
     type Target = BTreeMap<ProjectName, Arc<Project>>;
 
     fn deref(&self) -> &Self::Target {
-        &self.0
+        &self.projects
     }
 }
 
 impl Rows for ProjectRows {
     const KIND: Kind = Kind(16);
-    type Name = ProjectName;
+    type Name = Owner;
     type Value = Arc<Project>;
 
-    fn read(_: &ProjectName, register: &Register) -> Option<Arc<Project>> {
+    fn read(_: &Owner, register: &Register) -> Option<Arc<Project>> {
         let copies = values(register).filter_map(|bytes| serde_json::from_slice(bytes).ok());
         Project::merge(copies).map(Arc::new)
     }
 
-    fn set(definitions: &mut Definitions, name: ProjectName, project: Option<Arc<Project>>) {
-        super::set(&mut definitions.projects.0, name, project);
+    fn set(definitions: &mut Definitions, owner: Owner, project: Option<Arc<Project>>) {
+        let rows = &mut definitions.projects;
+        match owner {
+            Owner::Project(name) => super::set(&mut rows.projects, name, project),
+            Owner::Component(name) => super::set(&mut rows.components, name, project),
+        };
     }
 }
 
@@ -97,7 +166,7 @@ impl Definitions {
 /// A release that is about to begin.
 #[derive(Debug)]
 pub(crate) struct Begin {
-    pub(crate) name: ProjectName,
+    pub(crate) name: Owner,
     pub(crate) release: Release,
     pub(crate) target: Content,
     /// The project and its state on which the plan is based.
@@ -117,8 +186,19 @@ impl From<Begin> for Edit {
                 .as_ref()
                 .map_or_else(Members::default, |one| one.members.clone());
             members.extend(target.members());
-            if definitions.projects.get(&name) != project.as_ref()
+            if definitions.projects.of(&name) != project.as_ref()
                 || definitions.snapshot(&members, &[&before]) != before
+            {
+                return Err(EditError::Overtaken);
+            }
+            if matches!(name, Owner::Component(_)) {
+                // Components that share a migration must not run it concurrently either.
+                members.components.extend(target.jobs.iter().cloned());
+            }
+            if definitions
+                .projects
+                .lock_holder(&members.components)
+                .is_some()
             {
                 return Err(EditError::Overtaken);
             }
@@ -156,7 +236,7 @@ impl From<Begin> for Edit {
             };
             let text = format!("release {}{what} has begun", release.number);
             writes.push(ProjectRows::write(&name, Some(json_row(&project)))?);
-            Ok(Edited::of(writes).logged(audit(EventKind::Rollout, &name, text)))
+            Ok(logged(writes, EventKind::Rollout, &name, text))
         })
     }
 }
@@ -164,7 +244,7 @@ impl From<Begin> for Edit {
 /// A release in the stage in which a node has seen it. Its edits are refused if it has moved on.
 #[derive(Debug, Clone)]
 pub(crate) struct Seen {
-    pub(crate) name: ProjectName,
+    pub(crate) name: Owner,
     pub(crate) project: Arc<Project>,
 }
 
@@ -181,11 +261,16 @@ impl Seen {
                 (found.release.id, &found.release.stage)
                     == (project.release.id, &project.release.stage)
             };
-            let found = definitions.projects.get(&name).filter(is_same);
+            let found = definitions.projects.of(&name).filter(is_same);
             let mut project = Project::clone(found.ok_or(EditError::Overtaken)?);
             let edited = edit.map(|edit| edit.check(definitions, now));
             let mut edited = edited.transpose()?.unwrap_or_default();
             change(definitions, &mut project);
+            if matches!(name, Owner::Component(_)) && !project.release.is_open() {
+                // Only the outcome is still needed: a component's history is in its revisions.
+                project.members = Members::default();
+                edited.writes.extend(remove_contents(definitions, &name)?);
+            }
             (edited.writes).push(ProjectRows::write(&name, Some(json_row(&project)))?);
             Ok(edited)
         })
@@ -230,8 +315,8 @@ impl Seen {
                 format!("release {number} was taken back"),
             ),
         };
-        let entry = audit(what, &self.name, text);
-        let note = Edit::new(|_, _| Ok(Edited::default().logged(entry)));
+        let edited = logged(Vec::new(), what, &self.name, text);
+        let note = Edit::new(|_, _| Ok(edited));
         self.with(Some(note), |definitions, project| {
             let release = &mut project.release;
             if stage == Stage::Done {
@@ -295,21 +380,47 @@ pub(super) fn roll_back(
     {
         project.members.extend(before.members());
     }
-    ProjectRows::write(name, Some(json_row(&project))).map(Some)
+    ProjectRows::write(&Owner::Project(name.clone()), Some(json_row(&project))).map(Some)
 }
 
 /// Removes the rows of a project, and none of its members.
 pub(crate) fn remove(name: ProjectName) -> Edit {
     Edit::new(move |definitions, _| {
         definitions.require_project(&name)?;
-        let releases = definitions.releases.of(&name);
-        let releases = releases.map(|row| ReleaseRows::write(row, None));
-        let writes: Result<Vec<Write>, _> =
-            releases.chain([ProjectRows::write(&name, None)]).collect();
-        Ok(Edited::of(writes?).logged(audit(EventKind::Removed, &name, "removed".to_owned())))
+        let owner = Owner::Project(name);
+        Ok(logged(
+            remove_rows(definitions, &owner)?,
+            EventKind::Removed,
+            &owner,
+            "removed".to_owned(),
+        ))
     })
 }
 
-fn audit(what: EventKind, name: &ProjectName, text: String) -> AuditEntry {
-    AuditEntry::new(what, Subject::Project(name.to_string()), None, text)
+pub(super) fn remove_rows(
+    definitions: &Definitions,
+    owner: &Owner,
+) -> Result<Vec<Write>, EditError> {
+    let mut writes = remove_contents(definitions, owner)?;
+    writes.push(ProjectRows::write(owner, None)?);
+    Ok(writes)
+}
+
+fn remove_contents(definitions: &Definitions, owner: &Owner) -> Result<Vec<Write>, EditError> {
+    let rows = definitions.releases.of(owner);
+    rows.map(|row| ReleaseRows::write(row, None)).collect()
+}
+
+/// The release of a single component appears in the event log only as the change itself.
+fn logged(writes: Vec<Write>, what: EventKind, owner: &Owner, text: String) -> Edited {
+    let edited = Edited::of(writes);
+    match owner {
+        Owner::Project(name) => edited.logged(AuditEntry::new(
+            what,
+            Subject::Project(name.to_string()),
+            None,
+            text,
+        )),
+        Owner::Component(_) => edited,
+    }
 }

@@ -2,6 +2,7 @@
 //! what it was. Neither ever changes.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Display;
 use std::sync::Arc;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
@@ -9,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::{Definitions, Rows};
-use crate::base::id::{ComponentName, ProjectName, SourceName};
+use crate::base::id::{CallId, ComponentName, SourceName};
 use crate::crdt::{Kind, Register, Row};
 use crate::deploy::release::Members;
 use crate::model::Source;
@@ -29,12 +30,12 @@ pub(crate) enum Side {
 }
 
 impl Side {
-    pub(super) fn row_name(self, project: &ProjectName, release: u64) -> String {
+    pub(super) fn row_name(self, owner: &impl Display, release: u64) -> String {
         let side = match self {
             Self::Target => "target",
             Self::Before => "before",
         };
-        format!("{project}/{release:016x}/{side}")
+        format!("{owner}/{release:016x}/{side}")
     }
 }
 
@@ -53,6 +54,10 @@ pub(crate) struct Content {
     /// Whether the components of the project that are not named here are removed.
     pub(crate) prune: bool,
     pub(crate) host: Option<String>,
+    /// Only in the release of a single component: the ID by which its client can interrupt the job.
+    pub(crate) call: Option<CallId>,
+    /// Only there too: whether the running instances are terminated.
+    pub(crate) ends_instances: bool,
 }
 
 /// A state of one component.
@@ -145,13 +150,13 @@ impl Rows for ReleaseRows {
 }
 
 impl ReleaseRows {
-    pub(crate) fn get(&self, project: &ProjectName, id: u64, side: Side) -> Option<&Arc<Content>> {
-        self.0.get(&side.row_name(project, id))
+    pub(crate) fn get(&self, owner: &impl Display, id: u64, side: Side) -> Option<&Arc<Content>> {
+        self.0.get(&side.row_name(owner, id))
     }
 
     /// The names of the rows of a project.
-    pub(super) fn of(&self, project: &ProjectName) -> impl Iterator<Item = &String> {
-        let start = format!("{project}/");
+    pub(super) fn of(&self, owner: &impl Display) -> impl Iterator<Item = &String> {
+        let start = format!("{owner}/");
         self.0.keys().filter(move |name| name.starts_with(&start))
     }
 

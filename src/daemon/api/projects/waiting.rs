@@ -31,6 +31,9 @@ pub(super) fn reasons(
     let Some(target) = target else {
         return vec!["its definitions have not reached this node".to_owned()];
     };
+    if !release.is_locked && !target.jobs.is_empty() {
+        return vec!["not all nodes have confirmed its deploy lock".to_owned()];
+    }
     let names = target.components.keys().chain(target.external_jobs());
     names
         .filter_map(|name| {

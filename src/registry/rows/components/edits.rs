@@ -179,6 +179,15 @@ pub(crate) fn remove(name: ComponentName, expect: Expect) -> Edit {
         }
         writes.push(RevisionRows::write(&name, None)?);
         writes.push(OrderRows::write(&name, None)?);
+        let owner = projects::Owner::Component(name.clone());
+        // An open release keeps its lock until its job has exited, and then fails with a conflict.
+        if definitions
+            .projects
+            .of(&owner)
+            .is_some_and(|row| !row.release.is_open())
+        {
+            writes.extend(projects::remove_rows(definitions, &owner)?);
+        }
         // Volumes outlive their component, and another one may use them.
         if (definitions.homes.own(&name)).is_some_and(|home| home.volumes.is_empty()) {
             writes.push(homes::write(&name, None)?);

@@ -1,0 +1,99 @@
+//! The last step in the release of a single component: writes its definition after the migration. The
+//! rollout controller takes over from there, as for any other change.
+
+use std::collections::BTreeSet;
+
+use serde_json::Value;
+
+use super::ReleaseController;
+use crate::base::id::ComponentName;
+use crate::crdt::Expect;
+use crate::daemon::monitor::event_log::AUTHOR;
+use crate::deploy::ChangeReason;
+use crate::deploy::release::Stage;
+use crate::model::Component;
+use crate::registry::edit::EditError;
+use crate::registry::rollout_view;
+use crate::registry::rows::projects::Seen;
+use crate::registry::rows::releases::Content;
+use crate::registry::rows::{Definitions, components, revisions};
+
+pub(super) async fn commit(
+    context: &ReleaseController,
+    seen: &Seen,
+    name: &ComponentName,
+    before: &Content,
+    target: &Content,
+) -> Result<(), EditError> {
+    let (new, expect) = resolve(&context.catalog.read(), name, before, target)?;
+    let (component, home) = context
+        .homes
+        .bind(&context.catalog, new, &[])
+        .map_err(|error| EditError::Refused(error.to_string()))?;
+    let put = components::Put {
+        component,
+        says_kind: true,
+        expect,
+        ends: target.ends_instances,
+        home,
+        serves: rollout_view::serves(&context.catalog, &context.view, name),
+        why: ChangeReason::Put,
+    };
+    let edit = seen.with(Some(put.into()), |_, project| {
+        project.release.stage = Stage::Done
+    });
+    let author = seen.project.release.author.clone().unwrap_or_default();
+    match AUTHOR.scope(author, context.writer.edit(edit)).await {
+        Err(EditError::Stale(_)) => Err(EditError::Overtaken),
+        result => result.map(drop),
+    }
+}
+
+/// The definition to write, given what has happened to the component during the migration. Scaling and
+/// restarts are preserved, an automatic rollback is overwritten, and any other change is a conflict.
+fn resolve(
+    definitions: &Definitions,
+    name: &ComponentName,
+    before: &Content,
+    target: &Content,
+) -> Result<(Component, Expect), EditError> {
+    let conflict = || EditError::Refused("somebody else has changed it meanwhile".to_owned());
+    let parse = |content: &Content| {
+        let wanted = content.components.get(name);
+        wanted
+            .map(|wanted| definitions.wanted(name, wanted))
+            .transpose()
+            .map_err(EditError::Invalid)
+    };
+    let new = parse(target)?.ok_or_else(conflict)?;
+    let (old, current) = match (parse(before)?, definitions.component(name)) {
+        (None, None) => return Ok((new, Expect::Absent)),
+        (Some(old), Some(current)) => (old, current),
+        (None, Some(_)) | (Some(_), None) => return Err(conflict()),
+    };
+    let expect = Expect::Version(current.version);
+    if current.value.is_new_version_of(&old) {
+        let why = revisions::in_force(definitions, name).map(|revision| revision.why);
+        let is_rollback = matches!(why, Some(ChangeReason::Rollback { .. }));
+        return is_rollback.then_some((new, expect)).ok_or_else(conflict);
+    }
+    let doc = merge(&old.to_doc(), &new.to_doc(), &current.value.to_doc());
+    let merged = Component::parse_stored(name, &doc, definitions.image_volumes.of(name));
+    // The migration has run, so the deploy wins if the two changes are incompatible.
+    Ok((merged.unwrap_or(new), expect))
+}
+
+/// A three-way merge in which `ours` wins conflicts.
+fn merge(base: &Value, ours: &Value, theirs: &Value) -> Value {
+    match (ours, theirs) {
+        _ if ours == base => theirs.clone(),
+        (Value::Object(left), Value::Object(right)) if theirs != base => {
+            let keys = BTreeSet::from_iter(left.keys().chain(right.keys()));
+            keys.into_iter()
+                .map(|key| (key.clone(), merge(&base[key], &ours[key], &theirs[key])))
+                .filter(|(_, value)| !value.is_null())
+                .collect()
+        }
+        _ => ours.clone(),
+    }
+}
