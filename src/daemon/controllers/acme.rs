@@ -98,6 +98,10 @@ impl Controller for AcmeController {
     }
 
     async fn reconcile(&mut self, _: &Singleton, (): &mut ()) -> Result<(), BoxError> {
+        // The election treats a restarted node that reaches no peer as a single node, but its rows may be stale.
+        if self.view.current_since(self.clock.now()).is_none() {
+            return Ok(());
+        }
         if self.changes.borrow_and_update().has_changed() {
             self.wanted = self.catalog.read().wanted_certificates();
         }

@@ -149,6 +149,10 @@ impl Controller for AlertController {
         name: &AlertName,
         slot: &mut Self::State,
     ) -> Result<(), BoxError> {
+        // The election treats a restarted node that reaches no peer as a single node, but its rows may be stale.
+        if self.view.current_since(self.clock.now()).is_none() {
+            return Ok(());
+        }
         let Some(entry) = self.catalog.read().alerts.0.get(name).cloned() else {
             return Ok(());
         };

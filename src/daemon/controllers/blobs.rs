@@ -46,7 +46,8 @@ impl BlobController {
 
 impl Controller for BlobController {
     const NAME: &str = "blobs";
-    const BACKOFF: Backoff = Backoff::new(LOOK, INTERVAL);
+    /// Short, because one failing artifact also delays the repair of the others.
+    const BACKOFF: Backoff = Backoff::new(LOOK, Duration::from_secs(10));
     type Key = Singleton;
     type State = ();
 
