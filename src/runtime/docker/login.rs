@@ -3,11 +3,15 @@
 //!
 //! Knows nothing of pulls.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bollard::auth::DockerCredentials;
 use docker_credential::{CredentialRetrievalError, DockerCredential};
+use parking_lot::Mutex;
+use serde_json::Value;
 use tokio::sync::{Semaphore, oneshot};
 
 use super::pull::Reference;
@@ -20,8 +24,11 @@ const HUB: &str = "https://index.docker.io/v1/";
 /// How long a credential helper may take. One that asks a cloud for a new password takes a second.
 const HELPER: Duration = Duration::from_secs(5);
 
-/// Bounds the threads that hung credential helpers can hold: the library cannot cancel a lookup.
-static LOOKUPS: Semaphore = Semaphore::const_new(32);
+/// Bounds the threads that a hung credential helper can hold: the library cannot cancel a lookup.
+const LOOKUPS_MAX: usize = 32;
+
+/// Per registry, so that one hung helper does not block the logins of other registries.
+static LOOKUPS: Mutex<BTreeMap<String, Arc<Semaphore>>> = Mutex::new(BTreeMap::new());
 
 /// A login, and whose it is.
 #[derive(Clone)]
@@ -73,8 +80,14 @@ async fn of_node(dir: &Path, registry: &str) -> Option<DockerCredentials> {
     let file = dir.join("config.json");
     // Most nodes have no such file.
     let text = on_disk(move || std::fs::read(file).ok()).await??;
+    let permits = Arc::clone(
+        LOOKUPS
+            .lock()
+            .entry(registry.to_owned())
+            .or_insert_with(|| Arc::new(Semaphore::new(LOOKUPS_MAX))),
+    );
     let lookup = async {
-        let permit = LOOKUPS.acquire().await.ok()?;
+        let permit = permits.acquire_owned().await.ok()?;
         let (registry, (reply, response)) = (registry.to_owned(), oneshot::channel());
         // Not on the blocking pool, where a hung helper would delay shutdown.
         let thread = std::thread::Builder::new().spawn(move || {
@@ -97,7 +110,11 @@ fn stored(config: &[u8], registry: &str) -> Option<DockerCredentials> {
     } else {
         registry
     };
-    match docker_credential::get_credential_from_reader(config, server) {
+    let normalized = normalize(config);
+    match docker_credential::get_credential_from_reader(
+        normalized.as_deref().unwrap_or(config),
+        server,
+    ) {
         Ok(DockerCredential::IdentityToken(secret)) => return Some(token(&secret)),
         Ok(DockerCredential::UsernamePassword(user, secret)) => return Some(login(&user, &secret)),
         Err(CredentialRetrievalError::ConfigReadError) => {
@@ -107,6 +124,22 @@ fn stored(config: &[u8], registry: &str) -> Option<DockerCredentials> {
         Err(_) => tracing::debug!(server, "no stored login"),
     }
     None
+}
+
+/// Unlike the library, Docker ignores empty fields, and all inline logins if there is a `credsStore`.
+fn normalize(config: &[u8]) -> Option<Vec<u8>> {
+    let mut config: Value = serde_json::from_slice(config).ok()?;
+    let has_store = config["credsStore"]
+        .as_str()
+        .is_some_and(|name| !name.is_empty());
+    let logins = config.get_mut("auths")?.as_object_mut()?;
+    if has_store {
+        logins.clear();
+    }
+    for fields in logins.values_mut().filter_map(Value::as_object_mut) {
+        fields.retain(|_, value| value.as_str() != Some(""));
+    }
+    serde_json::to_vec(&config).ok()
 }
 
 #[cfg(test)]
@@ -119,7 +152,7 @@ mod tests {
     async fn a_login_is_found_as_the_docker_command_finds_it() {
         let config = json!({"auths": {
             HUB: {"auth": "aHViOnB3"},
-            "r.example:5000": {"auth": "bWU6YTpi"},
+            "r.example:5000": {"auth": "bWU6YTpi", "identitytoken": ""},
             "https://old.example/v2/": {"auth": "b2xkOnB3"},
             "t.example": {"auth": "", "identitytoken": "long"},
             "empty.example": {},
@@ -140,6 +173,8 @@ mod tests {
         let mut config = config;
         config["credHelpers"] = json!({HUB: "not-installed"});
         assert_eq!(stored(config.to_string().as_bytes(), "docker.io"), None);
+        config["credsStore"] = json!("not-installed");
+        assert_eq!(stored(config.to_string().as_bytes(), "old.example"), None);
         assert_eq!(stored(b"{}", "docker.io"), None);
     }
 }
