@@ -262,13 +262,17 @@ impl World {
         let part = |(component, after): &(&str, Option<&str>)| {
             let (is_job, component) = (*component == JOB, name(component));
             let differs = versions[&component] != target[&component];
-            let health = match is_job {
-                true if runs && job_ends.is_none_or(|end| tick < end) => Health::Pending,
-                false if tick < FAULTY_TICKS && self.rng.below(20) == 0 => Health::Pending,
-                _ if !differs && is_broken(&component, target[&component]) => {
-                    Health::Failed("it exits".to_owned())
-                }
-                _ => Health::Ready,
+            let is_pending = if is_job {
+                runs && job_ends.is_none_or(|end| tick < end)
+            } else {
+                tick < FAULTY_TICKS && self.rng.below(20) == 0
+            };
+            let health = if is_pending {
+                Health::Pending
+            } else if !differs && is_broken(&component, target[&component]) {
+                Health::Failed("it exits".to_owned())
+            } else {
+                Health::Ready
             };
             let after = after.iter().map(|one| name(one)).collect();
             (
