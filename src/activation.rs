@@ -1,14 +1,14 @@
-//! One component on this node: its instances, the events that wait for them, and what has to happen
-//! next.
+//! Manages the instances and queued events of one component on this node.
 //!
-//! A state machine without IO. [`Activation::handle`] takes a fact and a time and produces
-//! [`Effect`]s; [`Activation::poll_timeout`] says when to call it again. Permits come from the
-//! [`EndpointSet`], which the data plane shares. Knows nothing of HTTP, of runtimes or of other
+//! A sans-IO state machine: [`Activation::handle`] takes an input and the current time and emits
+//! [`Effect`]s; [`Activation::poll_timeout`] returns the next deadline. Permits come from the
+//! [`EndpointSet`], which is shared with the data plane. Independent of HTTP, runtimes and other
 //! components.
 //!
-//! Invariants: an instance is closed before it is frozen or stopped, so it gets no new event; at
-//! most one start is under way per wanted instance, however many events wait; every ticket is
-//! answered exactly once.
+//! Invariants:
+//! - An instance is closed to new events before it is frozen or stopped.
+//! - At most one start is in progress per desired instance, however many events are queued.
+//! - Every ticket is resolved exactly once.
 
 mod affinity;
 mod instance;
@@ -51,22 +51,22 @@ use starts::Starts;
 use stop_reason::StopReason;
 use trial::Trial;
 
-/// An event that arrives during the pause waits if the next start is nearer than this; otherwise it
-/// is refused with the reason.
+/// During start backoff, an event is queued if the next attempt is due within this time. Otherwise
+/// it is rejected with the last start error.
 const BACKOFF_HOLD: Duration = Duration::from_millis(500);
 
-/// An instance that drains for longer than this has a long-lasting request; its memory is no longer
-/// expected to become free soon.
+/// After draining this long, an instance is assumed to have a long-running request, and its memory
+/// no longer counts as about to be freed.
 const MEMORY_WAIT: Duration = Duration::from_secs(1);
 
-/// How often to check the load of a component that is in use. Demand beyond the soft target is
-/// acted on within this time.
+/// Load check interval for a busy component. Bounds the reaction time to demand above the soft
+/// target.
 const LOAD_CHECK_BUSY: Duration = Duration::from_millis(250);
 
-/// The same for a component that is not in use.
+/// Load check interval for an idle component.
 const LOAD_CHECK_IDLE: Duration = Duration::from_secs(1);
 
-/// One component on this node.
+/// State machine for one component on this node.
 #[derive(Debug)]
 pub struct Activation {
     component: Arc<Component>,
@@ -75,39 +75,39 @@ pub struct Activation {
     instances: BTreeMap<InstanceId, Instance>,
     queue: Queue,
     target: NodeTarget,
-    /// For a strict singleton: whether this node wants the lease, and when it ends.
+    /// Whether this node is requesting the singleton lease. Strict singletons only.
     wants_lease: bool,
     singleton_lease: Option<Mono>,
-    /// Forwarded events that have not ended.
+    /// Number of forwarded events still in flight.
     forwarded: u32,
     memory: Memory,
     starts: Starts,
     trial: Trial,
-    /// When the next start is tried again, if it waits until others are done.
+    /// Retry time of a start that was deferred until other starts finish.
     next_start: Option<Mono>,
     removed: bool,
     draining: bool,
-    /// When the last request was refused because of its size.
+    /// Time of the last log entry about an oversized request.
     too_large_at: Option<Mono>,
-    /// The last instance that listened on another port than the assigned one. Such a program always
-    /// takes the same port, so two of them cannot run side by side.
+    /// The last instance that ignored its assigned port. Such a process has a hard-coded port, so
+    /// two of them cannot run side by side.
     ignored_port: Option<InstanceId>,
-    /// Before this moment, an instance starts only for a waiting event or for the configured minimum,
-    /// because the last instance gave its memory to another component or was ended by an operator.
+    /// End of the cooldown after an instance was evicted or terminated by an operator. Until then,
+    /// instances start only for queued events or the configured minimum.
     starts_unasked: Mono,
     next_load_check: Mono,
     /// When [`Activation::settle`] last ran.
     settled: Mono,
     /// The sum of `served` at the last load check.
     last_served: u64,
-    /// How many more requests than by default each instance gets at once.
+    /// Per-instance concurrency added on top of the default limit.
     extra_requests: u32,
     /// A hash of the instances and their states: now, and at the last [`Activation::take_changed`].
     state_hash: (u64, u64),
 }
 
 impl Activation {
-    /// A component without instances. Nothing happens before the first [`Activation::handle`].
+    /// Creates an activation with no instances. It is inert until the first [`Activation::handle`].
     pub fn new(
         component: Arc<Component>,
         fingerprint: String,
@@ -150,17 +150,17 @@ impl Activation {
         &self.endpoints
     }
 
-    /// How many events wait.
+    /// Number of queued events.
     pub fn waiting(&self) -> u32 {
         self.queue.len()
     }
 
-    /// When the event arrived that has waited longest.
+    /// Arrival time of the oldest queued event.
     pub fn waits_since(&self) -> Option<Mono> {
         self.queue.first_arrival()
     }
 
-    /// Why the last start failed, if no start has succeeded since.
+    /// The last start failure, unless a start has succeeded since.
     pub fn problem(&self) -> Option<&Problem> {
         self.starts.problem()
     }
@@ -170,13 +170,13 @@ impl Activation {
         &self.fingerprint
     }
 
-    /// How many starts of the current definition have failed in a row, without those that failed
-    /// because the runtime was not available.
+    /// Consecutive start failures of the current definition, excluding those caused by an
+    /// unavailable runtime.
     pub fn failures(&self) -> u32 {
         self.starts.failures()
     }
 
-    /// Whether the component is removed and nothing of it is left.
+    /// Whether the component is removed and has no instances or queued events left.
     pub fn is_gone(&self) -> bool {
         self.removed && self.instances.is_empty() && self.queue.is_empty()
     }
@@ -214,14 +214,14 @@ impl Activation {
         })
     }
 
-    /// The bytes that its instances reserve, including those that are draining or stopping.
+    /// Bytes of memory reserved by all instances, including draining and stopping ones.
     pub fn reserved_memory(&self) -> u64 {
         self.instances.values().fold(0, |sum, instance| {
             sum.saturating_add(instance.component.memory_reserve)
         })
     }
 
-    /// The bytes that stopping instances will free in a moment.
+    /// Bytes of reserved memory that terminating instances are about to release.
     pub fn leaving(&self, now: Mono) -> u64 {
         let soon = |instance: &&Instance| {
             let is_new = matches!(instance.state, State::Draining { since, .. } if now.since(since) < MEMORY_WAIT);
@@ -233,39 +233,38 @@ impl Activation {
         })
     }
 
-    /// The memory that its instances use, in bytes; at least what they reserve.
+    /// Total memory usage in bytes, counting each instance as at least its reservation.
     pub fn size(&self) -> u64 {
         let sizes = self.instances.values().map(Instance::size);
         sizes.fold(0, u64::saturating_add)
     }
 
-    /// The memory that an instance of the current definition was seen to use, in bytes.
+    /// Observed memory usage of one instance of the current definition, in bytes.
     pub fn used_memory(&self) -> u64 {
         self.memory.used()
     }
 
-    /// The bytes that the next start needs and that were not free.
+    /// Memory reservation of the next start in bytes, if it did not fit.
     pub fn missing_memory(&self) -> Option<u64> {
         self.memory.missing_reserve()
     }
 
-    /// Whether the next start waits until others are done.
+    /// Whether the next start is deferred until other starts finish.
     pub fn waits_to_start(&self) -> bool {
         self.next_start.is_some()
     }
 
-    /// What the cluster's plan wants of this node.
+    /// This node's target from the cluster placement plan.
     pub fn target(&self) -> NodeTarget {
         self.target
     }
 
-    /// Whether it has instances that stay although the node may be drained.
+    /// Whether the component keeps instances here even if the node is being drained.
     pub fn is_kept(&self) -> bool {
         !self.instances.is_empty() && self.target.count > 0 && !self.target.draining
     }
 
-    /// What keeps this node from reaching its target, whether instances are missing or surplus;
-    /// `None` if nothing does.
+    /// Describes what blocks this node from scaling up or down to its target, if anything.
     pub fn waits_for(&self, now: Mono) -> Option<String> {
         let ready = |old: bool| {
             let is_match = |i: &&Instance| {
@@ -305,10 +304,9 @@ impl Activation {
         })
     }
 
-    /// Instances that may be stopped for another component, longest unused first, and last those that
-    /// are not needed but have clients connected: when each was last used, its id, and the bytes
-    /// that stopping it frees. As many instances as the plan wants here are kept; for a waiting
-    /// event, only as many as must always be warm.
+    /// Returns eviction candidates as (last use, id, bytes freed) in LRU order; surplus instances
+    /// with open connections rank last. Spares the node's target count, or only the warm minimum
+    /// when evicting for a queued event.
     pub fn evictable(&self, for_an_event: bool) -> Vec<(Mono, InstanceId, u64)> {
         let kept = if for_an_event {
             self.target.warm
@@ -336,7 +334,7 @@ impl Activation {
             .collect();
         idle.sort();
         idle.truncate(present().count().saturating_sub(kept as usize));
-        // The standby goes before all others.
+        // The standby is evicted first.
         let standby = self
             .instances
             .values()
@@ -345,7 +343,7 @@ impl Activation {
         idle
     }
 
-    /// Applies a fact and does everything that is due.
+    /// Applies an input and reconciles.
     pub fn handle(
         &mut self,
         fact: Fact,
@@ -358,8 +356,8 @@ impl Activation {
         self.settle(now, room, rng, out);
     }
 
-    /// Applies a fact without acting on it. For instances from before the daemon's start, so that
-    /// all of them are known before the first decision.
+    /// Applies an input without reconciling, so that all instances adopted at daemon startup are
+    /// loaded before the first decision.
     pub fn load(&mut self, fact: Fact, now: Now, rng: &mut Rng, out: &mut Vec<Effect>) {
         self.apply(fact, now, rng, out);
     }
@@ -416,7 +414,7 @@ impl Activation {
             Fact::Frozen(id, result) => self.frozen(&id, result, out),
             Fact::Thawed(id, result) => self.thawed(&id, result, now, out),
             Fact::Stopped(id, Ok(())) => self.stopped(id, now.mono, out),
-            // The instance worker tries again.
+            // The instance worker retries.
             Fact::Stopped(id, Err(reason)) => {
                 let text = format!("could not be stopped: {reason}");
                 out.push(Effect::Note(Some(id), None, text));
@@ -466,9 +464,8 @@ impl Activation {
 
     fn set_target(&mut self, target: NodeTarget) {
         if target.serving_elsewhere < self.target.serving_elsewhere {
-            // The instances that could not be reached may be the ones that are gone now,
-            // and the plan replaces those: instances started as a last resort need no
-            // protection any more.
+            // The unreachable remote instances may be the ones that just disappeared. The plan
+            // replaces those, so last-resort instances lose their scale-down protection.
             self.instances
                 .values_mut()
                 .for_each(|instance| instance.is_last_resort = false);
@@ -507,7 +504,7 @@ impl Activation {
         self.component = component;
         self.fingerprint = fingerprint;
         if orders.access == Access::Stale {
-            // They have waited for the end of a move, and follow the volume.
+            // These events were queued during a volume move; forward them to the volume's new node.
             while let Some(waiter) = self.queue.pop() {
                 self.forwarded = self.forwarded.saturating_add(1);
                 out.push(Effect::Forward(waiter.ticket));
@@ -521,7 +518,7 @@ impl Activation {
         }
     }
 
-    /// Why no event may wait here, if an order is the reason.
+    /// The error to reject events with, if an operator override prevents serving them here.
     fn forbidden(&self) -> Option<Failure> {
         let Component { name, orders, .. } = &*self.component;
         if orders.is_stopped {
@@ -574,13 +571,13 @@ impl Activation {
             let failure = Failure::QueueFull {
                 component: component.name.clone(),
                 what,
-                // Nobody knows when a permit becomes free; HTTP clients wait at least a second.
+                // The wait for a permit is unpredictable, so use the smallest useful `Retry-After`.
                 retry_after: Duration::from_secs(1),
             };
             return out.push(Effect::Refuse(ticket, failure));
         }
-        // The data plane must see this before the next attempt to acquire a permit: from now on it
-        // reports each permit that is released.
+        // Must be published before the next acquire attempt, so that the data plane reports every
+        // later permit release.
         self.endpoints.set_waiting(self.queue.len());
     }
 
@@ -616,10 +613,10 @@ impl Activation {
         }
     }
 
-    /// There is no memory for the next start. If nothing else can free any, an outdated or
-    /// unhealthy instance makes room for its successor. If this node has no instance at all,
-    /// waiting events are refused, so that another node can take them; those that no other node
-    /// could take go on waiting.
+    /// Handles insufficient memory for the next start. As a last resort, drains an outdated or
+    /// unhealthy instance so that its replacement fits. With no local instance, rejects queued
+    /// events so that another node can serve them; events that no other node could serve stay
+    /// queued.
     fn no_room(&mut self, left: u64, capacity: u64, now: Now, out: &mut Vec<Effect>) {
         let Some(reserve) = self.missing_memory() else {
             return;
@@ -659,7 +656,7 @@ impl Activation {
         }
     }
 
-    /// Shows what keeps an instance from being ready.
+    /// Records and logs why a starting instance is not ready yet.
     fn obstacle(&mut self, id: InstanceId, reason: String, now: Now, out: &mut Vec<Effect>) {
         if let Some(State::Starting(phase)) = self.instances.get(&id).map(|one| one.state) {
             out.push(Effect::Note(Some(id), None, reason.clone()));
@@ -668,8 +665,8 @@ impl Activation {
         }
     }
 
-    /// The failure for an event that arrives while starts fail and no instance is alive, or while no
-    /// event can reach the instances; `None` if the event may wait.
+    /// Returns the error to fail fast with if starts are in backoff with no live instance, or all
+    /// instances are unreachable. `None` if the event may be queued.
     fn backoff_failure(&self, now: Mono) -> Option<Failure> {
         let mut alive = self.instances.values().filter(|one| !one.is_leaving());
         let is_hopeless = match alive.next() {

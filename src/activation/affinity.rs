@@ -1,4 +1,4 @@
-//! Clients that stay at the instance where they have been.
+//! Session affinity: routes returning clients to their previous instance.
 
 use std::sync::Arc;
 
@@ -8,7 +8,7 @@ use super::{Activation, Effect};
 use crate::base::time::Mono;
 
 impl Activation {
-    /// Serves the events that wait for a certain instance.
+    /// Grants permits to queued events that are pinned to an instance.
     pub(super) fn grant_bound(&mut self, now: Mono, out: &mut Vec<Effect>) {
         for (since, ticket, id) in self.queue.bound() {
             let Some(instance) = self.instances.get(&id).filter(|one| one.is_known()) else {
@@ -27,8 +27,8 @@ impl Activation {
         }
     }
 
-    /// Marks `count` instances that have connected clients as retiring, so that they take no new
-    /// clients. The same for instances that fail their health checks, if another instance is healthy.
+    /// Marks `count` instances with open connections as retiring, so they accept no new clients.
+    /// Also retires unhealthy instances if a healthy one exists.
     pub(super) fn retire(&self, count: u32) {
         let ready = self
             .instances

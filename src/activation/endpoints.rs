@@ -1,8 +1,7 @@
-//! Permits: how many events may be handed to each instance at one moment. Shared by the core that
-//! opens and closes instances and by the data plane that uses them, so it consists of atomics and
-//! takes no lock on the warm path.
+//! Per-instance concurrency permits. Shared between the activation, which opens and closes
+//! instances, and the data plane. Lock-free on the warm path.
 //!
-//! Does no IO, reads no clock, and knows nothing of HTTP.
+//! Performs no IO, reads no clock and is independent of HTTP.
 
 mod grace;
 mod permits;
@@ -16,17 +15,15 @@ use crate::base::id::ComponentName;
 pub use grace::Grace;
 pub use permits::{Endpoint, EndpointSet, StartTimings};
 
-/// The endpoint sets of all components, created on first use. The core that opens instances and the
-/// router that shows them to the data plane share one set per component.
+/// Lazily created endpoint sets, one per component, shared by the activation and the router.
 ///
-/// A set is kept when its component is removed: a request that is under way uses it, and the
-/// component may come back. That costs about 200 bytes for each name that this process has ever
-/// seen.
+/// A set outlives its component, because in-flight requests may use it and the component may be
+/// recreated. This costs about 200 bytes per component name for the life of the process.
 #[derive(Debug, Default)]
 pub struct EndpointSets(Mutex<BTreeMap<ComponentName, Arc<EndpointSet>>>);
 
 impl EndpointSets {
-    /// The set of this component.
+    /// Returns the component's set, creating it if needed.
     pub fn get(&self, component: &ComponentName) -> Arc<EndpointSet> {
         let mut endpoint_sets = self.0.lock();
         if let Some(endpoints) = endpoint_sets.get(component) {
@@ -43,7 +40,7 @@ impl EndpointSets {
         endpoint_sets.values().for_each(each);
     }
 
-    /// How many events wait for an instance, over all components.
+    /// Number of queued events across all components.
     pub fn waiting(&self) -> u32 {
         let endpoint_sets = self.0.lock();
         endpoint_sets

@@ -1,4 +1,4 @@
-//! One instance as the core sees it: its state, and since when.
+//! Per-instance state tracked by the activation.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -14,12 +14,12 @@ use crate::model::component::Kind;
 use crate::model::failure::Phase;
 use crate::model::instance::InstanceState;
 
-/// The state of an instance, with what each step needs.
+/// Lifecycle state of an instance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum State {
-    /// Being started; the phase says how far it is.
+    /// Starting, currently in the given phase.
     Starting(Phase),
-    /// Takes events.
+    /// Accepting events.
     Ready,
     /// Being frozen.
     Freezing {
@@ -28,26 +28,27 @@ pub(super) enum State {
     },
     Frozen,
     Thawing,
-    /// Finishes its events and takes no new ones.
+    /// Finishing in-flight events and accepting no new ones.
     Draining {
         /// When draining began.
         since: Mono,
-        /// When the instance is stopped even if events are open.
+        /// Deadline after which the instance is stopped even with events in flight.
         until: Mono,
-        /// It was frozen, or on its way to or from that. Nobody thaws it, so it may not answer.
+        /// The instance was frozen, freezing or thawing when the drain began. It is not thawed, so
+        /// it may be unresponsive.
         may_be_frozen: bool,
     },
-    /// Asked to stop.
+    /// A stop has been requested.
     Stopping,
 }
 
-/// How many checks decide what an instance uses: half a minute.
+/// Window of memory samples, one per health check: half a minute.
 const MEMORY_CHECKS: usize = 3;
 
 #[derive(Debug)]
 pub(super) struct Instance {
     pub(super) id: InstanceId,
-    /// The definition that it was started with.
+    /// The definition the instance was started with.
     pub(super) component: Arc<Component>,
     pub(super) fingerprint: String,
     pub(super) state: State,
@@ -57,32 +58,32 @@ pub(super) struct Instance {
     pub(super) handle: String,
     /// `Some` once the instance is ready.
     pub(super) endpoint: Option<Arc<Endpoint>>,
-    /// It has started, but no event can reach it.
+    /// The instance is running but unreachable.
     pub(super) is_unreachable: bool,
-    /// Failed health checks in a row.
+    /// Consecutive failed health checks.
     pub(super) failures: u32,
     pub(super) checking: bool,
     pub(super) next_check: Mono,
     /// Freezing failed once, so the instance stays warm.
     pub(super) unfreezable: bool,
-    /// An earlier daemon process has started it.
+    /// Whether a previous daemon process started the instance.
     pub(super) is_adopted: bool,
-    /// Until then, requests of the previous daemon process may still use the instance.
+    /// Time until which requests from the previous daemon process may still use the instance.
     pub(super) used_until: Mono,
-    /// The processor time that it had used at a moment.
+    /// Latest CPU sample: timestamp and cumulative CPU time.
     pub(super) processor: Option<(Mono, Duration)>,
-    /// The memory that it used at the last checks, in bytes.
+    /// Recent memory usage samples, in bytes.
     pub(super) memory: VecDeque<u64>,
-    /// The memory that it will use if it is like others of its version.
+    /// Memory usage estimated from other instances of the same revision.
     pub(super) expected_memory: u64,
-    /// When it last used the processor without a request.
+    /// Last time the instance was CPU-busy without a request.
     pub(super) last_busy: Mono,
-    /// When it was last thawed.
+    /// When the instance was last thawed.
     pub(super) thawed: Mono,
-    /// The plan places no instance here: this one was started for an event that could not reach the
-    /// instances on other nodes.
+    /// Started outside the placement plan, for an event that could not reach the instances on other
+    /// nodes.
     pub(super) is_last_resort: bool,
-    /// Why it is stopped, once that is decided.
+    /// Set once the decision to stop the instance is made.
     pub(super) stop_reason: Option<StopReason>,
 }
 
@@ -125,13 +126,13 @@ impl Instance {
         }
     }
 
-    /// The memory that it uses, in bytes; 0 before its first check. A peak that is soon over, as at
-    /// a start, does not count.
+    /// Memory usage in bytes, or 0 before the first sample. The minimum of recent samples, which
+    /// filters out short peaks such as at startup.
     pub(super) fn used_memory(&self) -> u64 {
         self.memory.iter().min().copied().unwrap_or_default()
     }
 
-    /// Adds what it used at a check.
+    /// Records a memory usage sample.
     pub(super) fn add_memory(&mut self, bytes: u64) {
         self.memory.push_back(bytes);
         if self.memory.len() > MEMORY_CHECKS {
@@ -139,7 +140,8 @@ impl Instance {
         }
     }
 
-    /// The memory to count for it, in bytes.
+    /// Bytes of memory accounted to the instance: observed or estimated usage, but at least its
+    /// reservation.
     pub(super) fn size(&self) -> u64 {
         let used = match self.used_memory() {
             0 => self.expected_memory,
@@ -148,7 +150,7 @@ impl Instance {
         used.max(self.component.memory_reserve)
     }
 
-    /// Whether it takes new events, or soon will.
+    /// Whether the instance accepts new events, or soon will.
     pub(super) fn is_awake(&self) -> bool {
         matches!(
             self.state,
@@ -156,7 +158,7 @@ impl Instance {
         )
     }
 
-    /// Whether clients that have been there can come back.
+    /// Whether existing sticky sessions can still be routed to the instance.
     pub(super) fn is_known(&self) -> bool {
         let endpoint = self.endpoint.as_ref();
         match self.state {
@@ -170,12 +172,12 @@ impl Instance {
         }
     }
 
-    /// Whether it is draining or stopping.
+    /// Whether the instance is draining or stopping.
     pub(super) fn is_leaving(&self) -> bool {
         matches!(self.state, State::Draining { .. } | State::Stopping)
     }
 
-    /// Whether its health checks failed too often.
+    /// Whether the health check failure threshold has been reached.
     pub(super) fn is_unhealthy(&self) -> bool {
         self.failures >= self.component.health.failures.get()
     }
@@ -193,66 +195,65 @@ impl Instance {
             .map_or(0, |endpoint| endpoint.connections())
     }
 
-    /// How many events of new clients it takes at once.
+    /// Concurrency limit available to new clients; 0 while retiring.
     pub(super) fn permits(&self) -> u32 {
         let endpoint = self.endpoint.as_ref();
         endpoint.map_or(0, |one| if one.is_retiring() { 0 } else { one.limit() })
     }
 
-    /// Whether anybody waits for it or is connected.
+    /// Whether the instance has in-flight events or open connections.
     pub(super) fn is_in_use(&self) -> bool {
         self.in_flight() > 0 || self.connections() > 0
     }
 
-    /// Whether it is not needed any more, and has clients connected that ask for nothing now.
+    /// Whether the instance is retiring and has no requests in flight, only idle connections.
     pub(super) fn is_only_open(&self) -> bool {
         let endpoint = self.endpoint.as_ref();
         endpoint.is_some_and(|one| one.is_retiring()) && self.in_flight() == 0
     }
 
-    /// Whether it is a job that has got its event.
+    /// Whether this is a job that has received its event.
     pub(super) fn is_running_job(&self) -> bool {
         self.component.kind == Kind::Job && self.in_flight() > 0
     }
 
-    /// Whether an operator wants the instance to end.
+    /// Whether an operator requested the stop.
     pub(super) fn is_ordered(&self) -> bool {
         self.stop_reason.as_ref().is_some_and(StopReason::is_order)
     }
 
-    /// When a draining instance is stopped at the latest: at `until`, or later if a job was given
-    /// more time.
+    /// The drain deadline: `until`, or later if a job's timeout was extended.
     pub(super) fn drain_end(&self, until: Mono) -> Mono {
         let endpoint = self.endpoint.as_ref().filter(|_| !self.is_ordered());
         endpoint.map_or(until, |endpoint| until.max(endpoint.held_until()))
     }
 
-    /// When its last request ended; becoming ready counts as one.
+    /// Completion time of the last request, or the time the instance became ready.
     pub(super) fn last_request(&self) -> Mono {
         self.endpoint
             .as_ref()
             .map_or(self.timings.ready, |endpoint| endpoint.last_release())
     }
 
-    /// When it was last in use.
+    /// Time of the last request or CPU activity.
     pub(super) fn last_used(&self) -> Mono {
         self.last_request().max(self.last_busy)
     }
 
-    /// Whether it used the processor at its last check.
+    /// Whether the instance was CPU-busy at its last health check.
     pub(super) fn was_busy(&self, now: Mono) -> bool {
         let health = &self.component.health;
         self.last_busy > Mono(0)
             && now.since(self.last_busy) <= health.interval + health.timeout * 2
     }
 
-    /// The start of the idle time after which it is frozen. A thaw counts as use: the event that
-    /// caused it may have been forwarded, and the next one comes soon.
+    /// Start of the idle timer for freezing. A thaw resets it: the triggering event may have been
+    /// forwarded, but another is likely to follow.
     pub(super) fn awake_since(&self) -> Mono {
         self.last_used().max(self.thawed)
     }
 
-    /// The state as the API shows it.
+    /// The state reported by the API.
     pub(super) fn shown(&self) -> InstanceState {
         match self.state {
             State::Starting(Phase::Pull) => InstanceState::Pulling,

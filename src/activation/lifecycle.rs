@@ -1,5 +1,5 @@
-//! What happens to instances: they start or fail to, freeze and thaw, answer checks, end, or are
-//! found after a restart of the daemon.
+//! Instance lifecycle transitions: start, start failure, freeze, thaw, health checks, exit, and
+//! adoption after a daemon restart.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -22,18 +22,17 @@ use crate::model::units::round_bytes;
 const ENDED_ADVICE: &str = "; a service keeps running and listens on $PORT. If this command is meant \
                             to end, put it with --kind job";
 
-/// An instance that ends sooner than this after it became ready counts as a failed start (a crash
-/// loop).
+/// An instance that exits within this time of becoming ready counts as a failed start (crash loop).
 const MIN_UPTIME: Duration = Duration::from_secs(10);
 
-/// An instance is in use without a request if it takes more than one of this many parts of a
-/// processor.
+/// An instance without requests counts as busy if it uses more than 1/N of a CPU.
 const BUSY_SHARE: u32 = 10;
 
-/// For how long at most: a program that never rests would never stop.
+/// Maximum time that CPU activity alone keeps an instance alive; otherwise a spinning process would
+/// never stop.
 const BUSY_MAX: Duration = Duration::from_secs(24 * 3600);
 
-/// How often the event log says that requests are too large.
+/// Minimum interval between event log entries about oversized requests.
 const TOO_LARGE_PAUSE: Duration = Duration::from_secs(600);
 
 impl Activation {
@@ -46,7 +45,7 @@ impl Activation {
         };
         instance.state = State::Starting(phase);
         match phase {
-            // If the image was there already, fetching it took no time.
+            // A cached image has a pull time of zero.
             Phase::Start if before == Phase::Pull => instance.timings.pulled = now.mono,
             Phase::Start => {}
             Phase::Ready => instance.timings.started = now.mono,
@@ -71,7 +70,7 @@ impl Activation {
         if instance.component.kind == Kind::Job
             && let Some(endpoint) = &instance.endpoint
         {
-            // It was adopted, and waits for its event.
+            // An adopted job that is still waiting for its event.
             endpoint.give_back();
             return endpoint.release(now.mono);
         }
@@ -82,7 +81,7 @@ impl Activation {
         instance.is_unreachable = false;
         instance.timings.ready = now.mono;
         instance.next_check = now.mono.after(instance.component.health.interval);
-        // A job is not checked: it ends when its work is done.
+        // Jobs are not health-checked; they run to completion.
         instance.checking = instance.component.kind == Kind::Job;
         let mut limit = instance.component.concurrency.get();
         if mutants::is(Bug::JobReused) {
@@ -106,7 +105,7 @@ impl Activation {
         instance.endpoint = Some(Arc::new(endpoint));
         let took = timings.ready.since(timings.pulled);
         self.starts.succeeded(instance.fingerprint.clone(), took);
-        // The start of a job is reported, and so is its end.
+        // For jobs, only start and exit go to the event log.
         let event = (instance.component.kind != Kind::Job).then_some(EventKind::Ready);
         let all = timings.ready.since(timings.asked).as_millis();
         let [pull, start, ready] = phases.map(|phase| phase.as_millis());
@@ -114,7 +113,7 @@ impl Activation {
         out.push(Effect::Note(Some(id.clone()), event, text));
     }
 
-    /// Reports at most once in a while that requests are too large.
+    /// Logs an oversized request, rate-limited.
     pub(super) fn too_large(&mut self, now: Mono, out: &mut Vec<Effect>) {
         let is_known = |at: Mono| now.since(at) < TOO_LARGE_PAUSE;
         if self.too_large_at.is_some_and(is_known) {
@@ -126,7 +125,8 @@ impl Activation {
         out.push(Effect::Note(None, Some(EventKind::Refused), text));
     }
 
-    /// Returns whether the failure counts: that of an unknown or abandoned start does not.
+    /// Handles a start failure. Returns false if it is ignored because the start is unknown or was
+    /// abandoned.
     pub(super) fn start_failed(
         &mut self,
         id: InstanceId,
@@ -148,14 +148,14 @@ impl Activation {
             text,
         ));
         if instance.is_leaving() && problem.phase != Phase::Ready {
-            // This start was abandoned before; the failure confirms that nothing of the instance is
-            // left.
+            // The start was already abandoned; the failure confirms that there is nothing to clean
+            // up.
             self.instances.remove(&id);
             out.push(Effect::Forget(id));
             return false;
         }
         if problem.phase == Phase::Ready {
-            // The instance runs. Waiting events are refused with the reason before it has stopped.
+            // The instance is running. Queued events are rejected without waiting for it to stop.
             instance.state = State::Stopping;
             out.push(Effect::Stop(id, Arc::clone(&instance.component)));
         } else {
@@ -166,8 +166,8 @@ impl Activation {
         true
     }
 
-    /// Records a failed start, or an instance that ended too soon: pauses before the next start,
-    /// and refuses all waiting events unless another instance may still answer them.
+    /// Records a failed start or early exit and backs off. Rejects all queued events unless another
+    /// instance may still serve them.
     fn start_backoff(&mut self, problem: Problem, now: Now, rng: &mut Rng, out: &mut Vec<Effect>) {
         self.starts.failed(problem, now.mono, rng);
         if self.instances.values().all(Instance::is_leaving)
@@ -207,12 +207,12 @@ impl Activation {
             State::Starting(phase) => {
                 out.push(Effect::Abandon(id.clone()));
                 let mut reason = format!("the instance {how} before it was ready");
-                // A worker may end when it finds nothing to do.
+                // A worker may exit when it has no work.
                 let is_success = is_success && instance.component.kind != Kind::Worker;
                 if is_success {
                     reason.push_str(ENDED_ADVICE);
                 }
-                // Other nodes must not do the work again either.
+                // Prevent other nodes from repeating the work as well.
                 let phase = if is_success { Phase::Ready } else { phase };
                 self.start_backoff(Problem::new(phase, reason, log, now), now, rng, out);
                 if is_success {
@@ -220,8 +220,7 @@ impl Activation {
                 }
             }
             State::Ready | State::Freezing { .. } | State::Frozen | State::Thawing => {
-                // What it leaves behind (a container, a directory) is cleaned up like that of any
-                // stopped instance.
+                // Clean up its container or directory, as for any stopped instance.
                 out.push(Effect::Stop(id.clone(), Arc::clone(&instance.component)));
                 if now.mono.since(instance.timings.ready) < MIN_UPTIME {
                     let reason = format!("the instance {how} soon after its start");
@@ -251,7 +250,7 @@ impl Activation {
 
     /// A stopped instance that had been healthy resets the failure count.
     fn reset_failures(&mut self, instance: &Instance, now: Mono) {
-        // A job is meant to end soon.
+        // Jobs are expected to be short-lived.
         let is_job = instance.component.kind == Kind::Job;
         let has_lasted = is_job || now.since(instance.timings.ready) >= MIN_UPTIME;
         let worked = instance.endpoint.is_some() && has_lasted;
@@ -336,8 +335,8 @@ impl Activation {
         }
     }
 
-    /// Records what an instance uses. An instance that uses the processor is not idle, even without
-    /// requests: a notebook may train a model after its tab was closed.
+    /// Records a resource usage sample. A CPU-busy instance is not idle even without requests: a
+    /// notebook may keep training a model after its tab is closed.
     pub(super) fn used(&mut self, id: &InstanceId, usage: Usage, now: Mono, out: &mut Vec<Effect>) {
         let (time, idle_timeout) = (usage.processor, self.component.idle_timeout);
         let Some(instance) = self.instances.get_mut(id) else {
@@ -349,13 +348,13 @@ impl Activation {
         }
         let known = instance.processor.replace((now, time));
         let (since, before) = known.unwrap_or((instance.timings.ready, Duration::ZERO));
-        // An earlier daemon has counted what an adopted instance used before.
+        // The previous daemon already accounted for an adopted instance's earlier CPU time.
         if known.is_some() || !instance.is_adopted {
             let meter = self.endpoints.meter(&instance.fingerprint);
             meter.count_processor(time.saturating_sub(before));
         }
         if self.component.kind == Kind::Worker {
-            // It runs because its minimum says so, busy or not.
+            // Workers are kept running by their minimum count, regardless of activity.
             return;
         }
         let unused = now.since(instance.last_request());
@@ -401,7 +400,7 @@ impl Activation {
             Err(reason) => {
                 instance.failures = instance.failures.saturating_add(1);
                 let (count, of) = (instance.failures, instance.component.health.failures);
-                // After that it is replaced, and each further line would say the same.
+                // Past the threshold the instance is replaced, so further log lines are redundant.
                 if count <= of.get() {
                     let text = format!("health check failed, {count} of {of}: {reason}");
                     out.push(Effect::Note(Some(id), None, text));
@@ -435,7 +434,7 @@ impl Activation {
         if self.component.kind == Kind::Job {
             instance.state = State::Ready;
             instance.checking = true;
-            // Until it says that it still waits for its event.
+            // Assume the job is busy until it reports that it is still waiting for its event.
             let endpoint = Endpoint::of_running_job(id.clone(), address, now.mono);
             instance.endpoint = Some(Arc::new(endpoint.with_meter(meter)));
             out.push(Effect::Watch(

@@ -1,19 +1,19 @@
-//! The memory that the instances of one component use, and what the next one lacks.
+//! Memory accounting for one component: observed usage and unmet requirements of the next start.
 
 use super::Room;
 use crate::model::failure::Failure;
 use crate::model::units::round_bytes;
 
-/// All sizes are in bytes.
+/// Memory accounting state. All sizes are in bytes.
 #[derive(Debug, Default)]
 pub(super) struct Memory {
-    /// What an instance of the current definition was seen to use.
+    /// Observed usage of one instance of the current definition.
     used: u64,
-    /// What the next start must reserve, if that is not free.
+    /// Reservation of the next start, if it does not fit.
     missing_reserve: Option<u64>,
-    /// What another instance would use, if that is not free.
+    /// Expected usage of the next instance, if it does not fit.
     missing_size: Option<u64>,
-    /// The failure of events that wait for memory until their time is over.
+    /// Error for events that time out while waiting for memory.
     no_room: Option<Failure>,
 }
 
@@ -26,15 +26,15 @@ impl Memory {
         self.used = bytes;
     }
 
-    /// Whether an instance fits that reserves `reserve` and will use `size`. If not, remembers what is
-    /// missing.
+    /// Whether an instance with reservation `reserve` and expected usage `size` fits. Records any
+    /// unmet requirement.
     pub(super) fn fits(&mut self, reserve: u64, size: u64, room: Room) -> bool {
         self.missing_reserve = (reserve > room.memory).then_some(reserve);
         self.missing_size = (size > room.unused).then_some(size);
         !self.is_short()
     }
 
-    /// Forgets what was missing, before the next start is decided anew.
+    /// Clears the unmet requirements before the next start decision.
     pub(super) fn forget_missing(&mut self) {
         (self.missing_reserve, self.missing_size) = (None, None);
     }
@@ -47,7 +47,7 @@ impl Memory {
         self.missing_reserve.or(self.missing_size).is_some()
     }
 
-    /// What the next start waits for, in words.
+    /// Describes the memory that the next start is waiting for.
     pub(super) fn waits_for(&self) -> Option<String> {
         let (bytes, which) = match self.missing_reserve {
             Some(bytes) => (bytes, "busy instances use"),
@@ -63,7 +63,7 @@ impl Memory {
         self.no_room.as_ref()
     }
 
-    /// The node has no memory for an instance, or (`None`) has started one.
+    /// Sets the insufficient-memory error, or clears it once an instance has started.
     pub(super) fn set_no_room(&mut self, failure: Option<Failure>) {
         self.no_room = failure;
     }

@@ -1,4 +1,4 @@
-//! What goes into an [`Activation`](super::Activation) and what comes out of it.
+//! Inputs and outputs of an [`Activation`](super::Activation).
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -14,78 +14,76 @@ use crate::model::failure::{Failure, Phase};
 use crate::model::instance::{InstanceState, Usage};
 use crate::model::node_target::NodeTarget;
 
-/// What a node has left for new instances.
+/// A node's remaining capacity for new instances.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Room {
-    /// Bytes that no instance uses, as far as that is known.
+    /// Estimated bytes of memory not used by any instance.
     pub unused: u64,
-    /// Bytes that new instances may reserve.
+    /// Memory available to new instances, in bytes.
     pub memory: u64,
-    /// How many more instances may begin to start now.
+    /// Number of additional concurrent starts allowed.
     pub starts: usize,
 }
 
-/// What happened. `Started` to `StartFailed` answer [`Effect::Start`], and so on.
+/// An input event. Many report the result of an effect: `Started` through `StartFailed` follow
+/// [`Effect::Start`], for example.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Fact {
-    /// The definition is new or has changed. The fingerprint covers everything that needs a new
-    /// instance when it changes.
+    /// The definition was created or updated. The fingerprint covers everything whose change
+    /// requires replacing instances.
     Define(Arc<Component>, String),
     Remove,
-    /// An event wants a permit.
+    /// An event requests a permit.
     Wait(Waiter),
-    /// An event does not want to wait any more.
+    /// A queued event was cancelled.
     Cancel(Ticket),
     /// A permit was released.
     Freed,
     /// The image of a starting instance is being fetched.
     Pulling(InstanceId),
-    /// The image is there; the instance is being created.
+    /// The image is available; the instance is being created.
     Creating(InstanceId),
-    /// The instance runs. Carries the address where it will listen, and its process or container
-    /// id.
+    /// The instance is running. Carries its listen address and its process or container id.
     Started(InstanceId, SocketAddr, String),
-    /// The instance listens on another address than the assigned one.
+    /// The instance listens on an address other than the assigned one.
     Moved(InstanceId, SocketAddr),
     /// The instance can take events.
     Ready(InstanceId),
-    /// The start failed. Nothing of the instance is left, unless the phase is [`Phase::Ready`]:
-    /// then it runs.
+    /// The start failed. In [`Phase::Ready`] the instance is still running; in other phases there
+    /// is nothing to clean up.
     StartFailed {
         id: InstanceId,
         phase: Phase,
         reason: String,
-        /// The last lines that the instance wrote.
+        /// Tail of the instance's output.
         log: Vec<String>,
     },
-    /// The runtime was not available, so nothing was started; carries the reason. This says nothing
-    /// about the definition.
+    /// The runtime was unavailable, for the given reason. Does not count against the definition.
     NoRuntime(InstanceId, Phase, String),
-    /// What keeps an instance that is starting from being ready, as a sentence for its owner. It may
-    /// still become ready.
+    /// A starting instance is not ready yet, with a user-facing reason. It may still become ready.
     Obstacle(InstanceId, String),
-    /// The instance has started, but no event can reach it. The text is a sentence for its owner, as in
+    /// The instance is running but unreachable. Carries a user-facing reason, as in
     /// [`Self::Obstacle`].
     Unreachable(InstanceId, String),
-    /// The instance ended.
+    /// The instance exited.
     Exited {
         id: InstanceId,
-        /// How it ended, in words.
+        /// Human-readable exit status.
         how: String,
-        /// Whether it ended with code 0.
+        /// Whether the exit code was 0.
         is_success: bool,
-        /// The last lines that the instance wrote.
+        /// Tail of the instance's output.
         log: Vec<String>,
     },
-    /// The instance is frozen, or the reason why freezing failed.
+    /// The result of freezing the instance.
     Frozen(InstanceId, Result<(), String>),
-    /// The instance is thawed, or the reason why thawing failed.
+    /// The result of thawing the instance.
     Thawed(InstanceId, Result<(), String>),
-    /// The instance is gone, or the reason why it could not be stopped.
+    /// The result of stopping the instance.
     Stopped(InstanceId, Result<(), String>),
     /// The result of a health check.
     Checked(InstanceId, Result<(), String>),
-    /// What an instance uses. Comes with each health check.
+    /// A resource usage sample, taken with each health check.
     Used(InstanceId, Usage),
     /// The data plane could not reach the instance.
     Suspect(InstanceId),
@@ -98,60 +96,61 @@ pub enum Fact {
         /// The process or container id.
         handle: String,
         frozen: bool,
-        /// Until then, requests of the previous daemon process may still use the instance.
+        /// Time until which requests from the previous daemon process may still use the instance.
         used_until: Mono,
     },
-    /// What the cluster's plan wants of this node.
+    /// Sets this node's target from the placement plan.
     SetTarget(NodeTarget),
-    /// The end of the singleton lease: the instance has to begin to stop then. A moment in the past
-    /// means that there is no lease.
+    /// New expiry of the singleton lease, at which the instance must begin to stop. A time in the
+    /// past means no lease is held.
     LeaseExtended(Mono),
-    /// A forwarded event has ended, answered or not.
+    /// A forwarded event finished, with or without a response.
     ForwardEnded,
-    /// An event was refused, because its body is larger than the component allows.
+    /// An event was rejected because its body exceeds the component's limit.
     TooLarge,
-    /// An operator ends this instance.
+    /// An operator requested termination of this instance.
     End(InstanceId),
     /// Stop an unused instance: the named component needs its memory.
     Evict(InstanceId, ComponentName),
     /// The memory for the next start will not become free soon.
     NoRoom {
-        /// Bytes that no instance reserves.
+        /// Unreserved memory, in bytes.
         left: u64,
-        /// Bytes that instances on this node may reserve in total.
+        /// Total allocatable memory on this node, in bytes.
         capacity: u64,
     },
-    /// The node is stopping: refuse waiting events, start nothing.
+    /// The node is shutting down: reject queued events and start no instances.
     Drain,
-    /// The time that [`Activation::poll_timeout`](super::Activation::poll_timeout) asked for has come.
+    /// The deadline from [`Activation::poll_timeout`](super::Activation::poll_timeout) has been
+    /// reached.
     Tick,
 }
 
-/// What the caller has to do.
+/// A side effect for the caller to execute.
 #[derive(Debug, Clone)]
 pub enum Effect {
     /// Start an instance and watch it until it is ready.
     Start(InstanceId, Arc<Component>, String),
     /// Watch an adopted instance until it is ready.
     Watch(InstanceId, Arc<Component>, SocketAddr),
-    /// Stop watching a starting instance: it ended.
+    /// Stop watching an instance that exited during startup.
     Abandon(InstanceId),
     /// Freeze the instance, which is closed already.
     Freeze(InstanceId),
     Thaw(InstanceId),
     /// Stop the instance, which is closed already.
     Stop(InstanceId, Arc<Component>),
-    /// Check its health once.
+    /// Run one health check.
     Check(InstanceId, Arc<Component>, SocketAddr),
     /// Request the singleton lease for this component (`true`), or release it because no instance
     /// is left (`false`).
     RequestLease(bool),
     /// Hand this endpoint, with a permit already acquired, to a waiting event.
     Grant(Ticket, Arc<Endpoint>),
-    /// Tell a waiting event that it gets no permit.
+    /// Reject a queued event.
     Refuse(Ticket, Failure),
-    /// Forward a waiting event: another node has a free permit, or the component already has all
-    /// its instances on other nodes. Answered with [`Fact::ForwardEnded`].
+    /// Forward a queued event, because another node has a free permit or all instances are on other
+    /// nodes. Completion is reported by [`Fact::ForwardEnded`].
     Forward(Ticket),
     /// A line for the component's log. If it has an event kind, it goes into the cluster's event
     /// log as well.
@@ -162,7 +161,7 @@ pub enum Effect {
     Discard(InstanceId),
 }
 
-/// An instance as the API shows it.
+/// A snapshot of an instance for the API.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct InstanceView {
     pub id: InstanceId,
@@ -174,27 +173,27 @@ pub struct InstanceView {
     pub address: Option<SocketAddr>,
     /// The process or container id.
     pub handle: String,
-    /// When its start was decided.
+    /// Time the start was requested.
     pub started_at: Wall,
-    /// Events that it handles now.
+    /// Number of events in flight.
     pub in_flight: u32,
     /// Open WebSockets and event streams.
     pub connections: u32,
-    /// The memory that it was seen to use, in bytes; 0 if nothing is known yet.
+    /// Observed memory usage in bytes; 0 if not sampled yet.
     pub memory: u64,
-    /// How many events of new clients it takes at once.
+    /// Concurrency limit available to new clients.
     pub permits: u32,
-    /// Events that it has finished.
+    /// Number of completed events.
     pub served: u64,
     pub last_used: Mono,
 }
 
-/// Why the last start failed.
+/// Details of the last start failure.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Problem {
     pub phase: Phase,
     pub reason: String,
-    /// The last lines that the instance wrote.
+    /// Tail of the instance's output.
     pub log: Vec<String>,
     pub at: Wall,
 }

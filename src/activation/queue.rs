@@ -1,9 +1,10 @@
-//! Events that wait for a permit: first in, first out unless they are late, and bounded by count, bytes and age (each
-//! event's deadline). A full queue refuses new events. An event that belongs to a certain instance
-//! waits for that one; among such events, the client with the fewest comes first.
+//! Admission queue for events waiting for a permit. FIFO, except that events near their deadline
+//! are deprioritized. Bounded by count, bytes and per-event deadline; a full queue rejects new
+//! events. Events with session affinity wait for their instance, and the client with the fewest
+//! such events is served first.
 //!
-//! The events of schedules and queues take turns with the requests of clients, and are counted apart. So
-//! neither can keep the other from the instances.
+//! Internal events (schedules, queues) and client requests are served round-robin and limited
+//! separately, so neither can starve the other.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -15,43 +16,43 @@ use crate::base::time::Mono;
 /// Identifies one waiting event to the caller.
 pub type Ticket = u64;
 
-/// Bytes that the waiting events of one component may hold together. Bodies are streamed and not
-/// read while an event waits, so it holds its head only: at 1 KiB each there is room for 65,536
-/// events.
+/// Limit on the total size of a component's queued events. Bodies are not read while queued, so
+/// only request heads count: at 1 KiB each, 65,536 events fit.
 pub const MAX_BYTES: u64 = 64 << 20;
 
-/// How long an event waits for the instance that its client had before; then it takes any.
+/// Time an event waits for its sticky instance before falling back to any instance.
 pub const AFFINITY_WAIT: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Waiter {
     pub ticket: Ticket,
-    /// When it arrived.
+    /// Arrival time.
     pub since: Mono,
     pub deadline: Mono,
-    /// The memory that it holds.
+    /// Memory held while queued.
     pub bytes: u64,
-    /// Must not be forwarded: it was already sent to as many nodes as is allowed.
+    /// Set when the event has reached the forwarding hop limit.
     pub must_not_forward: bool,
-    /// No node had memory for another instance, so it waits until this one has.
+    /// No node had memory for another instance, so the event stays queued until this one does.
     pub waits_for_memory: bool,
     /// The event comes from a schedule, a queue or an invocation, and not from a client.
     pub is_internal: bool,
-    /// The instance that its client had before.
+    /// The instance that the client's sticky session is pinned to.
     pub instance: Option<InstanceId>,
-    /// The address of that client, if it is known. For IPv6, that of its /64 network.
+    /// The client's address, if known. For IPv6, its /64 prefix.
     pub client: Option<IpAddr>,
 }
 
-/// Why an event was not queued: the bound that was reached, with its value.
+/// The queue is full. Describes the limit that was reached.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Full(pub String);
 
-/// The position of an event that takes any instance. Within each kind, late events sort after the others.
+/// Sort key of an event without affinity. Within each class (internal or client), late events sort
+/// last.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Position {
     is_internal: bool,
-    /// Set when the event reaches the front with less than half of its time left.
+    /// Set when the event reaches the head of the queue with less than half of its timeout left.
     is_late: bool,
     arrival: u64,
 }
@@ -67,11 +68,11 @@ pub struct Queue {
     deadlines: BTreeSet<(Mono, u64)>,
     /// The arrival numbers of the events that may be forwarded.
     movable: BTreeSet<u64>,
-    /// The events that wait for a certain instance.
+    /// Events pinned to an instance.
     bound: BTreeMap<u64, InstanceId>,
-    /// The events that take any instance.
+    /// Events that any instance may serve.
     unbound: BTreeSet<Position>,
-    /// How many of the events are internal.
+    /// Number of queued internal events.
     internal: usize,
     /// Whether the last event that got a permit was internal.
     was_internal: bool,
@@ -93,7 +94,7 @@ impl Queue {
     /// Appends an event.
     ///
     /// # Errors
-    /// Says which bound was reached.
+    /// Fails if the count or byte limit is reached.
     pub fn push(&mut self, waiter: Waiter, limit: u32) -> Result<(), Full> {
         let alike = if waiter.is_internal {
             self.internal
@@ -128,18 +129,18 @@ impl Queue {
         Ok(())
     }
 
-    /// Whether an event waits that must not be forwarded.
+    /// Whether any queued event must not be forwarded.
     pub fn has_unforwardable(&self) -> bool {
         self.movable.len() + self.bound.len() < self.order.len()
     }
 
-    /// Whether an event waits that takes any instance.
+    /// Whether any queued event has no instance affinity.
     pub fn has_unbound(&self) -> bool {
         !self.unbound.is_empty()
     }
 
-    /// The events that wait for a certain instance: when each arrived, its ticket, and the instance. The client
-    /// with the fewest waiting events comes first, so a client that floods an instance delays only itself.
+    /// Returns the pinned events as (arrival time, ticket, instance). Clients with fewer queued
+    /// events come first, so a client that floods an instance delays only itself.
     pub fn bound(&self) -> Vec<(Mono, Ticket, InstanceId)> {
         let waiter = |(arrival, instance)| Some((self.order.get(arrival)?, instance));
         let mut all: Vec<(&Waiter, &InstanceId)> = self.bound.iter().filter_map(waiter).collect();
@@ -153,13 +154,13 @@ impl Queue {
             .collect()
     }
 
-    /// When the oldest event that waits for a certain instance gives that up and takes any instance.
+    /// Time at which the oldest pinned event's affinity expires.
     pub fn next_unbound(&self) -> Option<Mono> {
         let (arrival, _) = self.bound.first_key_value()?;
         Some(self.order.get(arrival)?.since.after(AFFINITY_WAIT))
     }
 
-    /// From now on, this event takes any instance.
+    /// Clears the event's instance affinity.
     pub fn unbind(&mut self, ticket: Ticket) {
         let arrival = self.arrivals.get(&ticket).copied();
         if let Some(arrival) = arrival.filter(|arrival| self.bound.remove(arrival).is_some()) {
@@ -173,13 +174,14 @@ impl Queue {
         }
     }
 
-    /// Removes the event that gets the next permit of any instance: the oldest one of the kind whose turn it is.
-    /// Events with less than half of their time left come after the others. Otherwise an overloaded instance
-    /// gets each event just before its deadline and finishes few, and their retries keep it overloaded.
+    /// Dequeues the oldest unpinned event, alternating between internal and client events. Events
+    /// past half their timeout go last, to avoid congestion collapse: an overloaded instance would
+    /// otherwise get each event just before its deadline, complete few, and stay overloaded by
+    /// retries.
     pub fn pop_unbound(&mut self, now: Mono) -> Option<Waiter> {
-        // The loop marks each event as late at most once, so a long queue does not slow down a permit.
+        // Each event is marked late at most once, so the loop takes amortized O(1) iterations.
         loop {
-            // If the kind whose turn it is has no event, this gives the first event of the other kind.
+            // Falls back to the other class if the preferred one is empty.
             let in_turn = Position::new(!self.was_internal, false, 0);
             let in_turn = self.unbound.range(in_turn..).next();
             let mut first = *in_turn.or_else(|| self.unbound.first())?;
@@ -194,25 +196,25 @@ impl Queue {
         }
     }
 
-    /// Removes the event that has waited longest.
+    /// Dequeues the oldest event.
     pub fn pop(&mut self) -> Option<Waiter> {
         let (&arrival, _) = self.order.first_key_value()?;
         self.take(arrival)
     }
 
-    /// Removes the event that has waited longest among those that may be forwarded.
+    /// Dequeues the oldest forwardable event.
     pub fn pop_movable(&mut self) -> Option<Waiter> {
         self.take(*self.movable.first()?)
     }
 
-    /// Removes the event that has waited longest among those that do not wait for memory.
+    /// Dequeues the oldest event that is not waiting for memory.
     pub fn pop_impatient(&mut self) -> Option<Waiter> {
         let mut order = self.order.iter();
         let (&arrival, _) = order.find(|(_, waiter)| !waiter.waits_for_memory)?;
         self.take(arrival)
     }
 
-    /// Removes an event that no longer wants to wait; `None` if it is not in the queue.
+    /// Removes a cancelled event. Returns `None` if it is not queued.
     pub fn cancel(&mut self, ticket: Ticket) -> Option<Waiter> {
         let arrival = *self.arrivals.get(&ticket)?;
         self.take(arrival)
@@ -232,7 +234,7 @@ impl Queue {
         self.deadlines.first().map(|&(deadline, _)| deadline)
     }
 
-    /// When the event arrived that has waited longest.
+    /// Arrival time of the oldest event.
     pub fn first_arrival(&self) -> Option<Mono> {
         let (_, waiter) = self.order.first_key_value()?;
         Some(waiter.since)

@@ -1,5 +1,5 @@
-//! Stops the instances that are outdated, unhealthy, idle or too many, and freezes idle ones. One that
-//! is in use drains first.
+//! Scale-down: stops outdated, unhealthy, idle and surplus instances, and freezes idle ones. Busy
+//! instances are drained first.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,24 +14,23 @@ use crate::model::component::Kind;
 use crate::model::event_kind::EventKind;
 use crate::model::node_target::NodeTarget;
 
-/// The least time that a draining instance has to finish its events, however short the component's
-/// request timeout: upgraded connections have no request timeout.
+/// Minimum drain timeout, regardless of the request timeout, which does not apply to upgraded
+/// connections.
 const DRAIN_LEAST: Duration = Duration::from_secs(60);
 
-/// The drain timeout of an instance that fails its health checks and uses no processor time, if the next
-/// instance can only start after its end: until then nobody is served. Kubernetes has the same default.
+/// Drain timeout for an unhealthy instance with no CPU activity whose replacement cannot start
+/// until it exits. The component is unavailable meanwhile. Matches the Kubernetes default.
 const DRAIN_STUCK: Duration = Duration::from_secs(30);
 
-/// The drain timeout of an instance that an operator has ended. Nearly all requests take less, and a
-/// request that hangs must not keep the instance running.
+/// Maximum drain timeout after an operator terminates an instance. Covers nearly all requests
+/// without letting a hung one block termination.
 const ORDER_GRACE: Duration = Duration::from_secs(60);
 
-/// How long an instance that was started as a last resort is kept although the plan places it on
-/// another node: the next event that cannot reach that node comes soon and would start it again. As
-/// long as demand is remembered.
+/// Minimum lifetime of a last-resort instance that the plan places elsewhere. Prevents flapping,
+/// since the next event that cannot reach that node would restart it. Matches the demand window.
 const LAST_RESORT: Duration = Duration::from_secs(30);
 
-/// What is known of an instance when choosing which ones to drain.
+/// Instance attributes passed to a drain selection predicate.
 pub(super) struct Candidate<'a> {
     pub(super) id: &'a InstanceId,
     pub(super) old: bool,
@@ -46,8 +45,8 @@ impl Activation {
         if self.is_rollout_held() {
             return;
         }
-        // An outdated instance that is frozen or still starting serves nobody, and a new event
-        // should get the new definition.
+        // Outdated instances that are frozen or starting serve no traffic, and new events should go
+        // to the new revision.
         self.drain_where(now, &StopReason::Replaced, out, |candidate| {
             candidate.old && (candidate.frozen || candidate.starting)
         });
@@ -71,8 +70,8 @@ impl Activation {
         });
     }
 
-    /// Stops the instances beyond this node's target, as soon as they are not needed any more. Returns
-    /// how many stay because clients are connected to them.
+    /// Drains instances above this node's target once they are no longer needed. Returns the number
+    /// kept because of open connections.
     pub(super) fn scale_down(&mut self, now: Mono, out: &mut Vec<Effect>) -> u32 {
         let NodeTarget {
             count,
@@ -87,16 +86,15 @@ impl Activation {
             });
         }
         if self.component.kind == Kind::Job {
-            // A job runs to its end, wherever the plan would place it now.
+            // Jobs run to completion, regardless of placement changes.
             return 0;
         }
-        // Instances that the plan no longer wants stay until their idle timeout: they may be needed
-        // again.
+        // Surplus instances are kept until their idle timeout, in case they are needed again.
         if placed == 0 && !leave && !self.is_unwanted_worker() {
             return 0;
         }
         if self.is_strict() && count == 0 && placed > 0 {
-            // The other node starts its instance when none is left here.
+            // The other node cannot start its instance until this one has stopped.
             self.drain_where(now, &StopReason::Elsewhere, out, |_| true);
             return 0;
         }
@@ -122,7 +120,7 @@ impl Activation {
         };
         self.drain_some(spare, now, &why, out, |this, instance| {
             let stays = instance.is_last_resort && now.since(instance.timings.ready) < LAST_RESORT;
-            // Pages that are open would lose what the instance keeps for them.
+            // Connected clients would lose their session state.
             let is_free = instance.connections() == 0 || why == StopReason::NodeEmptied;
             this.is_current(instance) && is_free && (!stays || why != StopReason::Elsewhere)
         });
@@ -258,7 +256,7 @@ impl Activation {
     ) {
         let request_timeout = self.component.request_timeout;
         let until = match (why.is_order(), self.component.kind) {
-            // The event of a job may never end, and a worker has none.
+            // A job may never finish, and a worker has no events to drain.
             (true, Kind::Job | Kind::Worker) => now,
             (true, Kind::Service | Kind::Function) => now.after(request_timeout.min(ORDER_GRACE)),
             (false, _) => now.after(request_timeout.max(DRAIN_LEAST)),
@@ -266,8 +264,8 @@ impl Activation {
         if why.is_order() {
             self.starts_unasked = now.after(ORDER_PAUSE);
         }
-        // A program of which there is only one usually connects its clients with each other, so all
-        // of them move at once.
+        // A single-instance service usually shares state between its clients, so migrate them all
+        // together.
         let is_only = self.component.max_instances.get() == 1 && why.is_patient();
         let disconnects_now = is_only
             || matches!(why, StopReason::Unneeded(_))
@@ -288,7 +286,7 @@ impl Activation {
             } else {
                 None
             };
-            // An order also shortens the time of an instance that drains for another reason.
+            // An operator stop also shortens a drain that is already in progress.
             let is_overruled = why.is_order() && !instance.is_ordered() && drains_until.is_some();
             if (instance.is_leaving() && !is_overruled) || !chosen(&candidate) {
                 continue;
@@ -316,7 +314,7 @@ impl Activation {
             };
             let what = match () {
                 () if why.is_move() => Some(EventKind::Moved),
-                // It stops at once, and that is an event of its own.
+                // An idle instance stops immediately, which is logged separately.
                 () if !instance.is_in_use() => None,
                 () => Some(EventKind::Draining),
             };

@@ -1,4 +1,4 @@
-//! Starts and thaws the instances that are missing.
+//! Scale-up: thaws and starts instances to reach the node's target.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,34 +14,34 @@ use crate::model::Component;
 use crate::model::component::{Affinity, Kind, START_TIMEOUT};
 use crate::model::event_kind::EventKind;
 
-/// How long a start counts as one that needs a processor of its own. One that takes longer waits for
-/// something else, and must not hold up others.
+/// Time for which a start is assumed to be CPU-bound and occupies a start slot. A slower start is
+/// blocked on something else and must not delay others.
 pub const START_SHARE: Duration = Duration::from_secs(1);
 
-/// The least time that a start gets while nobody is served.
+/// Lower bound of the shortened start timeout used in a stop-first replacement.
 const START_LEAST: Duration = Duration::from_secs(60);
 
-/// What the event log says of the second instance.
+/// Hint added to the event log when a second instance starts.
 const SECOND_ADVICE: &str = "; if clients must always come back to the same instance, set affinity: \
                              cookie";
 
-/// After an instance gave its memory to another component, the next one starts only for an event
-/// that waits: earlier demand, which the plan still counts, would take the memory back.
+/// Cooldown after an eviction, during which only queued events trigger starts. Otherwise stale
+/// demand in the plan would reclaim the freed memory.
 pub(super) const EVICTED_PAUSE: Duration = Duration::from_secs(10);
 
-/// The same pause after an operator has ended an instance. It is longer than the time for which the plan
-/// counts earlier demand.
+/// Start cooldown after an operator terminates an instance. Longer than the plan's demand window.
 pub(super) const ORDER_PAUSE: Duration = Duration::from_secs(60);
 
 impl Activation {
-    /// Thaws and starts the instances that demand, the plan and replacements need.
+    /// Thaws and starts instances to satisfy demand, placement and pending replacements.
     pub(super) fn scale_up(&mut self, now: Now, room: Room, rng: &mut Rng, out: &mut Vec<Effect>) {
         if !self.has_lease(now.mono) {
             return;
         }
         if self.is_exclusive() {
             if !self.is_rollout_held() {
-                // Outdated and unhealthy instances go first; a successor starts when they are gone.
+                // Stop-first: replacements start only after outdated and unhealthy instances have
+                // exited.
                 self.drain_where(now.mono, &StopReason::Replaced, out, |candidate| {
                     candidate.old || candidate.unhealthy
                 });
@@ -58,7 +58,7 @@ impl Activation {
         self.start(now, room, rng, out);
     }
 
-    /// Thaws the instances that current events need, and those that are always warm.
+    /// Thaws enough instances for the current load and the warm minimum.
     fn thaw(&mut self, out: &mut Vec<Effect>) {
         let want = self.needed_awake();
         let mut awake = self.count(|instance| instance.is_awake() && !instance.is_unhealthy());
@@ -88,9 +88,8 @@ impl Activation {
         }
     }
 
-    /// Starts the instances that are missing from this node's target. An event that waits here
-    /// without any instance gets one at once: it was sent here because the plan would place one
-    /// here, and the plan follows.
+    /// Starts instances up to this node's target. A queued event with no instance triggers a start
+    /// ahead of the plan, since it was routed to the node that the plan would choose.
     fn start(&mut self, now: Now, mut room: Room, rng: &mut Rng, out: &mut Vec<Effect>) {
         let want = self.target_count();
         let mut present = self.present();
@@ -102,7 +101,7 @@ impl Activation {
                 return;
             }
             let size = reserve.max(self.memory.used()).max(self.target.used_memory);
-            // The first instance of the cluster needs only what it reserves.
+            // The first instance in the cluster only needs its reservation to fit.
             let is_first = present + self.target.serving_elsewhere == 0;
             let needed = if is_first { 0 } else { size };
             if !self.memory.fits(reserve, needed, room) {
@@ -159,10 +158,11 @@ impl Activation {
         }
     }
 
-    /// How many free starts are kept from further instances, and until when. All events wait for the
-    /// first instance, and it may serve them before another one is up. So one processor is free for it
-    /// until it is ready, and then all are for a tenth of the time that its start took. Where other
-    /// nodes serve already, nobody waits for it alone.
+    /// Returns the number of start slots withheld from additional instances, and until when.
+    ///
+    /// On a cold start all events wait for the first instance, which may serve them before another
+    /// is up. One CPU is therefore reserved for it until it is ready, then all CPUs for a tenth of
+    /// its start time. Does not apply if other nodes are already serving.
     fn head_start(&self) -> (usize, Mono) {
         if self.target.serving_elsewhere > 0 {
             return (0, Mono(0));
@@ -180,8 +180,8 @@ impl Activation {
         }
     }
 
-    /// The definition for the next instance. While a new one starts that may not run beside the old
-    /// one, nobody is served, so it gets less time than by default: twice what the last one needed.
+    /// The definition for the next instance. A stop-first replacement causes downtime, so the
+    /// default start timeout is shortened to twice the previous start's duration.
     fn component_to_start(&self) -> Arc<Component> {
         let is_usual = self.component.start_timeout == START_TIMEOUT;
         match self.starts.took_before(&self.fingerprint) {

@@ -1,8 +1,8 @@
-//! Decides what has to happen now. Called after each fact, it moves the instances towards what
-//! demand, definition, health and idle times require, and says when to check again.
+//! Reconciliation. Runs after each input, drives the instances toward the state required by demand,
+//! definition, health and idle timeouts, and schedules the next tick.
 //!
-//! The order of the steps matters and is always the same: expire, grant permits, thaw, start,
-//! replace, scale down, freeze or stop idle instances, publish.
+//! The order of the steps matters: expire, grant permits, thaw, start, replace, scale down, freeze
+//! or stop idle instances, publish.
 
 use std::sync::Arc;
 
@@ -48,16 +48,16 @@ impl Activation {
         self.schedule_load_check(now.mono);
     }
 
-    /// When to call `handle` with [`super::Fact::Tick`] at the latest.
+    /// The deadline for the next call to `handle` with [`super::Fact::Tick`].
     pub fn poll_timeout(&self) -> Option<Mono> {
         let component = &self.component;
         let mut next = self.queue.next_deadline();
         let mut at =
             |moment: Mono| next = Some(next.map_or(moment, |earliest| earliest.min(moment)));
         self.queue.next_unbound().into_iter().for_each(&mut at);
-        // What was due at the last turn and could not be done (the instance is part of the minimum
-        // or in use, or the maximum is reached) waits for the next load check or fact: its old
-        // deadline would make the caller's loop spin.
+        // Skip deadlines that were due at the last tick but not actionable (instance in use or part
+        // of the minimum, or maximum reached), or the caller would busy-loop. They are retried at
+        // the next load check or input.
         let settled = self.settled;
         self.lease_ends()
             .filter(|due| *due > settled)
@@ -125,7 +125,8 @@ impl Activation {
         }
     }
 
-    /// What the queued events wait for: the instance that is closest to ready, or a free permit.
+    /// The phase blocking queued events: that of the instance closest to ready, or `Queue` if they
+    /// wait for a permit.
     fn waiting_phase(&self) -> Phase {
         if self
             .instances
@@ -173,9 +174,9 @@ impl Activation {
         }
     }
 
-    /// Where no further instance may start, the default limit holds nobody back for long: some
-    /// programs let requests wait until there is news, and then need others to get it. Each check of
-    /// the load gives every instance as many more.
+    /// Adjusts concurrency limits. At the maximum instance count, each load check with a backlog
+    /// raises the limit by its default value. Otherwise long-polling requests could hold every
+    /// permit and block the requests that would complete them.
     fn set_limits(&mut self, now: Mono) {
         if self.component.kind == Kind::Job {
             return;
@@ -216,9 +217,9 @@ impl Activation {
         }
     }
 
-    /// Shows the data plane the live instances and the number of waiting events.
+    /// Publishes the live instances and the queue length to the data plane.
     fn publish(&mut self) {
-        // A job is asked for its result until it is gone.
+        // A running job stays visible until it exits, so its result can be queried.
         let is_shown = |one: &&Instance| {
             one.state == State::Ready
                 || one.is_leaving() && (one.is_known() || one.is_running_job())

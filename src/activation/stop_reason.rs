@@ -1,6 +1,6 @@
-//! Why an instance is stopped, and what the event log says of its end.
+//! Stop reasons and the event log entries for instance exits.
 //!
-//! Decides nothing.
+//! Contains no decision logic.
 
 use std::fmt;
 use std::time::Duration;
@@ -16,45 +16,46 @@ pub(super) enum StopReason {
     Removed,
     /// An operator stopped it, or its component.
     Ordered,
-    /// An operator moves its volume to another node.
+    /// An operator is moving the instance's volume to another node.
     VolumeMoves,
-    /// Instances of the current definition take over.
+    /// Replaced by an instance of the current definition.
     Replaced,
-    /// The same, because its health checks fail.
+    /// Replaced because its health checks fail.
     Unhealthy,
-    /// There is no memory to run its successor beside it.
+    /// There is not enough memory to start its replacement alongside it.
     NoRoomForSuccessor,
-    /// The plan places it on another node.
+    /// The instance was rescheduled to another node.
     Elsewhere,
-    /// Its node is being emptied.
+    /// Its node is being drained.
     NodeEmptied,
     /// Demand is low: fewer instances are enough.
     LowDemand,
-    /// It was unused for this long.
+    /// The instance was idle for this long.
     Unused(Duration),
-    /// It was unused for this long, and the named component needs its memory.
+    /// Evicted after being idle for this long, to free memory for the named component.
     Evicted(Duration, ComponentName),
-    /// It is not needed any more, and the named component needs its memory. Clients are connected.
+    /// It is surplus but still has open connections, and the named component needs its memory.
     Unneeded(ComponentName),
-    /// It could not be thawed.
+    /// Thawing the instance failed.
     ThawFailed(String),
     /// It is a strict singleton, and this node does not hold its lease.
     NoLease,
 }
 
 impl StopReason {
-    /// Whether an operator wants the instance to end. Then no other rule keeps it running.
+    /// Whether the stop is operator-initiated, which overrides every rule that keeps an instance
+    /// running.
     pub(super) fn is_order(&self) -> bool {
         matches!(self, Self::Removed | Self::Ordered | Self::VolumeMoves)
     }
 
-    /// Whether clients that are connected may finish what they do.
+    /// Whether connected clients are allowed to finish gracefully.
     pub(super) fn is_patient(&self) -> bool {
         let is_update = matches!(self, Self::Replaced | Self::NoRoomForSuccessor);
         is_update || self.is_move() || *self == Self::LowDemand
     }
 
-    /// Whether it stops because the plan places it on another node.
+    /// Whether the instance is stopping because it was rescheduled to another node.
     pub(super) fn is_move(&self) -> bool {
         matches!(self, Self::Elsewhere | Self::NodeEmptied)
     }
@@ -91,8 +92,7 @@ impl fmt::Display for StopReason {
 }
 
 impl Activation {
-    /// Reports an instance that was stopped. Says nothing after a failed start, which was reported
-    /// already.
+    /// Logs a stopped instance. Skips failed starts, which are already logged.
     pub(super) fn report_stopped(&self, instance: &Instance, out: &mut Vec<Effect>) {
         let why = match &instance.stop_reason {
             Some(why) => why.to_string(),
@@ -106,7 +106,7 @@ impl Activation {
         ));
     }
 
-    /// Reports an instance that ended, whether it was stopped or ended by itself.
+    /// Logs an instance exit, whether requested or unexpected.
     pub(super) fn report_ended(
         &self,
         instance: &Instance,
@@ -114,7 +114,7 @@ impl Activation {
         log: &[String],
         out: &mut Vec<Effect>,
     ) {
-        // When the daemon stops, instances are ended without this core.
+        // On daemon shutdown, instances are stopped outside this state machine.
         if self.draining || instance.is_leaving() {
             return self.report_stopped(instance, out);
         }
@@ -131,8 +131,8 @@ impl Activation {
         ));
     }
 
-    /// Reports a job that failed. Others only have their start in the event log, so that frequent
-    /// ones do not fill it.
+    /// Logs a job's exit if it failed. Successful exits are omitted so frequent jobs do not flood
+    /// the event log.
     pub(super) fn job_ended(
         &self,
         instance: &Instance,
@@ -151,7 +151,8 @@ impl Activation {
     }
 }
 
-/// The last line of an instance. A line about a missing permission is added, because a stack trace often follows it.
+/// Formats the last output line as a message suffix. Also includes any "permission denied" line,
+/// which is often buried by a stack trace.
 pub(super) fn last_output(log: &[String]) -> String {
     let lines = log.iter().rev().map(|line| line.trim());
     let mut lines = lines.filter(|line| !line.is_empty()).peekable();

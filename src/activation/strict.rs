@@ -1,8 +1,7 @@
-//! A strict singleton runs only while this node holds its lease, and has stopped before another
-//! node can get it.
+//! Lease enforcement for strict singletons: the instance runs only while this node holds the lease,
+//! and stops before another node can acquire it.
 //!
-//! Which node gets the lease, and for how long, is decided in `placement::lease`; here it is a
-//! moment.
+//! `placement::lease` grants leases; this module only sees the expiry time.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,8 +14,8 @@ use crate::model::Component;
 use crate::model::component::Singleton;
 use crate::model::failure::Failure;
 
-/// How long an instance has to stop by itself after the lease has ended. Then it is killed, which
-/// takes less than the second that remains until the end of `placement::lease::TERM`.
+/// Graceful shutdown period after the lease expires. The instance is then killed, within the one
+/// second that remains of `placement::lease::TERM`.
 const GRACE: Duration = Duration::from_secs(3);
 
 impl Activation {
@@ -29,7 +28,7 @@ impl Activation {
         !self.is_strict() || self.singleton_lease.is_some_and(|until| now < until)
     }
 
-    /// When the running instance has to begin to stop, if there is one.
+    /// The lease expiry, if a strict singleton is running here.
     pub(super) fn lease_ends(&self) -> Option<Mono> {
         let runs = self
             .instances
@@ -38,8 +37,8 @@ impl Activation {
         self.singleton_lease.filter(|_| runs && self.is_strict())
     }
 
-    /// Requests the lease while an instance is here or wanted here, and releases it when none is
-    /// left.
+    /// Requests the lease while an instance exists or is desired on this node, and releases it
+    /// otherwise.
     pub(super) fn update_lease_request(&mut self, out: &mut Vec<Effect>) {
         let is_wanted = self.target.count > 0 && !self.removed && !self.draining;
         let wants_lease = self.is_strict() && (is_wanted || !self.instances.is_empty());
@@ -50,8 +49,8 @@ impl Activation {
         }
     }
 
-    /// Stops every instance that has no lease, even a busy one. If this node is cut off from the
-    /// majority, refuses the waiting events, because nothing will run here.
+    /// Stops all instances, even busy ones, if the lease is not held. In a minority partition, also
+    /// rejects queued events.
     pub(super) fn stop_without_lease(&mut self, now: Mono, out: &mut Vec<Effect>) {
         if self.is_strict() && !self.has_lease(now) {
             for instance in self

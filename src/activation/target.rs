@@ -1,4 +1,4 @@
-//! How many instances of a component this node should have, and which of its instances count.
+//! Computes a component's target and current instance counts on this node.
 
 use std::time::Duration;
 
@@ -8,11 +8,11 @@ use crate::model::Component;
 use crate::model::component::{Kind, RestartOrder, Workload};
 use crate::model::node_target::NodeTarget;
 
-/// How long events for a job wait before their node starts more instances than it is to have.
+/// Queueing delay after which a node starts job instances beyond its own target.
 const JOB_WAIT: Duration = Duration::from_secs(1);
 
 impl Activation {
-    /// How many instances of the current definition this node should have.
+    /// Target number of instances of the current definition on this node.
     pub(super) fn target_count(&self) -> u32 {
         if self.is_unwanted_worker() {
             return 0;
@@ -44,13 +44,13 @@ impl Activation {
         }
     }
 
-    /// Whether this is a worker that was scaled to 0. The plan may not know that yet.
+    /// Whether this is a worker scaled to 0. The plan may lag behind.
     pub(super) fn is_unwanted_worker(&self) -> bool {
         self.component.kind == Kind::Worker && self.component.min_instances == 0
     }
 
-    /// A job needs an instance of its own for each event, and no other. One more than are in use is
-    /// started at once; the plan says how many events may have theirs here at the same time.
+    /// Target count for a job, which needs exactly one instance per event. One instance beyond the
+    /// busy ones starts immediately; the plan limits further parallelism on this node.
     fn wanted_for_jobs(&self) -> u32 {
         let busy = self.count(|instance| !instance.is_leaving() && instance.is_running_job());
         if self.queue.is_empty() {
@@ -63,7 +63,7 @@ impl Activation {
         } = &*self.component;
         let elsewhere = self.target.serving_elsewhere;
         let most = max_instances.get().saturating_sub(elsewhere);
-        // All events may have come to this node. Then it takes what the plan gives to others.
+        // If all events arrive at this node, it takes over the other nodes' quotas.
         let waits_since = self.queue.first_arrival();
         let waits_long = waits_since.is_some_and(|since| self.settled.since(since) >= JOB_WAIT);
         let planned = if waits_long {
@@ -71,13 +71,13 @@ impl Activation {
         } else {
             self.target.count
         };
-        // The plan may still count events that have ended.
+        // The placement plan may still include demand from completed events.
         let needed = busy.saturating_add(self.queue.len());
         let wanted = planned.clamp(busy.saturating_add(1), needed);
         wanted.min(most).min(max_per_node.get()).max(busy)
     }
 
-    /// For how many waiting events of a job an instance is starting here, or about to start.
+    /// Number of queued job events for which a local instance is starting or about to start.
     pub(super) fn awaited_jobs(&self) -> u32 {
         if self.component.kind != Kind::Job {
             return 0;
@@ -87,8 +87,8 @@ impl Activation {
         self.target.count.max(present).saturating_sub(busy)
     }
 
-    /// How many instances have to be awake. Events on an instance that is draining need no other
-    /// one.
+    /// Number of instances that must stay unfrozen. Events on draining instances do not count as
+    /// demand.
     pub(super) fn needed_awake(&self) -> u32 {
         let stays = self
             .instances
@@ -113,7 +113,7 @@ impl Activation {
             serving_elsewhere,
             ..
         } = self.target;
-        // The plan may not know yet that the minimum was lowered.
+        // The plan may not reflect a lowered minimum yet.
         warm.min(self.component.min_instances).max(
             serving_elsewhere
                 .saturating_add(count)
@@ -122,8 +122,8 @@ impl Activation {
         )
     }
 
-    /// How many instances count towards [`Self::target_count`]. While the rollout is held, old ones
-    /// count as well.
+    /// Number of instances that count toward [`Self::target_count`]. Includes outdated ones while
+    /// the rollout is held.
     pub(super) fn present(&self) -> u32 {
         let is_rollout_held = self.is_rollout_held();
         let held = |instance: &&Instance| {
@@ -138,8 +138,8 @@ impl Activation {
         self.present() < self.target_count()
     }
 
-    /// Whether old instances stay for now: it is not this node's turn in the rollout, or the plan
-    /// does not know the new definition yet. Never true on a node that is being emptied.
+    /// Whether replacement is on hold, because the rollout has not reached this node or the plan
+    /// predates the new definition. Never true on a draining node.
     pub(super) fn is_rollout_held(&self) -> bool {
         let of = crate::base::hash::hash64(self.fingerprint.as_bytes()).max(1);
         !self.target.draining
@@ -151,7 +151,7 @@ impl Activation {
         instance.fingerprint == self.fingerprint
     }
 
-    /// Whether the instance serves, but should be replaced before it goes.
+    /// Whether the instance is serving but outdated or unhealthy.
     pub(super) fn needs_replacement(&self, instance: &Instance) -> bool {
         instance.state == State::Ready && (!self.is_current(instance) || instance.is_unhealthy())
     }

@@ -21,7 +21,7 @@ use crate::base::time::Wall;
 use crate::model::component::{Kind, RestartOrder};
 use crate::model::instance::{InstanceState, Usage};
 
-/// One activation with a clock, and the effects since the last check.
+/// Test harness: an activation, a virtual clock and the pending effects.
 struct World {
     activation: Activation,
     now: Now,
@@ -108,7 +108,7 @@ impl World {
         }));
     }
 
-    /// An event of a client that was at this instance.
+    /// Queues an event pinned to `instance`.
     fn wait_for(&mut self, ticket: Ticket, instance: &InstanceId) {
         self.fact(Fact::Wait(Waiter {
             ticket,
@@ -123,7 +123,7 @@ impl World {
         }));
     }
 
-    /// Advances the clock, with a tick at each moment that the core asked for.
+    /// Advances the clock, ticking at each `poll_timeout` deadline.
     fn pass(&mut self, time: Duration) {
         let end = self.now.mono.after(time);
         for _ in 0..100_000 {
@@ -139,7 +139,7 @@ impl World {
         self.fact(Fact::Tick);
     }
 
-    /// The instances that were to be started since the last call.
+    /// Takes the pending `Start` effects.
     fn starts(&mut self) -> Vec<InstanceId> {
         let mut ids = Vec::new();
         self.out.retain(|effect| match effect {
@@ -164,7 +164,7 @@ impl World {
         ids
     }
 
-    /// Permits that were granted since the last call.
+    /// Takes the pending `Grant` effects.
     fn grants(&mut self) -> Vec<(Ticket, Arc<Endpoint>)> {
         let mut grants = Vec::new();
         self.out.retain(|effect| match effect {
@@ -189,7 +189,7 @@ impl World {
         refusals
     }
 
-    /// Events that were to be forwarded since the last call.
+    /// Takes the pending `Forward` effects.
     fn forwards(&mut self) -> Vec<Ticket> {
         let mut forwards = Vec::new();
         self.out.retain(|effect| match effect {
@@ -229,13 +229,13 @@ impl World {
         self.fact(Fact::Freed);
     }
 
-    /// Whether an instance is to be frozen.
+    /// Whether a `Freeze` effect is pending.
     fn freezes(&self) -> bool {
         let mut effects = self.out.iter();
         effects.any(|effect| matches!(effect, Effect::Freeze(_)))
     }
 
-    /// Whether an instance is to be thawed.
+    /// Whether a `Thaw` effect is pending.
     fn thaws(&self) -> bool {
         let mut effects = self.out.iter();
         effects.any(|effect| matches!(effect, Effect::Thaw(_)))

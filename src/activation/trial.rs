@@ -1,8 +1,8 @@
-//! The trial of the current revision on this node: how far it is, and the standby.
+//! Bake time of the current revision on this node: its stage and the standby.
 //!
-//! The standby is one old instance that is not stopped at once. It takes no events, but the proxy sends it the
-//! GET requests that the new revision has failed. So the visitor gets an answer, and the cluster learns whether
-//! going back would help.
+//! The standby is one old instance whose stop is deferred. It gets no regular traffic, but the
+//! proxy retries on it the GET requests that the new revision fails. The client still gets a
+//! response, and the outcome shows whether a rollback would help.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,27 +22,29 @@ use crate::model::units::format_duration;
 use crate::model::volume_move::Access;
 use crate::observe::metrics::Meter;
 
-/// When [`Stage::Counting`] and [`Stage::Long`] begin.
+/// Time from the first response until [`Stage::Counting`]. `LONG` is the equivalent for
+/// [`Stage::Long`].
 const WARM_UP: Duration = Duration::from_secs(20);
 const LONG: Duration = Duration::from_secs(300);
 
-/// So many good answers pass a trial in which nothing is unusual.
+/// Successful responses required to pass the bake when the error rate is normal.
 const GOOD_ANSWERS: u64 = 5;
 
-/// While the standby answers what the new revision fails, it stays for up to so many times `rollout.trial`.
+/// Maximum standby lifetime, as a multiple of `rollout.trial`, while it serves requests that the
+/// new revision fails.
 const STANDBY_FACTOR: u32 = 5;
 
 #[derive(Debug)]
 pub(super) struct Trial {
     /// The meter of the current revision.
     meter: Arc<Meter>,
-    /// The fingerprint of the revision that is the measure, and how that has answered.
+    /// Fingerprint and error rate of the baseline revision.
     before: (String, Usual),
     first_answer: Option<Mono>,
     stage: Stage,
-    /// The standby, and since when it is one.
+    /// The standby instance and the time it was chosen.
     standby: Option<(InstanceId, Mono)>,
-    /// A trial has one standby at most.
+    /// Whether a standby may still be chosen. Each bake has at most one.
     may_keep: bool,
 }
 
@@ -65,14 +67,14 @@ impl Trial {
             .is_some_and(|(standby, _)| standby == id)
     }
 
-    /// Lets the standby stop.
+    /// Releases the standby so that it can be stopped.
     pub(super) fn release(&mut self) {
         self.standby = None;
     }
 }
 
 impl Activation {
-    /// What the owner must know of the trial. `None` before the first answer.
+    /// The bake report for the component's owner node. `None` before the first response.
     pub fn trial_report(&self) -> Option<TrialReport> {
         let Trial { meter, stage, .. } = &self.trial;
         let tally = meter.tally();
@@ -96,7 +98,8 @@ impl Activation {
         (self.count(|one| one.state == State::Ready) > 0).then(|| now.since(first))
     }
 
-    /// Begins the trial of another revision. If that is the revision of the standby, the standby serves again.
+    /// Starts the bake time of another revision. On a rollback to the standby's revision, the
+    /// standby returns to service.
     pub(super) fn begin_trial(&mut self, fingerprint: &str, out: &mut Vec<Effect>) {
         let next = Trial::new(self.endpoints.meter(fingerprint));
         let last = std::mem::replace(&mut self.trial, next);
@@ -104,7 +107,7 @@ impl Activation {
         let is_in_doubt =
             last.stage != Stage::Over && is_unusual(tally.failed, tally.answers(), usual.share());
         if is_in_doubt && !before.is_empty() {
-            // A revision that fails requests is no measure, and no help: those of its own trial stay.
+            // A failing revision is unfit as baseline or standby, so inherit the ones it had.
             (self.trial.before, self.trial.may_keep) = ((before, usual), false);
             self.trial.standby.clone_from(&last.standby);
         } else {
@@ -126,7 +129,7 @@ impl Activation {
         }
     }
 
-    /// Moves the trial on, and keeps or releases the standby.
+    /// Advances the bake stage and keeps or releases the standby.
     pub(super) fn continue_trial(&mut self, now: Mono, out: &mut Vec<Effect>) {
         let (length, usual) = (self.component.rollout.trial, self.trial.before.1);
         let Trial {
@@ -140,7 +143,8 @@ impl Activation {
         if *stage != Stage::Over && tally.answers() > 0 {
             let age = now.since(*first_answer.get_or_insert(now));
             let (failed, all, share) = (tally.failed, tally.answers(), usual.share());
-            // The longer a trial lasts, the likelier an outage is taken for a bad release.
+            // The longer the bake, the more likely an unrelated outage is mistaken for a bad
+            // release.
             let has_passed = (tally.good >= GOOD_ANSWERS && !is_unusual(failed, all, share))
                 || (all >= TRIAL_ANSWERS && !is_too_many(failed, all, share));
             if *stage == Stage::WarmUp && age >= WARM_UP.min(length / 2) {
@@ -188,7 +192,7 @@ impl Activation {
             && self.instances.values().any(|one| one.state == State::Ready)
     }
 
-    /// Takes an instance that is being replaced just now, and whose revision has answered well.
+    /// Picks as standby an instance that was just replaced and whose revision served successfully.
     fn choose_standby(&mut self, now: Mono, out: &mut Vec<Effect>) {
         let is_good = |endpoint: &Arc<Endpoint>| {
             let tally = endpoint.meter.tally();

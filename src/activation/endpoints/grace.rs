@@ -1,31 +1,31 @@
-//! Decides when a WebSocket or an event stream is closed because its instance stops.
+//! Grace period for WebSockets and event streams whose instance is stopping.
 
 use std::time::Duration;
 
 use super::Endpoint;
 use crate::base::time::Mono;
 
-/// How long a connection stays open after its instance began to stop. Pages can finish what they
-/// are doing.
+/// Time a connection stays open after its instance begins to stop, so clients can finish their
+/// work.
 const GRACE: Duration = Duration::from_secs(10);
 
 /// The grace period of one connection.
 #[derive(Debug, Default)]
 pub struct Grace {
-    /// When the period began. An event stream begins it again with each frame.
+    /// Start of the grace period. Reset by each frame of an event stream.
     since: Option<Mono>,
-    /// When the instance was first seen to stop.
+    /// Time at which the instance was first observed stopping.
     stops_since: Option<Mono>,
     frames: Option<u64>,
 }
 
 impl Grace {
-    /// Whether to close the connection now. Call it about once a second. `frames` is the number of
-    /// frames that an event stream has sent, and `None` for a WebSocket.
+    /// Whether to close the connection now. Poll about once a second. `frames` is the number of
+    /// frames an event stream has sent, or `None` for a WebSocket.
     ///
-    /// A WebSocket ends ten seconds after its instance began to stop; an event stream once it has also
-    /// been silent for that long. If the successor cannot start before the instance is gone, a
-    /// WebSocket ends at once, and an event stream after ten seconds even if it is active.
+    /// A WebSocket closes ten seconds after its instance begins to stop; an event stream must also
+    /// have been idle that long. If the replacement cannot start until the instance exits, a
+    /// WebSocket closes immediately and an event stream after ten seconds, even if active.
     pub fn is_over(&mut self, endpoint: &Endpoint, frames: Option<u64>, now: Mono) -> bool {
         if !endpoint.is_ending() {
             return false;

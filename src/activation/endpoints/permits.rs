@@ -1,8 +1,8 @@
-//! The permits of one instance and of all instances of a component, as atomics.
+//! Atomic permit counters for an instance and for a component's set of instances.
 //!
-//! In two places one thread writes an atomic and then reads another one, while a second thread does the
-//! reverse. A fence between the write and the read on both sides makes at least one thread see the
-//! write of the other. `tests/threads.rs` runs this file with the atomics of loom.
+//! Two places use the store-buffering (Dekker) pattern: each of two threads stores to one atomic,
+//! then loads the other. A fence between store and load on both sides ensures that at least one
+//! thread sees the other's store. `tests/threads.rs` model-checks this file with loom.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -15,28 +15,28 @@ use crate::base::id::{ComponentName, InstanceId};
 use crate::base::time::Mono;
 use crate::observe::metrics::{Meter, Sums};
 
-/// When an instance passed each step of its start: what the event of a cold start waited for.
+/// Timestamps of an instance's start phases, used to break down cold-start latency.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct StartTimings {
-    /// The start was decided.
+    /// The start was requested.
     pub asked: Mono,
-    /// The image was available.
+    /// When the image became available.
     pub pulled: Mono,
-    /// The instance was running.
+    /// When the instance started running.
     pub started: Mono,
-    /// The instance was ready.
+    /// When the instance became ready.
     pub ready: Mono,
 }
 
 /// The bit in the permit counter that marks an instance as closed.
 const CLOSED: u32 = 1 << 31;
 
-/// The bit that marks an instance which takes only clients that have been there before.
+/// The bit that marks an instance as accepting only existing sticky sessions.
 const RETIRING: u32 = 1 << 30;
 
 const LIMIT_MAX: u32 = RETIRING - 1;
 
-/// How many requests the standby gets at once. To repeat all errors would double the load in an outage.
+/// Concurrency limit of the standby. Retrying every error would double the load during an outage.
 const STANDBY_MAX: u32 = 5;
 
 /// The permits of one live instance.
@@ -48,7 +48,7 @@ pub struct Endpoint {
     pub instance: InstanceId,
     pub address: SocketAddr,
     pub timings: StartTimings,
-    /// The meter of its revision.
+    /// Metrics of the instance's revision.
     pub meter: Arc<Meter>,
     /// The hard concurrency limit.
     limit: AtomicU32,
@@ -82,7 +82,7 @@ impl Endpoint {
         )
     }
 
-    /// The same, with the steps of the start.
+    /// Like `new`, with explicit start timings.
     pub fn with_timings(
         instance: InstanceId,
         address: SocketAddr,
@@ -109,7 +109,7 @@ impl Endpoint {
         }
     }
 
-    /// The same endpoint, which counts in this meter.
+    /// Sets the meter that this endpoint records metrics to.
     #[must_use]
     pub fn with_meter(self, meter: Arc<Meter>) -> Self {
         Self { meter, ..self }
@@ -128,7 +128,7 @@ impl Endpoint {
         self.acquire_unless(CLOSED | RETIRING)
     }
 
-    /// The same for a client that has been at this instance before.
+    /// Acquires a permit for an existing sticky session, even if the instance is retiring.
     pub fn try_acquire_again(&self) -> bool {
         self.acquire_unless(CLOSED)
     }
@@ -152,18 +152,20 @@ impl Endpoint {
             .store(limit.clamp(1, LIMIT_MAX), Ordering::Relaxed);
     }
 
-    /// The job of this instance gets its only event. Its permit stays in use until the instance
-    /// ends, even if nobody waits for the answer any more.
+    /// Claims this job instance for its single event. The permit stays held until the instance
+    /// exits, even if the caller stops waiting for the response.
     pub fn take(&self) {
         self.is_taken.store(true, Ordering::Release);
     }
 
-    /// The event did not reach the job, which can take another one.
+    /// Releases the claim on a job instance whose event was never delivered, so it can accept
+    /// another.
     pub fn give_back(&self) {
         self.is_taken.store(false, Ordering::Release);
     }
 
-    /// An operator has ended the instance. The event that it has is not given to another one.
+    /// Marks the instance as terminated by an operator. Its in-flight event is not retried
+    /// elsewhere.
     pub fn end(&self) {
         self.is_ended.store(true, Ordering::Release);
     }
@@ -181,7 +183,7 @@ impl Endpoint {
             return;
         }
         let before = self.state.fetch_sub(1, Ordering::AcqRel);
-        // The caller now looks for waiting events; pairs with the fence in `set_waiting`.
+        // The caller checks for queued events next; pairs with the fence in `set_waiting`.
         fence(Ordering::SeqCst);
         debug_assert!(
             before & !(CLOSED | RETIRING) > 0,
@@ -189,15 +191,15 @@ impl Endpoint {
         );
     }
 
-    /// Opens a WebSocket or an event stream, which needs no permit, if fewer than `limit` are open
-    /// and the instance is.
+    /// Registers a WebSocket or event stream, which needs no permit. Fails if `limit` connections
+    /// are open or the instance is draining or closed.
     pub fn try_connect(&self, limit: u32) -> bool {
         let open = |count| (count < limit).then_some(count + 1);
         let is_free = self
             .connections
             .fetch_update(Ordering::SeqCst, Ordering::SeqCst, open)
             .is_ok();
-        // Pairs with the fence in `close_if_idle`, which looks for connections after it has closed.
+        // Pairs with the fence in `close_if_idle`, which rechecks connections after closing.
         fence(Ordering::SeqCst);
         if is_free && self.is_ending() {
             self.connections.fetch_sub(1, Ordering::SeqCst);
@@ -206,7 +208,8 @@ impl Endpoint {
         is_free
     }
 
-    /// A long connection has ended. Must follow each successful [`Endpoint::try_connect`] once.
+    /// Unregisters a long-lived connection. Call exactly once per successful
+    /// [`Endpoint::try_connect`].
     pub fn disconnect(&self, now: Mono) {
         self.last_release.fetch_max(now.0, Ordering::AcqRel);
         self.connections.fetch_sub(1, Ordering::SeqCst);
@@ -217,7 +220,7 @@ impl Endpoint {
         self.connections.load(Ordering::SeqCst)
     }
 
-    /// Closes the instance if nobody uses it. Returns true if it was idle and is closed now.
+    /// Closes the instance if it is idle, and returns whether it did.
     pub fn close_if_idle(&self) -> bool {
         if self.connections() > 0 {
             return false;
@@ -236,31 +239,31 @@ impl Endpoint {
         is_closed
     }
 
-    /// Takes only clients that have been there before, for as long as one of them is connected: their
-    /// pages need this instance. No new connections.
+    /// Starts draining: accepts no new connections, but serves requests of existing sticky sessions
+    /// while any is connected, as they depend on this instance.
     pub fn drain(&self) {
         self.is_draining.store(true, Ordering::SeqCst);
         self.set_retiring(true);
     }
 
-    /// Whether open connections are to end soon.
+    /// Whether the instance is draining or closed, so its connections will close soon.
     pub fn is_ending(&self) -> bool {
         self.is_draining.load(Ordering::SeqCst) || self.is_closed()
     }
 
-    /// Gives no new permits; those already held stay valid.
+    /// Stops granting permits. Permits already held stay valid.
     pub fn close(&self) {
         self.state.fetch_or(CLOSED, Ordering::AcqRel);
     }
 
-    /// The same, and its open connections end at once, so that all clients move together.
+    /// Closes the instance and drops its connections immediately, so all clients migrate together.
     pub fn close_and_disconnect(&self) {
         self.disconnects_now.store(true, Ordering::Release);
         self.close();
     }
 
-    /// The same for an instance that is replaced because its health checks fail. It may never answer its
-    /// requests, so the proxy sends those that can be repeated to another instance.
+    /// Closes and disconnects an unhealthy instance that is being replaced. It may never respond,
+    /// so the proxy resends its retryable requests to another instance.
     pub fn give_up(&self) {
         self.is_given_up.store(true, Ordering::Release);
         self.close_and_disconnect();
@@ -271,18 +274,18 @@ impl Endpoint {
         self.is_given_up.load(Ordering::Acquire)
     }
 
-    /// Whether its open connections end at once.
+    /// Whether open connections must close immediately.
     pub fn disconnects_now(&self) -> bool {
         self.disconnects_now.load(Ordering::Acquire)
     }
 
-    /// Opens the instance again.
+    /// Reopens the instance for new permits.
     pub fn open(&self) {
         self.disconnects_now.store(false, Ordering::Release);
         self.state.fetch_and(!CLOSED, Ordering::AcqRel);
     }
 
-    /// Sets whether the instance takes only clients that have been there before.
+    /// Sets whether the instance accepts only existing sticky sessions.
     pub fn set_retiring(&self, is_retiring: bool) {
         if is_retiring == self.is_retiring() {
             return;
@@ -294,7 +297,7 @@ impl Endpoint {
         }
     }
 
-    /// Whether it takes only clients that have been there before.
+    /// Whether the instance accepts only existing sticky sessions.
     pub fn is_retiring(&self) -> bool {
         self.state.load(Ordering::Acquire) & RETIRING != 0
     }
@@ -309,18 +312,17 @@ impl Endpoint {
         self.state.load(Ordering::Acquire) & !(CLOSED | RETIRING)
     }
 
-    /// How many permits were released since the start.
+    /// Total number of permits released.
     pub fn served(&self) -> u64 {
         self.served.load(Ordering::Relaxed)
     }
 
-    /// Requests without a permit use the instance until then: its idle time begins at `end`.
+    /// Defers the start of the idle timer to `end`, for requests that hold no permit.
     pub fn use_until(&self, end: Mono) {
         self.last_release.fetch_max(end.0, Ordering::AcqRel);
     }
 
-    /// A permit may be held until `end`, which is later than the component's request timeout
-    /// allows.
+    /// Allows a permit to be held until `end`, beyond the component's request timeout.
     pub fn hold_until(&self, end: Mono) {
         self.held_until.fetch_max(end.0, Ordering::AcqRel);
     }
@@ -336,13 +338,14 @@ impl Endpoint {
     }
 }
 
-/// All open instances of one component, as the data plane sees them.
+/// The data plane's view of a component's open instances.
 #[derive(Debug)]
 pub struct EndpointSet {
     pub component: ComponentName,
     live: ArcSwap<Vec<Arc<Endpoint>>>,
     waiting: AtomicU32,
-    /// The closed instance of the revision before, for requests that a revision on trial has failed.
+    /// A closed instance of the previous revision. Serves requests that the new revision fails
+    /// during its bake time.
     standby: ArcSwapOption<Endpoint>,
     meters: Mutex<Vec<Arc<Meter>>>,
 }
@@ -370,7 +373,8 @@ impl EndpointSet {
         meter
     }
 
-    /// Empties all meters, and forgets those that nobody else holds. `each` gets the fingerprint and the sums.
+    /// Drains all meters, passing each fingerprint and its counters to `each`, and drops
+    /// unreferenced meters.
     pub fn take_sums(&self, mut each: impl FnMut(&str, Sums)) {
         let mut meters = self.meters.lock();
         meters.retain(|meter| {
@@ -386,7 +390,8 @@ impl EndpointSet {
         }
     }
 
-    /// Acquires a permit of the standby, if there is one with room. It may stop at any moment.
+    /// Acquires a permit on the standby, if one exists and has capacity. The standby may stop at
+    /// any time.
     pub fn try_standby(&self) -> Option<Arc<Endpoint>> {
         let standby = self.standby.load_full()?;
         let limit = standby.limit().min(STANDBY_MAX);
@@ -395,39 +400,38 @@ impl EndpointSet {
         acquired.is_ok().then_some(standby)
     }
 
-    /// Replaces the list of live instances. Only for the core that owns them.
+    /// Replaces the list of live instances. Only the owning activation may call this.
     pub fn set_live(&self, live: Vec<Arc<Endpoint>>) {
         self.live.store(Arc::new(live));
     }
 
-    /// The live instances at this moment.
+    /// A snapshot of the live instances.
     pub fn live(&self) -> Arc<Vec<Arc<Endpoint>>> {
         self.live.load_full()
     }
 
-    /// Sets how many events wait in the queue. While any does, [`EndpointSet::try_acquire`] gives
-    /// no permit, so that no new event overtakes the queue.
+    /// Publishes the queue length. While it is nonzero, [`EndpointSet::try_acquire`] fails, so new
+    /// events cannot bypass the queue.
     pub fn set_waiting(&self, waiting: u32) {
         self.waiting.store(waiting, Ordering::SeqCst);
-        // The queue now looks for a free permit; pairs with the fence in `Endpoint::release`.
+        // The queue checks for a free permit next; pairs with the fence in `Endpoint::release`.
         fence(Ordering::SeqCst);
     }
 
-    /// How many events wait.
+    /// Number of queued events.
     pub fn waiting(&self) -> u32 {
         self.waiting.load(Ordering::SeqCst)
     }
 
-    /// How many events wait, or are in flight on live instances.
+    /// Number of events queued or in flight on live instances.
     pub fn events(&self) -> u32 {
         let live = self.live.load();
         let in_flight = live.iter().map(|endpoint| endpoint.in_flight());
         in_flight.fold(self.waiting(), u32::saturating_add)
     }
 
-    /// Acquires a permit on the warm path: from the less loaded of two instances drawn with
-    /// `random`, else from any that has one free. `None` if all are full or closed, if none is
-    /// live, or if other events already wait.
+    /// Acquires a permit on the warm path using power of two choices, falling back to a linear
+    /// scan. Returns `None` if no live instance has a free permit or events are already queued.
     pub fn try_acquire(&self, random: u64) -> Option<Arc<Endpoint>> {
         if self.waiting() > 0 {
             return None;
@@ -442,9 +446,9 @@ impl EndpointSet {
         found.map(Arc::clone)
     }
 
-    /// Acquires a permit of the instance that a client had before. With `connections`, the client opens
-    /// a WebSocket, of which an instance may have so many. Also returns whether the client got such a
-    /// connection instead of a permit.
+    /// Acquires a permit on a sticky session's instance. For a WebSocket, `connections` is the
+    /// per-instance connection limit. The returned flag is true if a connection slot was acquired
+    /// instead of a permit.
     pub fn try_return(
         &self,
         instance: &InstanceId,
@@ -456,8 +460,8 @@ impl EndpointSet {
         has_permit.then_some((endpoint, is_connection))
     }
 
-    /// Opens the WebSocket of a new client at the instance that has the fewest, if that has fewer than
-    /// `limit` and is not in `avoid`.
+    /// Assigns a new client's WebSocket by least connections, skipping instances in `avoid`. Fails
+    /// if the chosen instance is at `limit`.
     pub fn try_connect(&self, avoid: &[InstanceId], limit: u32) -> Option<Arc<Endpoint>> {
         let live = self.live.load();
         let usable = live
@@ -467,8 +471,8 @@ impl EndpointSet {
         endpoint.try_connect(limit).then(|| Arc::clone(endpoint))
     }
 
-    /// Like [`EndpointSet::try_acquire`], but for the queue itself. An event waits on this node if
-    /// no other one takes it, so an instance that takes no new clients is better than none.
+    /// Like [`EndpointSet::try_acquire`], but for queued events. Falls back to retiring instances,
+    /// because an event is only queued here if no other node accepts it.
     pub fn acquire_waiting(&self, random: u64) -> Option<Arc<Endpoint>> {
         self.acquire_any(random).or_else(|| {
             let live = self.live.load();
@@ -486,7 +490,8 @@ impl EndpointSet {
         }
         let first = (random & 0xffff_ffff) as usize % count;
         if count > 1 {
-            // A second, different choice; the instance with fewer permits held is tried first.
+            // Power of two choices: pick a second, distinct instance and try the less loaded one
+            // first.
             let second = (first + 1 + (random >> 32) as usize % (count - 1)) % count;
             let (better, worse) = if live[second].in_flight() < live[first].in_flight() {
                 (second, first)

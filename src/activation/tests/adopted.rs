@@ -1,4 +1,4 @@
-//! Jobs, and instances that an earlier daemon has started.
+//! Tests for jobs and for instances adopted from a previous daemon.
 
 use super::*;
 

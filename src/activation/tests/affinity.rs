@@ -1,9 +1,8 @@
-//! Clients that come back to their instance.
+//! Tests for session affinity.
 
 use super::*;
 
-/// `count` instances that are ready and planned.
-/// Two idle instances, the second one frozen.
+/// Sets up two idle instances, the second one frozen.
 fn one_frozen_of_two() -> (World, [InstanceId; 2]) {
     let (mut world, ids) = several(2, |_| {});
     let [first, second] = ids.try_into().expect("two");

@@ -1,4 +1,4 @@
-//! A changed or removed definition: old and new instances side by side.
+//! Tests for updating and removing a definition.
 
 use super::*;
 

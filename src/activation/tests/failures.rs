@@ -1,4 +1,4 @@
-//! Starts that fail, and instances that die or answer no more.
+//! Tests for failed starts and for crashed or unresponsive instances.
 
 use std::collections::BTreeSet;
 
@@ -165,7 +165,7 @@ fn nobody_waits_for_an_instance_that_no_event_can_reach() {
     let refused = world.refusals();
     assert_eq!(refused.len(), 2);
     assert!(refused.iter().all(|(_, failure)| is_told(failure)));
-    // A database may do so while it is set up for the first time.
+    // A database may be unreachable during first-time initialization.
     world.fact(Fact::Ready(id));
     world.wait(3);
     assert!(world.refusals().is_empty());

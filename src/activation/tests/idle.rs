@@ -1,4 +1,4 @@
-//! Instances without events: when they are frozen, thawed and stopped.
+//! Tests for freezing, thawing and stopping idle instances.
 
 use super::*;
 
@@ -109,7 +109,7 @@ fn an_instance_that_events_need_beside_another_is_not_frozen_again_and_again() {
     let ids = world.starts();
     ids.iter().for_each(|id| world.up(id));
     world.target(2, 0);
-    // All remaining events are on one of them.
+    // All remaining events are on a single instance.
     let claimed: Vec<_> = (0..6)
         .map(|_| {
             world
@@ -197,7 +197,7 @@ fn instances_beyond_the_target_stop_only_when_they_are_not_needed_and_the_least_
         .cloned()
         .expect("it is live");
     assert!(busy.try_acquire());
-    // The plan places it on another node, where nothing serves yet.
+    // The component is rescheduled to another node, which has no serving instance yet.
     world.fact(Fact::SetTarget(NodeTarget {
         placed_total: 3,
         ..NodeTarget::default()

@@ -1,4 +1,4 @@
-//! A node that has no memory for another instance.
+//! Tests for insufficient memory.
 
 use super::*;
 

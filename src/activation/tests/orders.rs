@@ -1,9 +1,9 @@
-//! What a person orders: no rule of thumb keeps an instance alive that is to end.
+//! Tests that operator overrides take precedence over keep-alive heuristics.
 
 use super::*;
 use crate::model::orders::Orders;
 
-/// The definition with new orders, as the registry gives it.
+/// Builds a `Define` input with new operator overrides.
 fn ordered(world: &World, orders: Orders) -> Fact {
     let mut component = Component::clone(world.activation.component());
     component.orders = orders;
@@ -11,7 +11,7 @@ fn ordered(world: &World, orders: Orders) -> Fact {
     Fact::Define(Arc::new(component), fingerprint)
 }
 
-/// Uses a whole processor, without a request.
+/// Reports full use of one CPU without a request.
 fn busy(world: &mut World, id: &InstanceId) {
     let usage = Usage {
         processor: Duration::from_nanos(world.now.mono.0),
@@ -34,7 +34,7 @@ fn a_stopped_component_ends_even_if_it_computes_and_nothing_starts_it_until_it_i
         matches!(&refusals[..], [(7, Failure::Stopped(_))]),
         "{refusals:?}"
     );
-    // The plan follows a moment later.
+    // The placement plan is updated shortly afterwards.
     world.pass(Duration::from_secs(5));
     assert_eq!((world.starts(), world.states()), (vec![], vec![]));
     world.fact(ordered(&world, Orders::default()));
@@ -84,7 +84,7 @@ fn scaled_to_zero_what_runs_ends_and_only_an_event_starts_the_next_one() {
     world.fact(Fact::Define(Arc::new(component), "v1".into()));
     assert_eq!(world.stops(), std::slice::from_ref(&id));
     world.fact(Fact::Stopped(id, Ok(())));
-    // The plan still counts the demand of the last half minute.
+    // The placement plan still reflects the demand of the last 30 s.
     world.target(1, 0);
     world.pass(Duration::from_secs(30));
     assert_eq!(world.starts(), []);
@@ -92,7 +92,7 @@ fn scaled_to_zero_what_runs_ends_and_only_an_event_starts_the_next_one() {
     let next = world.starts();
     assert_eq!(next.len(), 1);
     world.up(&next[0]);
-    // The same order, told again, is over.
+    // Redelivering the same override has no effect.
     world.fact(ordered(&world, world.activation.component().orders));
     assert_eq!(world.states(), [InstanceState::Ready]);
 }
@@ -109,7 +109,7 @@ fn a_job_ends_at_once_whatever_revision_it_is_of_and_its_event_is_not_tried_agai
         let component = Arc::clone(world.activation.component());
         world.fact(Fact::Define(component, "v2".into()));
         world.pass(Duration::from_secs(1));
-        // A node that is emptied lets it go on for as long as it likes.
+        // A node drain lets the job run to completion.
         world.fact(Fact::SetTarget(NodeTarget {
             draining: true,
             ..NodeTarget::default()

@@ -1,4 +1,4 @@
-//! Events that wait: which of them start or thaw something, and how each is answered.
+//! Tests for how queued events trigger starts and thaws and are resolved.
 
 use super::*;
 
