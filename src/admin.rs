@@ -1,8 +1,7 @@
-//! The admin API: HTTP/JSON for `maelctl` and for scripts, over a unix socket, loopback TCP
-//! or TLS.
+//! The admin API: HTTP/JSON for `maelctl` and scripts, over a Unix socket, loopback TCP or TLS.
 //!
-//! [`api`] has the types of requests and answers, [`server`] serves the daemon's handlers on
-//! sockets, and [`client`] calls them. None of them knows how the daemon does what it is asked.
+//! [`api`] defines the request and response types, [`server`] serves the daemon's handlers, and
+//! [`client`] calls them. None depends on daemon internals.
 
 use std::path::PathBuf;
 
@@ -15,7 +14,7 @@ pub mod server;
 
 pub use api::{ApiError, Code};
 
-/// The data directory of a node if none is set. Its socket is there, unless that is set.
+/// The default data directory, which is also the default location of the admin socket.
 pub fn default_dir() -> PathBuf {
     if rustix::process::geteuid().is_root() {
         return PathBuf::from("/var/lib/maelstrom");

@@ -1,8 +1,8 @@
-//! The types of the admin API: what requests carry and what answers show.
+//! Request and response types of the admin API.
 //!
-//! They are apart from the types of the core, so that a change inside never changes the API by
-//! accident. Durations are whole milliseconds and say so in their names, times are RFC 3339 in UTC,
-//! memory is bytes. Their comments are the descriptions of the OpenAPI document.
+//! Separate from internal types, so a refactoring cannot accidentally change the API. Durations are
+//! integer milliseconds with the unit in the name, times are RFC 3339 in UTC, and memory is in
+//! bytes. Doc comments become the OpenAPI descriptions.
 
 use crate::base::time::Wall;
 
@@ -61,17 +61,17 @@ pub use crate::gossip::State as NodeState;
 /// white space and escapes.
 pub const BODY_MAX: usize = 1024 * 1024;
 
-/// The largest body in bytes of an event given to `invoke`, and of its answer: 6 MiB, what hosted
-/// functions take when they are called directly.
+/// Maximum size in bytes of an `invoke` request or response body: 6 MiB, the limit of hosted
+/// functions for synchronous invocation.
 pub const INVOKE_BODY_MAX: usize = 6 * 1024 * 1024;
 
-/// The header `Upgrade` of a request that runs a command in an instance.
+/// `Upgrade` header value for exec sessions.
 pub const EXEC_PROTOCOL: &str = "maelstrom-exec";
 
-/// The header `Upgrade` of a request for a connection to a port of a component.
+/// `Upgrade` header value for TCP tunnels to a component's port.
 pub const TCP_PROTOCOL: &str = "tcp";
 
-/// Which version of a definition a change is based on.
+/// Version precondition of a write, for optimistic concurrency control.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub enum Expect {
     /// Any version, or none.
@@ -84,7 +84,7 @@ pub enum Expect {
 }
 
 impl Expect {
-    /// Whether `what`, which has version `current` or does not exist, may be changed.
+    /// Checks the precondition against `current`, the version of the resource `what` if it exists.
     ///
     /// # Errors
     /// A [`Code::Conflict`] with the current version.
@@ -108,7 +108,7 @@ impl Expect {
     }
 }
 
-/// A moment as the API writes it: RFC 3339 in UTC with milliseconds.
+/// Formats an API timestamp: RFC 3339 in UTC with milliseconds.
 pub fn rfc3339(at: Wall) -> String {
     format!("{at:.3}")
 }

@@ -37,31 +37,32 @@ pub use ssh::{DIAL_COMMAND, serve_stdio};
 pub use stream::{BodyStream, EventStream, LineStream, LogStream};
 pub use target::{Target, TargetError};
 
-/// A connection to a node that no longer speaks HTTP.
+/// An upgraded HTTP connection to a node.
 pub type Connection = hyper_util::rt::TokioIo<hyper::upgrade::Upgraded>;
 
-/// What is added to the timeout of an `invoke`, so that the node's own refusal still arrives.
+/// Margin added to an `invoke` timeout, so the node's own timeout error arrives first.
 const INVOKE_GRACE: Duration = Duration::from_secs(2);
 
-/// How long a node may take to write a backup: a hundred thousand components on a slow disk.
+/// Backup timeout, sized for 100,000 components on a slow disk.
 const BACKUP_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How long an `invoke` without a timeout is waited for: the longest that the server allows.
+/// Client timeout for an `invoke` without an explicit one. Covers the server's maximum.
 const INVOKE_LONGEST: Duration = Duration::from_secs(3605);
 
-/// A request had no answer.
+/// An error from an admin API request.
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
-    /// Nobody listens there. Nothing was sent.
+    /// Connecting failed. Nothing was sent.
     #[error("node {target} cannot be reached")]
     Unreachable { target: Target, source: io::Error },
-    /// The node did not answer. A change may have been made.
+    /// The request timed out. A write may have been applied.
     #[error("node {target} did not answer within {limit:?}")]
     Timeout { target: Target, limit: Duration },
-    /// The connection broke, or the answer is not from the admin API. A change may have been made.
+    /// The connection broke, or the response is not from the admin API. A write may have been
+    /// applied.
     #[error("{target}: {what}")]
     Protocol { target: Target, what: String },
-    /// The node refused.
+    /// The node returned an error response.
     #[error(transparent)]
     Refused(#[from] ApiError),
 }
@@ -74,23 +75,23 @@ impl ClientError {
         }
     }
 
-    /// Whether the node's socket is there and this user may not open it.
+    /// Whether connecting failed with a permission error on the node's socket.
     pub fn is_denied(&self) -> bool {
         matches!(self, Self::Unreachable { source, .. } if source.kind() == io::ErrorKind::PermissionDenied)
     }
 }
 
-/// A component's answer to an event.
+/// A component's response to an invocation.
 #[derive(Debug)]
 pub struct Answered {
     pub status: StatusCode,
     pub headers: http::HeaderMap,
-    /// Where the time went, up to the head of the answer.
+    /// Latency breakdown up to the response head.
     pub timing: Timing,
     pub body: BodyStream,
 }
 
-/// The kind of a definition: its part of the path.
+/// The resource kind of a definition, which determines its URL path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
     Component,
@@ -126,8 +127,7 @@ impl Client {
             .await
     }
 
-    /// Changes some values of a component and keeps the rest (RFC 7396); with `dry_run` only checks
-    /// them.
+    /// Applies a JSON merge patch (RFC 7396) to a component. With `dry_run`, only validates it.
     pub async fn change(
         &self,
         name: &str,
@@ -140,7 +140,7 @@ impl Client {
             .await
     }
 
-    /// Stops a component until it is started again, or starts it again.
+    /// Stops or resumes a component.
     pub async fn set_stopped(
         &self,
         name: &str,
@@ -155,12 +155,12 @@ impl Client {
         }
     }
 
-    /// Ends an instance.
+    /// Terminates an instance.
     pub async fn stop_instance(&self, id: &str) -> Result<InstanceView, ClientError> {
         self.post(&["instances", id, "stop"], &()).await
     }
 
-    /// Removes a definition; a component takes its event sources with it.
+    /// Deletes a definition. Deleting a component cascades to its event sources.
     pub async fn delete(
         &self,
         kind: Kind,
@@ -171,7 +171,7 @@ impl Client {
             .await
     }
 
-    /// Removes the kept files of a component. Returns the nodes that did not answer.
+    /// Purges a component's asset cache. Returns the nodes that did not respond.
     pub async fn forget_files(&self, name: &str) -> Result<List<String>, ClientError> {
         self.post(&["components", name, "forget-files"], &()).await
     }
@@ -184,12 +184,12 @@ impl Client {
         self.get(&["components"], &()).await
     }
 
-    /// Why a component runs where it runs.
+    /// Explains a component's placement.
     pub async fn explain(&self, name: &str) -> Result<PlanView, ClientError> {
         self.get(&["components", name, "plan"], &()).await
     }
 
-    /// How far the rollout of a component is.
+    /// Returns a component's rollout progress.
     pub async fn rollout(&self, name: &str) -> Result<RolloutView, ClientError> {
         self.get(&["components", name, "rollout"], &()).await
     }
@@ -204,7 +204,7 @@ impl Client {
         self.get(&["components", name, "revisions"], &()).await
     }
 
-    /// Puts an earlier definition again: that of a revision, or the one before.
+    /// Rolls back to the given revision, or to the previous one.
     pub async fn undo(&self, name: &str, to: Option<u32>) -> Result<PutAnswer, ClientError> {
         self.post(&["components", name, "undo"], &UndoQuery { to })
             .await
@@ -232,7 +232,7 @@ impl Client {
         self.get(&["sources", name, "runs"], &()).await
     }
 
-    /// The next planned times of a schedule.
+    /// Returns a schedule's upcoming run times.
     pub async fn next_runs(&self, name: &str, count: u32) -> Result<NextView, ClientError> {
         let (path, count) = (["sources", name, "next"], Some(count));
         self.get(&path, &NextQuery { count }).await
@@ -277,7 +277,7 @@ impl Client {
         self.get(&["cfg"], &()).await
     }
 
-    /// Removes a setting; with `force` also one that components need.
+    /// Deletes a setting. With `force`, succeeds even if components require it.
     pub async fn delete_setting(
         &self,
         key: &CfgKey,
@@ -301,7 +301,7 @@ impl Client {
         self.get(&["queues"], &()).await
     }
 
-    /// Messages of a queue.
+    /// Peeks at a queue's messages.
     pub async fn peek_queue(&self, name: &str, query: &PeekQuery) -> Result<Peeked, ClientError> {
         self.post(&["queues", name, "peek"], query).await
     }
@@ -325,7 +325,7 @@ impl Client {
         self.get(&["volumes"], &()).await
     }
 
-    /// Removes a volume with its data. The node is only needed if several have one of this name.
+    /// Removes a volume and its data. The node is only required if the volume name is ambiguous.
     pub async fn remove_volume(
         &self,
         name: &str,
@@ -354,7 +354,7 @@ impl Client {
             .await
     }
 
-    /// Begins to move a volume to a node. The move goes on after the answer.
+    /// Starts an asynchronous move of a volume to a node.
     pub async fn move_volume(&self, name: &str, node: &str) -> Result<MoveView, ClientError> {
         let (path, node) = (["volumes", name, "move"], node.to_owned());
         self.edit(Method::POST, &path, &MoveQuery { node }, "", &Expect::Any)
@@ -375,7 +375,7 @@ impl Client {
         self.get(&["overview"], &()).await
     }
 
-    /// The requests of all components in the last minutes.
+    /// Returns recent request metrics for all components.
     pub async fn rates(&self) -> Result<api::RecentRates, ClientError> {
         self.get(&["rates"], &()).await
     }
@@ -407,7 +407,7 @@ impl Client {
             .await
     }
 
-    /// Instances of one component or of all.
+    /// Lists instances, optionally filtered by component.
     pub async fn instances(
         &self,
         component: Option<&ComponentName>,
@@ -426,12 +426,12 @@ impl Client {
         self.stream(&["logs", component], query).await
     }
 
-    /// The logs of the components that the query names, or of all.
+    /// Streams the logs of the components selected by the query (all by default).
     pub async fn all_logs(&self, query: &LogQuery) -> Result<LogStream, ClientError> {
         self.stream(&["logs"], query).await
     }
 
-    /// What the cluster knows, as a file for `maelstromd restore`.
+    /// Streams a backup of the cluster state for `maelstromd restore`.
     pub async fn backup(&self) -> Result<BodyStream, ClientError> {
         let request = self.request(Method::GET, &["backup"], &(), "")?;
         let response = self.send(request, BACKUP_TIMEOUT).await?;
@@ -443,12 +443,12 @@ impl Client {
         self.stream(&["events"], query).await
     }
 
-    /// What has become of the job of a request that this client has sent.
+    /// Returns the status of the job started under this client's call id.
     pub async fn call(&self) -> Result<CallView, ClientError> {
         self.get(&["calls", self.call_id()?], &()).await
     }
 
-    /// Ends the job of a request that this client has sent.
+    /// Terminates the job started under this client's call id.
     pub async fn end_call(&self) -> Result<CallView, ClientError> {
         let path = ["calls", self.call_id()?];
         self.edit(Method::DELETE, &path, &(), "", &Expect::Any)

@@ -1,13 +1,13 @@
-//! Serves the files of the page, which lie in `page/` and are part of the program.
+//! Serves the dashboard's static assets, embedded in the binary from `page/`.
 //!
-//! The page is a client of the admin API like any other. Its addresses are relative, so it also works
-//! below the key of `maelctl ui`.
+//! The dashboard is an ordinary admin API client. Its URLs are relative, so it also works under the
+//! secret path prefix of `maelctl ui`.
 
 use axum::Router;
 use axum::routing::get;
 use http::header::{CONTENT_SECURITY_POLICY, CONTENT_TYPE, REFERRER_POLICY};
 
-/// The page loads only its own files, and no text can become markup or a script.
+/// Content Security Policy: same-origin resources only, with Trusted Types to prevent DOM XSS.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; \
                       img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \
                       require-trusted-types-for 'script'; trusted-types 'none'";
@@ -21,7 +21,7 @@ macro_rules! files {
     };
 }
 
-/// Every path with its content.
+/// The embedded assets as (path, content).
 const FILES: &[(&str, &str)] = files![
     "base.css",
     "views.css",
@@ -49,7 +49,7 @@ pub fn router<S: Clone + Send + Sync + 'static>() -> Router<S> {
         let headers = [
             (CONTENT_TYPE, kind),
             (CONTENT_SECURITY_POLICY, POLICY),
-            // The address has the key of `maelctl ui`.
+            // The URL contains the secret key of `maelctl ui`.
             (REFERRER_POLICY, "no-referrer"),
         ];
         router.route(path, get(move || std::future::ready((headers, text))))

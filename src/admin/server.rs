@@ -1,7 +1,6 @@
-//! Serves an API on listening sockets.
+//! HTTP server that serves a given router on listening sockets.
 //!
-//! What a request means is the matter of the router that the server is given. Its handlers take
-//! their arguments with the extractors [`Name`], [`Query`], [`Content`], [`Document`], [`Lasting`],
+//! Handlers use the extractors [`Name`], [`Query`], [`Content`], [`Document`], [`Lasting`],
 //! [`Upgrade`] and [`crate::admin::api::Expect`].
 
 use std::convert::Infallible;
@@ -47,34 +46,33 @@ pub use upgrade::{Pending, Upgrade};
 use remote::Cuttable;
 use streaming::LastingLimit;
 
-/// From the head of a request to the head of its answer, the body's arrival included.
+/// Timeout from request head to response head, including reading the request body.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// For the head of a request, and for the next one on a connection that is kept. A client asks at
-/// once.
+/// Timeout for reading a request head, which is also the keep-alive idle timeout.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Connections at once over each socket. Over TCP another one takes the place of an idle one; others
-/// wait in the kernel. Each can hold a body of 6 MiB; people and scripts need a handful.
+/// Connection limit per socket. Over TCP, a new connection evicts an idle one; otherwise it waits
+/// in the listen backlog. Kept low because each can buffer a 6 MiB body and typical use needs few.
 const CONNECTIONS_MAX: usize = 64;
 
-/// Requests at once that last as long as somebody else wants: `invoke`, `exec`, forwarded ports, and logs
-/// and events, which can be followed. A quarter of the connections is left for people who look what is
-/// wrong.
+/// Limit on concurrent long-running requests: `invoke`, `exec`, port forwarding, and log and event
+/// streams. Leaves a quarter of the connections for troubleshooting.
 const LASTING_MAX: usize = CONNECTIONS_MAX / 4 * 3;
 
-/// How a server treats its clients.
+/// Server configuration.
 #[derive(Debug, Clone)]
 pub struct Options {
     limits: Limits,
-    /// Whether programs of other machines may ask.
+    /// Whether remote clients are allowed.
     is_public: bool,
-    /// For connections over TCP.
+    /// TLS configuration for TCP connections.
     tls: Option<Arc<rustls::ServerConfig>>,
 }
 
 impl Options {
-    /// For the admin API. It answers in milliseconds, and only an `invoke` may lose its answer.
+    /// Options for the admin API. Requests take milliseconds, so the short drain can only cut off
+    /// an `invoke`.
     pub const fn admin(tls: Option<Arc<rustls::ServerConfig>>) -> Self {
         Self {
             limits: Limits {
@@ -88,15 +86,15 @@ impl Options {
         }
     }
 
-    /// For an API that is open to the network, where clients wait for long answers. Only for one that
-    /// cannot start other programs than those that were put for this.
+    /// Options for a network-facing API with long-running requests. Use only for APIs that can run
+    /// nothing but the components deployed for them.
     #[must_use]
     pub const fn public(name: &'static str, drain: Duration) -> Self {
         Self {
             limits: Limits {
                 name,
                 connections: 256,
-                // As for requests to components.
+                // Same linger time as for requests to components.
                 linger: Duration::from_secs(1),
                 drain,
             },
@@ -128,7 +126,7 @@ pub fn serve(
     Server::spawn(connections, run(Arc::new(shared), tcp, unix))
 }
 
-/// Serves one connection to an API like that of [`Options::public`]. It ends when `connections` must.
+/// Serves one connection with [`Options::public`]. It shuts down with `connections`.
 pub async fn serve_public(stream: TcpStream, router: Router, connections: Arc<Connections>) {
     let shared = Shared {
         options: Options::public("API", Duration::ZERO),
@@ -139,15 +137,15 @@ pub async fn serve_public(stream: TcpStream, router: Router, connections: Arc<Co
 }
 
 async fn run(shared: Arc<Shared>, tcp: Option<TcpListener>, unix: Option<UnixListener>) {
-    // Each socket is closed when the server stops, and not only when its requests have ended.
+    // Close each listener on shutdown, without waiting for its requests to drain.
     let tcp = async {
         if let Some(tcp) = tcp {
             let seats = Seats::new(shared.options.limits.connections);
             let serve = |(stream, peer): (TcpStream, SocketAddr)| {
-                // A terminal sends single keys.
+                // Disable Nagle's algorithm: terminals send single keystrokes.
                 let _ = stream.set_nodelay(true);
                 let usage = Arc::<Usage>::default();
-                // All users of this machine have one address.
+                // All local users share the loopback address, so treat it like a proxy.
                 let is_proxy = peer.ip().to_canonical().is_loopback();
                 let seat = seats.take(peer.ip().into(), is_proxy, &usage);
                 let served = tcp_connection(Arc::clone(&shared), stream, Arc::clone(&usage));
@@ -247,8 +245,8 @@ where
     }
 }
 
-/// Answers a request; a refusal is an answer. No middleware, because the router adds the allowed
-/// methods only after all middleware.
+/// Handles a request, converting errors to responses. Not a middleware, because the router sets the
+/// `Allow` header after all middleware has run.
 async fn answer(
     request: http::Request<Incoming>,
     router: TowerToHyperService<Router>,
@@ -272,7 +270,7 @@ async fn answer(
     }
     let headers = response.headers_mut();
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
-    // The text of a log line or an error must not run as a page.
+    // Prevent browsers from sniffing log or error text as HTML.
     headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     response
 }
@@ -285,7 +283,7 @@ fn wrong_method(method: &Method, path: &str, allowed: Option<&HeaderValue>) -> R
     ([(ALLOW, allowed)], refusal).into_response()
 }
 
-/// Middleware that refuses a request whose answer has not begun within 30 s.
+/// Middleware that fails a request if no response head is produced within 30 s.
 pub async fn deadline(request: Request, next: Next) -> Result<Response, ApiError> {
     let answer = tokio::time::timeout(REQUEST_TIMEOUT, next.run(request)).await;
     answer.map_err(|_| {

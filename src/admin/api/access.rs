@@ -1,4 +1,4 @@
-//! Tokens of the admin API, the rotation of the cluster's secret, and the names and labels of nodes.
+//! API types for tokens, cluster secret rotation, and node names and labels.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -14,26 +14,27 @@ use crate::model::authority::Authority;
 
 const PREFIX: &str = "maelapi1-";
 
-/// What a token may do. Each role may do all that those before it may.
+/// The access level of a token. Each role includes the preceding ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 #[derive(strum::Display)]
 #[strum(serialize_all = "kebab-case")]
 pub enum Role {
-    /// Reads, but no secrets.
+    /// Read-only access, excluding secrets.
     View,
-    /// Changes and runs components that have no power over their nodes.
+    /// Can modify and run unprivileged components.
     Deploy,
     Admin,
 }
 
-/// A token as its holder has it: all that a client needs. `Display` shows the secret, and `Debug` does not.
+/// A client-side token, containing everything needed to connect. `Display` includes the secret;
+/// `Debug` redacts it.
 #[derive(Clone, PartialEq, Eq)]
 pub struct ApiToken {
     pub secret: [u8; 32],
-    /// Signs the certificates of the nodes' admin API.
+    /// The CA that signs the nodes' admin API certificates.
     pub authority: Authority,
-    /// Of nodes that serve the API with TLS, as `HOST:PORT`.
+    /// TLS endpoints of the admin API, as `HOST:PORT`.
     pub addresses: Vec<String>,
 }
 
@@ -93,17 +94,18 @@ impl FromStr for ApiToken {
 #[serde(deny_unknown_fields)]
 pub struct TokenSpec {
     pub role: Role,
-    /// The names of its components, volumes and projects. A `*` at the end stands for any rest. Without it: all names.
+    /// Restricts the token to components, volumes and projects with these names. A trailing `*`
+    /// matches any suffix. Defaults to all.
     #[serde(default)]
     pub only: Vec<String>,
-    /// How long it is valid.
+    /// The token's lifetime.
     pub valid_ms: u64,
-    /// Where its holder reaches nodes, as `HOST:PORT`. Without it: the addresses that the nodes know.
+    /// API endpoints to embed in the token, as `HOST:PORT`. Defaults to the nodes' own addresses.
     #[serde(default)]
     pub addresses: Vec<String>,
 }
 
-/// What a token allows.
+/// A token's permissions and metadata.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct TokenView {
     pub name: String,
@@ -113,43 +115,45 @@ pub struct TokenView {
     pub created_by: String,
     pub expires_at: String,
     pub expired: bool,
-    /// The token itself, only in the answer that creates it. Send it as `Authorization: Bearer TOKEN`.
+    /// The token itself, returned only on creation. Send it as `Authorization: Bearer TOKEN`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub token: Option<String>,
-    /// The tokens that were created with this one, only in the answer that revokes them all.
+    /// Tokens created with this one and revoked along with it. Returned only on revocation.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub also_revoked: Vec<String>,
 }
 
-/// A rotation to begin.
+/// A request to rotate the cluster secret.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RotationSpec {
-    /// How long the earlier secret waits for nodes that are away. Without it: 24 hours.
+    /// Grace period during which the old secret stays valid for offline nodes. Defaults to 24
+    /// hours.
     #[serde(default)]
     pub grace_ms: Option<u64>,
 }
 
-/// How far the last rotation is.
+/// Progress of the latest secret rotation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct RotationView {
     /// The number of the newest secret; 0 before the first rotation.
     pub number: u32,
-    /// When the earlier secret ends at the latest. Missing if it has ended.
+    /// Latest expiry time of the old secret. Absent once it has expired.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub deadline: Option<String>,
-    /// The nodes that do not have the newest secret, or are away.
+    /// Nodes that lack the newest secret or are offline.
     pub waiting_for: Vec<String>,
-    /// What was stored before, so that whoever has copied a data directory knows it: `setting DB_PASSWORD`.
+    /// Values stored before the rotation, and thus readable from an old copy of a data directory,
+    /// such as `setting DB_PASSWORD`.
     pub exposed: Vec<String>,
 }
 
-/// Another name or other labels for a node.
+/// A patch to a node's name or labels.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct NodeChange {
     pub name: Option<String>,
-    /// `null` removes a label. Those that are not named stay.
+    /// `null` removes a label. Omitted labels are unchanged.
     pub labels: BTreeMap<String, Option<String>>,
 }
 

@@ -1,4 +1,4 @@
-//! Alerts: where messages about problems go, and how their delivery fares.
+//! API types for alert receivers and their delivery status.
 
 use std::fmt;
 
@@ -13,21 +13,21 @@ use crate::model::alert::{AlertFormat, ProblemKind};
 pub struct AlertSpec {
     /// `https://...`, `http://...` or `mailto:...`. It is stored encrypted and never shown again.
     pub url: String,
-    /// By default it follows from the URL.
+    /// Inferred from the URL by default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub format: Option<AlertFormat>,
-    /// The kinds of problems that it tells of; by default all but `slow`.
+    /// The problem kinds to notify about. Defaults to all except `slow`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub on: Vec<ProblemKind>,
-    /// For how long problems are collected for one message; by default 10 s.
+    /// Window in which problems are batched into one notification. Defaults to 10 s.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub wait_ms: Option<u64>,
-    /// For how long a problem must be gone until it is over; by default 5 minutes.
+    /// Time a problem must stay absent to count as resolved. Defaults to 5 minutes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub quiet_ms: Option<u64>,
 }
 
-/// Leaves out the URL.
+/// Redacts the URL.
 impl fmt::Debug for AlertSpec {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("AlertSpec").finish_non_exhaustive()
@@ -42,29 +42,29 @@ pub struct AlertView {
     pub on: Vec<ProblemKind>,
     pub wait_ms: u64,
     pub quiet_ms: u64,
-    /// The keys of the problems that are not over, such as `crash/shop`.
+    /// Keys of unresolved problems, such as `crash/shop`.
     pub open: Vec<String>,
-    /// How many beginnings and ends of problems wait for their delivery.
+    /// Number of firing and resolved notifications awaiting delivery.
     pub pending: u64,
-    /// When the receiver last took a message.
+    /// Time of the last successful delivery.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub delivered_at: Option<String>,
     /// When the last attempt failed. Missing if it succeeded.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failed_at: Option<String>,
-    /// Why the last attempt failed.
+    /// The error of the last attempt.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
-    /// The name of the node that sends the messages now.
+    /// The name of the node currently responsible for sending notifications.
     pub node: String,
     pub version: String,
     pub updated_at: String,
 }
 
-/// A test message that the receiver has taken.
+/// Result of a successfully delivered test notification.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct AlertTested {
     pub name: String,
-    /// The name of the node that sent it.
+    /// The name of the sending node.
     pub node: String,
 }

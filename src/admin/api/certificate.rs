@@ -1,11 +1,11 @@
-//! Certificates for https.
+//! API types for TLS certificates.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// A certificate of one's own.
+/// A user-provided certificate.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct CertificateSpec {
@@ -15,32 +15,32 @@ pub struct CertificateSpec {
     pub key: String,
 }
 
-/// Leaves out the key.
+/// Redacts the key.
 impl fmt::Debug for CertificateSpec {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("CertificateSpec").finish_non_exhaustive()
     }
 }
 
-/// The certificate of a name, or why it has none.
+/// The certificate status of a host name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct CertificateView {
     /// A host, or `*.` and a domain.
     pub name: String,
     pub state: CertificateState,
-    /// Whether a user has put it.
+    /// Whether the certificate is user-provided.
     pub own: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub issuer: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expires_at: Option<String>,
-    /// When it is renewed, or tried again.
+    /// Time of the next renewal or retry.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub next_try_at: Option<String>,
     /// Why the last attempt failed, or why none is made.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
-    /// The name of the node that orders it now.
+    /// The name of the node currently ordering the certificate.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
 }

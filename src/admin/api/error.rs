@@ -1,4 +1,4 @@
-//! The refusals of the admin API: what failed, why, and what to do about it.
+//! Error responses of the admin API.
 
 use std::fmt;
 
@@ -7,35 +7,35 @@ use utoipa::ToSchema;
 
 use crate::model::{FieldError, Invalid};
 
-/// The kind of a refusal; scripts compare this and not the text.
+/// A machine-readable error code. Scripts should match on this instead of the message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Code {
-    /// The request is wrong.
+    /// The request is invalid.
     Invalid,
-    /// The client is unknown or may not do this.
+    /// The client is not authenticated or not authorized.
     Unauthorized,
     NotFound,
-    /// The path exists and does not take this method.
+    /// The path does not support this method.
     MethodNotAllowed,
     /// The state changed, or does not allow the request.
     Conflict,
-    /// Another change of the same component has to end first.
+    /// Another change to the same component is in progress.
     Busy,
     /// The request or a part of it is too large.
     TooLarge,
     Timeout,
-    /// The node cannot do this now: it is starting or stopping, or has no room.
+    /// The node is starting, stopping or out of capacity.
     Unavailable,
-    /// The component failed to answer an event.
+    /// The component failed to respond to an event.
     Upstream,
-    /// A defect of the node, or a code that this version does not know.
+    /// An internal error, or a code unknown to this version.
     #[serde(other)]
     Internal,
 }
 
 impl Code {
-    /// The HTTP status of a refusal of this kind.
+    /// The HTTP status for this code.
     pub fn status(self) -> http::StatusCode {
         match self {
             Self::Invalid => http::StatusCode::BAD_REQUEST,
@@ -52,20 +52,20 @@ impl Code {
     }
 }
 
-/// A refusal. Nothing was changed, unless the code is `timeout` or `internal`, after which it is not
-/// known.
+/// An error response. Nothing was changed, except with `timeout` or `internal`, where the outcome
+/// is unknown.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ApiError {
     pub code: Code,
-    /// What failed and why.
+    /// A human-readable description of the error.
     pub message: String,
-    /// What to do about it.
+    /// A suggested fix.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub hint: Option<String>,
-    /// Every wrong field of the definition.
+    /// Per-field validation errors.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub fields: Vec<FieldError>,
-    /// The name that was probably meant.
+    /// A "did you mean" suggestion.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub suggestion: Option<String>,
     /// On a conflict: the current version.
@@ -75,7 +75,7 @@ pub struct ApiError {
 }
 
 impl ApiError {
-    /// A refusal without advice.
+    /// Creates an error without a hint.
     pub fn new(code: Code, message: impl Into<String>) -> Self {
         Self {
             code,
@@ -87,12 +87,12 @@ impl ApiError {
         }
     }
 
-    /// The request is wrong.
+    /// Creates an invalid-request error.
     pub fn invalid(message: impl Into<String>) -> Self {
         Self::new(Code::Invalid, message)
     }
 
-    /// A definition of `what` (such as `component api`) was refused.
+    /// Creates a validation error for the definition of `what`, such as `component api`.
     pub fn fields(what: &str, invalid: Invalid) -> Self {
         let count = invalid.0.len();
         let message = format!(
@@ -105,7 +105,7 @@ impl ApiError {
         }
     }
 
-    /// `kind` (such as `component`) `name` does not exist; `known` are the names that do.
+    /// Creates a not-found error for a resource of `kind`, suggesting the closest name in `known`.
     pub fn not_found<'a>(kind: &str, name: &str, known: impl IntoIterator<Item = &'a str>) -> Self {
         let suggestion = crate::model::suggest::nearest(name, known).map(str::to_owned);
         let hint = suggestion
@@ -118,7 +118,7 @@ impl ApiError {
         }
     }
 
-    /// Someone else changed it; `current` is the version that is there.
+    /// Creates a concurrent-modification error. `current` is the stored version.
     pub fn conflict(message: impl Into<String>, current: Option<&str>) -> Self {
         let hint = Some("get the current version and repeat your change".to_owned());
         Self {
@@ -128,7 +128,7 @@ impl ApiError {
         }
     }
 
-    /// Adds advice.
+    /// Adds a hint.
     #[must_use]
     pub fn hint(mut self, hint: impl Into<String>) -> Self {
         self.hint = Some(hint.into());
@@ -144,7 +144,7 @@ impl fmt::Display for ApiError {
 
 impl std::error::Error for ApiError {}
 
-/// A request that cannot be read.
+/// Maps deserialization failures to invalid-request errors.
 impl de::Error for ApiError {
     fn custom<T: fmt::Display>(message: T) -> Self {
         Self::invalid(message.to_string())

@@ -1,8 +1,8 @@
-//! An event that is sent by hand, and how it travels.
+//! Manual invocations and their wire format.
 //!
-//! The method and the path of the event are in the query of the request, and each of its headers is
-//! one `maelstrom-header: name: value`. So are the headers of the component's answer. Bodies are
-//! sent as they are.
+//! The event's method and path are query parameters. Each header of the event and of the
+//! component's response is wrapped as `maelstrom-header: name: value`. Bodies pass through
+//! unchanged.
 
 use bytes::Bytes;
 use http::header::{HeaderMap, HeaderName, HeaderValue};
@@ -11,22 +11,22 @@ use utoipa::ToSchema;
 
 use crate::admin::api::ApiError;
 
-/// Carries one header of the event or of the answer.
+/// Carries one header of the event or response.
 const HEADER: HeaderName = HeaderName::from_static("maelstrom-header");
-/// Carries the status of the component's answer.
+/// Carries the component's response status.
 pub(crate) const STATUS: HeaderName = HeaderName::from_static("maelstrom-status");
-/// Carries the [`Timing`] of the answer as JSON.
+/// Carries the response's [`Timing`] as JSON.
 pub(crate) const TIMING: HeaderName = HeaderName::from_static("maelstrom-timing");
 
-/// Carries the arguments for the command of a job: a list of texts in JSON, all in ASCII.
+/// Carries a job's command arguments as an ASCII-only JSON array of strings.
 pub(crate) const ARGUMENTS: HeaderName = HeaderName::from_static("maelstrom-arguments");
 
 /// Carries the id that the client has chosen for a call: `[a-z0-9][a-z0-9_-]*`, at most 60 bytes.
 pub(crate) const CALL: HeaderName = HeaderName::from_static("maelstrom-call");
 
-/// The form in which a job can send both of its outputs: Docker's, with a frame for each piece. A
-/// frame has the number of the output (1 or 2; 3 for the exit code at the end), three zeros, the
-/// length in four bytes (big endian), and the piece.
+/// Media type of Docker's multiplexed stream, in which a job can send both stdout and stderr. Each
+/// frame has a stream id (1 or 2; 3 for the final exit code), three zero bytes, a big-endian 32-bit
+/// length and the payload.
 pub const OUTPUTS: &str = "application/vnd.docker.multiplexed-stream";
 
 /// The value of [`ARGUMENTS`].
@@ -47,7 +47,7 @@ pub(crate) fn arguments(arguments: &[String]) -> HeaderValue {
     HeaderValue::from_str(&text).unwrap_or_else(|_| HeaderValue::from_static("[]"))
 }
 
-/// An event that is sent by hand.
+/// A manual invocation.
 #[derive(Debug, Clone, Default)]
 pub struct Invoke {
     pub method: http::Method,
@@ -56,39 +56,39 @@ pub struct Invoke {
     pub headers: HeaderMap,
     /// At most [`super::INVOKE_BODY_MAX`] bytes.
     pub body: Bytes,
-    /// Until the head of the answer; the component's own `request_timeout` if none.
+    /// Timeout for the response head. Defaults to the component's `request_timeout`.
     pub timeout: Option<std::time::Duration>,
-    /// Runs a job with these arguments. Other components refuse it.
+    /// Command arguments for a job. Rejected for other component kinds.
     pub arguments: Option<Vec<String>>,
 }
 
-/// The job of a call.
+/// Status of the job started by an API call.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct CallView {
-    /// The instance that runs it.
+    /// The instance that runs the job.
     pub instance: String,
-    /// Absent while it runs.
+    /// Absent while the job is running.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub exit_code: Option<i32>,
 }
 
-/// Where the time of an event went, in milliseconds. A phase that was skipped has 0.
+/// Latency breakdown of an event, in milliseconds. Skipped phases are 0.
 #[derive(Debug, Clone, Copy, PartialEq, Default, Serialize, Deserialize, ToSchema)]
 pub struct Timing {
-    /// Waiting for a free instance.
+    /// Time spent waiting for a free instance.
     pub queue_ms: f64,
-    /// Fetching the image.
+    /// Time spent pulling the image.
     pub pull_ms: f64,
-    /// Creating and starting the instance.
+    /// Time spent creating and starting the instance.
     pub start_ms: f64,
-    /// Waiting until the instance was ready.
+    /// Time spent waiting for readiness.
     pub ready_ms: f64,
-    /// Waiting for the head of the component's answer.
+    /// Waiting for the component's response head.
     pub handler_ms: f64,
     pub total_ms: f64,
 }
 
-/// Puts each header into one [`HEADER`].
+/// Wraps each header in a [`HEADER`].
 pub(crate) fn pack(headers: &HeaderMap, into: &mut HeaderMap) {
     for (name, value) in headers {
         let line = [name.as_str().as_bytes(), b": ", value.as_bytes()].concat();
@@ -98,10 +98,10 @@ pub(crate) fn pack(headers: &HeaderMap, into: &mut HeaderMap) {
     }
 }
 
-/// Takes the headers out of each [`HEADER`].
+/// Unwraps the header in each [`HEADER`].
 ///
 /// # Errors
-/// One is not `name: value`.
+/// A value is not of the form `name: value`.
 pub(crate) fn unpack(from: &HeaderMap) -> Result<HeaderMap, ApiError> {
     let mut headers = HeaderMap::new();
     for line in from.get_all(HEADER) {

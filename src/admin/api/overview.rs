@@ -1,6 +1,6 @@
-//! What the page, `maelctl top` and alerts show of the whole cluster.
+//! Cluster-wide summary types for the dashboard, `maelctl top` and alerts.
 //!
-//! Unlike elsewhere in the API, a time is a number: milliseconds since 1970. Charts calculate with it.
+//! Unlike elsewhere in the API, timestamps are Unix milliseconds, for use in charts.
 
 use std::collections::BTreeMap;
 
@@ -15,63 +15,63 @@ use crate::model::instance::InstanceState;
 use crate::model::node_mode::NodeMode;
 use crate::source::cron::history::RunState;
 
-/// The state of the cluster at one moment. Everything is a map, so that a change is a small merge patch
+/// A snapshot of the cluster. All collections are maps, so updates are small JSON merge patches
 /// (RFC 7396).
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize, ToSchema)]
 pub struct Overview {
-    /// The time on the node that answers.
+    /// The current time on the responding node.
     pub at: u64,
-    /// The name of the node that answers.
+    /// The name of the responding node.
     pub node: String,
-    /// By name.
+    /// Keyed by node name.
     pub nodes: BTreeMap<String, NodeSummary>,
-    /// By name.
+    /// Keyed by component name.
     pub components: BTreeMap<String, ComponentSummary>,
-    /// By id.
+    /// Keyed by instance id.
     pub instances: BTreeMap<String, InstanceSummary>,
-    /// By the name of the component. A component without recent requests is missing.
+    /// Keyed by component name. Omits components without recent requests.
     pub rates: BTreeMap<String, Rates>,
-    /// By the name of the event source.
+    /// Keyed by event source name.
     pub schedules: BTreeMap<String, ScheduleSummary>,
-    /// By the name of the queue.
+    /// Keyed by queue name.
     pub queues: BTreeMap<String, QueueSummary>,
-    /// The open problems, and those of the last month that are over. The key of an open one is its
-    /// `key`; one that is over has `@` and its `since` after that.
+    /// Open problems, keyed by `key`, and resolved problems of the last month, keyed by
+    /// `key@since`.
     pub problems: BTreeMap<String, ProblemView>,
     /// The latest entries of the event log. Keys sort by time.
     pub events: BTreeMap<String, EventSummary>,
 }
 
-/// A node in the overview. The numbers are missing if it does not answer.
+/// A node in the overview. Metrics are absent if it did not respond.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct NodeSummary {
     pub state: NodeState,
     pub mode: NodeMode,
-    /// Since when it is in that state.
+    /// Time of the last state change.
     pub since: u64,
-    /// Whether its requests are part of `rates`.
+    /// Whether the node's requests are included in `rates`.
     pub answered: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<String>,
-    /// The load average of the last minute.
+    /// The 1-minute load average.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub load: Option<f64>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cores: Option<u32>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub memory: Option<Usage>,
-    /// The file system of its data directory.
+    /// Disk usage of the file system holding the data directory.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disk: Option<Usage>,
-    /// The round-trip time from the node that answers.
+    /// Round-trip time from the responding node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rtt_ms: Option<f64>,
-    /// How far its clock is ahead of that of the node that answers.
+    /// Clock offset from the responding node; positive if ahead.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub clock_ms: Option<i64>,
 }
 
-/// How much of a memory or a disk is used, in bytes.
+/// Memory or disk usage, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Usage {
     pub used: u64,
@@ -82,16 +82,16 @@ pub struct Usage {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ComponentSummary {
     pub kind: Kind,
-    /// The number of the revision that is in force.
+    /// The current revision number.
     pub revision: u32,
-    /// While instances of an earlier revision run: how many instances are new, and how many there are.
+    /// Updated and total instance counts. Present while instances of an earlier revision run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rolling: Option<[u32; 2]>,
     /// Its first event source: the kind (`http`, `tcp`, `cron`, `sqs`, `once`), and its address, schedule or
     /// queue.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub source: Option<[String; 2]>,
-    /// The most instances that it may have.
+    /// The maximum instance count.
     pub max: u32,
     /// Whether an operator has stopped it.
     pub stopped: bool,
@@ -104,57 +104,59 @@ pub struct InstanceSummary {
     pub node: String,
     pub state: InstanceState,
     pub started: u64,
-    /// The number of the revision that it runs; 0 if that is forgotten.
+    /// The instance's revision number; 0 if no longer in the history.
     pub revision: u32,
-    /// The memory that it uses, in bytes.
+    /// Memory usage in bytes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub memory: Option<u64>,
-    /// The share of its permits that is in use, from 0 to 1.
+    /// Fraction of permits in use, from 0 to 1.
     pub busy: f64,
 }
 
-/// The requests of a component over some time. Runs of schedules and messages count as requests.
+/// Request metrics of a component over a time window. Scheduled runs and queue messages count as
+/// requests.
 #[derive(Debug, Clone, Copy, PartialEq, Default, Serialize, Deserialize, ToSchema)]
 pub struct Rates {
     /// Requests per second.
     pub requests: f64,
-    /// Requests per second that got a 5xx or no answer.
+    /// Requests per second that got a 5xx or no response.
     pub errors: f64,
-    /// The median time until the head of the answer; 0 without requests.
+    /// Median latency to the response head; 0 without requests.
     pub p50_ms: f64,
     pub p95_ms: f64,
-    /// How many instances started while a request waited for them.
+    /// Number of instances started while a request was waiting.
     pub cold_starts: u64,
-    /// Requests that instances handle now. In a history: the most at one time.
+    /// Requests in flight. In a history, the peak value.
     pub in_flight: u64,
-    /// Requests that wait for an instance now. In a history: the most at one time.
+    /// Requests queued for an instance. In a history, the peak value.
     pub waiting: u64,
 }
 
-/// The requests of all components in the last minutes.
+/// Request metrics of all components over the last few minutes.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize, ToSchema)]
 pub struct RecentRates {
-    /// The time that the rates cover.
+    /// The window over which the rates are computed.
     pub span_ms: u64,
-    /// By the name of the component. A component without requests is missing.
+    /// Keyed by component name. Omits components without requests.
     pub rates: BTreeMap<String, Rates>,
-    /// The names of the nodes that did not answer. Their numbers are missing.
+    /// Names of the nodes that did not respond, whose metrics are excluded.
     pub missing: Vec<String>,
 }
 
-/// Of a request for the numbers of the past.
+/// Query parameters for historical metrics.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 #[serde(default)]
 pub struct HistoryQuery {
-    /// The name of the component, which may have been removed. Without it: all components together.
+    /// The component, which may have been removed. Defaults to the aggregate of all components.
     #[param(value_type = Option<String>)]
     pub component: Option<ComponentName>,
-    /// The beginning in RFC 3339; by default an hour before the end.
+    /// Start of the range (RFC 3339). Defaults to one hour before the end.
     pub since: Option<String>,
-    /// The end in RFC 3339; by default now.
+    /// End of the range (RFC 3339). Defaults to now.
     pub until: Option<String>,
-    /// The least length of a step in milliseconds. Steps are whole minutes, and whole hours before the last two days.
+    /// Minimum step in milliseconds. Steps are whole minutes, or whole hours for data older than
+    /// two days.
     pub step: Option<u32>,
 }
 
@@ -164,13 +166,13 @@ pub struct ScheduleSummary {
     pub component: String,
     pub schedule: String,
     pub zone: String,
-    /// The next planned time; missing if the schedule rests.
+    /// The next scheduled time; absent if the schedule is suspended.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub next: Option<u64>,
-    /// The planned time of the last run that succeeded.
+    /// The scheduled time of the last successful run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_ok: Option<u64>,
-    /// Why the last run failed.
+    /// The error of the last run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
     /// The last runs, oldest first.
@@ -188,25 +190,25 @@ pub struct RunSummary {
 /// A queue in the overview.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, ToSchema)]
 pub struct QueueSummary {
-    /// The name of the event source that reads it.
+    /// The name of the event source that consumes the queue.
     pub source: String,
     pub component: String,
-    /// About how many messages can be received.
+    /// Approximate number of visible messages.
     pub waiting: u64,
     pub in_flight: u64,
     /// The age of the oldest message in flight.
     pub oldest_ms: u64,
-    /// Messages that were handled, since the nodes began to read the queue.
+    /// Messages processed since the nodes started consuming the queue.
     pub done: u64,
-    /// Messages that went to the dead-letter queue in that time.
+    /// Messages dead-lettered since the nodes started consuming the queue.
     pub dead: u64,
-    /// Why the queue cannot be read.
+    /// The error that prevents reading the queue.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
 }
 
 impl QueueSummary {
-    /// Adds what another poller says of the same queue.
+    /// Merges another poller's summary of the same queue.
     pub fn add(&mut self, other: Self) {
         *self = Self {
             waiting: self.waiting.max(other.waiting),
@@ -220,7 +222,7 @@ impl QueueSummary {
     }
 }
 
-/// Something that needs a person, now or in the past. Every node finds the same problems.
+/// An open or resolved condition that needs operator attention. All nodes detect the same problems.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ProblemView {
     /// The kind and the name of the subject, such as `errors/shop`. It stays the same while the problem lasts.
@@ -229,21 +231,21 @@ pub struct ProblemView {
     /// The kind of the subject: `component`, `source` or `node`.
     pub what: String,
     pub subject: String,
-    /// The component that it concerns.
+    /// The affected component.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub component: Option<String>,
     /// One short sentence without a full stop, such as `shop answers with errors`.
     pub title: String,
-    /// The details, as sentences.
+    /// A detailed description.
     pub text: String,
     pub since: u64,
-    /// Missing while it lasts.
+    /// Time of resolution; absent while the problem is open.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub until: Option<u64>,
-    /// The last change of its component in the hour before it began.
+    /// The last change to the component in the hour before the problem began.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub before: Option<EventSummary>,
-    /// Commands that help, each with what it is for.
+    /// Suggested commands, each with a description.
     pub commands: Vec<[String; 2]>,
 }
 
@@ -260,34 +262,34 @@ pub struct EventSummary {
     pub text: String,
 }
 
-/// The numbers of a component, or of all together, over a range of time.
+/// Metrics time series for one component or the aggregate of all.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct History {
-    /// The length of each step. It may be longer than the one that was asked for.
+    /// The step length, which may exceed the requested one.
     pub step_ms: u64,
-    /// Oldest first. A step in which nothing ran is missing.
+    /// Data points, oldest first. Intervals in which nothing ran are omitted.
     pub points: Vec<HistoryPoint>,
-    /// The names of the nodes that did not answer. Their numbers are missing.
+    /// Names of the nodes that did not respond, whose metrics are excluded.
     pub missing: Vec<String>,
 }
 
-/// One step of a history.
+/// One data point of a time series.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct HistoryPoint {
-    /// When the step begins.
+    /// Start time of the step.
     pub at: u64,
     #[serde(flatten)]
     pub rates: Rates,
-    /// The revisions that answered.
+    /// The revisions that served requests.
     pub revisions: Vec<u32>,
-    /// How many requests got a 2xx (or 101), a 3xx, a 4xx, a 5xx and no answer.
+    /// Request counts by outcome: 2xx (or 101), 3xx, 4xx, 5xx and no response.
     pub statuses: [u64; 5],
-    /// The mean time of a cold start for the image, the start and the readiness.
+    /// Mean duration of each cold-start phase: image pull, start and readiness.
     pub cold_start_ms: [u64; 3],
-    /// The most instances at one time.
+    /// Peak instance count.
     pub instances: u64,
-    /// How many processors its instances kept busy.
+    /// CPU usage, in cores.
     pub cpu: f64,
-    /// The most memory that its instances used together, in bytes.
+    /// Peak total memory usage, in bytes.
     pub memory: u64,
 }

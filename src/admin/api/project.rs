@@ -8,16 +8,16 @@ use utoipa::{IntoParams, ToSchema};
 
 use crate::admin::api::{ComponentDefinition, SourceDefinition};
 
-/// All that a project is to consist of.
+/// The complete desired state of a project.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct ProjectSpec {
-    /// By the name of the component.
+    /// Keyed by component name.
     pub components: BTreeMap<String, ComponentSpec>,
     /// The definitions of its event sources, by name.
     #[schema(value_type = BTreeMap<String, SourceDefinition>)]
     pub sources: BTreeMap<String, Value>,
-    /// For volumes that do not exist yet, the digest of a blob that fills them: a tar archive with the folder
+    /// Initial contents of new volumes: the blob digest of a tar archive containing the directory
     /// `volumes/NAME`.
     pub seeds: BTreeMap<String, String>,
     /// The host name of the project, which is remembered for its next release.
@@ -28,15 +28,16 @@ pub struct ProjectSpec {
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct ComponentSpec {
-    /// Its name within the project.
+    /// The service name within the project.
     pub service: String,
     #[schema(value_type = ComponentDefinition)]
     pub definition: Value,
-    /// The components that are ready, or have run, before this one is changed.
+    /// Dependencies that must be ready, or have run, before this component is updated.
     pub after: Vec<String>,
-    /// Whether it is a job that runs in each release that changes it, or a component that comes after it.
+    /// Whether this is a job to run in every release that changes it or one of its dependents.
     pub runs: bool,
-    /// Its own secrets, in base64. `null` keeps the value that the cluster has; answers have no other.
+    /// Component-scoped secrets, in base64. `null` keeps the stored value. Always `null` in
+    /// responses.
     pub secrets: BTreeMap<String, Option<String>>,
 }
 
@@ -46,16 +47,16 @@ impl std::fmt::Debug for ComponentSpec {
     }
 }
 
-/// Of a request that begins a release.
+/// Query parameters for starting a release.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 #[serde(default)]
 pub struct ReleaseQuery {
-    /// Answer with the plan, and change nothing.
+    /// Return the plan without applying it.
     pub dry_run: bool,
-    /// Remove the components that the project has put and no longer has. Their volumes stay.
+    /// Remove components that the project created but no longer defines. Their volumes are kept.
     pub prune: bool,
-    /// The `base` of a plan. If the release would now be another one, the answer is 409.
+    /// The `base` of a previously fetched plan. The request fails with 409 if the plan has changed.
     pub base: Option<String>,
     /// For an undo, the number of the release to restore.
     pub to: Option<u32>,
@@ -63,14 +64,14 @@ pub struct ReleaseQuery {
     pub commit: Option<String>,
 }
 
-/// What a release changes.
+/// The changes that a release makes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ProjectPlan {
     pub name: String,
-    /// Empty if the project is as it should be.
+    /// Empty if the project is up to date.
     pub changes: Vec<PlannedChange>,
     pub warnings: Vec<String>,
-    /// Images that the node has found in no registry.
+    /// Images not found in any image registry.
     pub unresolved: Vec<String>,
     /// Identifies this plan, with the state on which it is based.
     pub base: String,
@@ -85,9 +86,9 @@ pub struct PlannedChange {
     /// `component` or `source`.
     pub kind: String,
     pub name: String,
-    /// What differs. Values that may be secret are left out.
+    /// The changed fields. Potentially secret values are omitted.
     pub fields: Vec<String>,
-    /// What the change does, as the end of a sentence.
+    /// The effect of the change, as a sentence fragment.
     pub effect: String,
 }
 
@@ -97,7 +98,7 @@ pub enum Action {
     Create,
     Change,
     Remove,
-    /// A job runs, whose definition stays as it is.
+    /// Run a job whose definition is unchanged.
     Run,
 }
 
@@ -113,10 +114,10 @@ pub struct ProjectView {
     /// Whether the latest release is an undo.
     pub undo: bool,
     pub began_at: String,
-    /// Why the latest release was given up.
+    /// The reason the latest release was aborted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
-    /// The component that has that problem.
+    /// The component that caused the release to fail.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failed: Option<String>,
     /// The host name of the project.
@@ -128,9 +129,9 @@ pub struct ProjectView {
     /// What the release in progress is waiting for.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub waiting: Vec<String>,
-    /// For each component, how it is in a few words.
+    /// A short status for each component.
     pub components: BTreeMap<String, String>,
-    /// For each event source, what it listens to.
+    /// A description of each event source's trigger.
     pub sources: BTreeMap<String, String>,
 }
 
@@ -155,7 +156,7 @@ pub struct ReleaseView {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct BlobList {
-    /// The size of each in bytes.
+    /// Blob sizes in bytes, by digest.
     pub blobs: BTreeMap<String, u64>,
 }
 

@@ -1,6 +1,6 @@
-//! The query parameters of the admin API: each type is the query of the requests that take it.
+//! Query parameter types of the admin API.
 //!
-//! The client writes these types, the server reads them and the OpenAPI document lists them.
+//! Shared by the client, the server and the OpenAPI document.
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use utoipa::IntoParams;
@@ -8,119 +8,119 @@ use utoipa::IntoParams;
 use crate::base::id::{ComponentName, InstanceId, NodeName, SourceName};
 use crate::base::time::Wall;
 
-/// The largest `tail` of a log. A client that wants more asks again with `until`.
+/// Maximum `tail` of a log query. Clients paginate with `until`.
 pub const TAIL_MAX: u32 = 100_000;
 
-/// The largest `tail` of the event log: all that a cluster of 150 nodes keeps.
+/// Maximum `tail` of an event log query. Covers everything that a 150-node cluster retains.
 pub const EVENTS_MAX: u32 = 100_000;
 
-/// The largest number of planned times of a schedule in one answer.
+/// Maximum number of scheduled times per response.
 pub const NEXT_MAX: u32 = 100;
 
-/// The largest number of messages of a queue in one answer.
+/// Maximum number of queue messages per response.
 pub const PEEK_MAX: u32 = 100;
 
 /// The largest `timeout_ms` of an event: after an hour a connection is more likely lost than slow.
 pub const INVOKE_TIMEOUT_MAX: u32 = 3_600_000;
 
-/// Of a request that changes a definition.
+/// Query parameters for writing a definition.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 #[serde(default)]
 pub struct PutQuery {
-    /// Check the definition and answer as if it was changed, but change nothing.
+    /// Validate the definition and return the result without applying it.
     pub dry_run: bool,
-    /// End the instances that run now. Later events start new ones. Only for components.
+    /// Terminate the running instances. Later events start new ones. Components only.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub end_instances: bool,
 }
 
-/// Of a request that puts an earlier definition again.
+/// Query parameters for rolling back to an earlier revision.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 #[serde(default)]
 pub struct UndoQuery {
-    /// The number of the revision; without it the revision before the current one.
+    /// The target revision number. Defaults to the previous revision.
     pub to: Option<u32>,
 }
 
-/// Of a request for a connection to a component.
+/// Query parameters for opening a tunnel to a component.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 #[serde(default)]
 pub struct PortQuery {
-    /// The port of the component; without it the one that gets its requests.
+    /// The component's port. Defaults to the one that serves its requests.
     #[param(minimum = 1, maximum = 65535)]
     pub port: Option<u32>,
 }
 
-/// Of a request that removes a volume.
+/// Query parameters for selecting a volume.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 #[serde(default)]
 pub struct VolumeQuery {
-    /// The name or ID of its node; only needed if several have a volume of this name.
+    /// Node name or ID. Only required if several nodes have a volume with this name.
     pub node: Option<String>,
 }
 
-/// Of a request for the planned times of a schedule.
+/// Query parameters for listing a schedule's upcoming runs.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 #[serde(default)]
 pub struct NextQuery {
-    /// How many times to list, 5 by default.
+    /// Number of scheduled times to list. Defaults to 5.
     #[param(maximum = 100)]
     #[serde(deserialize_with = "at_most::<NEXT_MAX, _>")]
     pub count: Option<u32>,
 }
 
-/// Of a request for the settings or instances of one component.
+/// Query parameters for selecting one component's settings or instances.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 #[serde(default)]
 pub struct ComponentQuery {
-    /// The name of the component. Without it: all instances, or the setting for all components.
+    /// The component name. If omitted, selects all instances or the global setting.
     #[param(value_type = Option<String>)]
     pub component: Option<ComponentName>,
 }
 
-/// Of a request that changes a setting.
+/// Query parameters for writing a setting.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 #[serde(default)]
 pub struct PutSettingQuery {
-    /// The component that the setting is for; without it all components.
+    /// The component that the setting is scoped to. Global if omitted.
     #[param(value_type = Option<String>)]
     pub component: Option<ComponentName>,
-    /// Encrypt the value and never show it. A secret stays one until it is removed.
+    /// Encrypt the value and never return it. The setting stays secret until it is removed.
     pub secret: bool,
-    /// Check the setting and answer as if it was changed, but change nothing.
+    /// Validate the setting and return the result without applying it.
     pub dry_run: bool,
 }
 
-/// Of a request that removes a setting.
+/// Query parameters for deleting a setting.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 #[serde(default)]
 pub struct DeleteSettingQuery {
-    /// The component that the setting is for; without it all components.
+    /// The component that the setting is scoped to. Global if omitted.
     #[param(value_type = Option<String>)]
     pub component: Option<ComponentName>,
-    /// Remove it even if components cannot start without it.
+    /// Force removal even if it prevents components from starting.
     pub force: bool,
 }
 
-/// Of a request that changes the mode of a node.
+/// Query parameters for changing a node's mode.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 #[serde(default)]
 pub struct ModeQuery {
-    /// Change the mode even if no other node is active, and empty a drained node of what no other node
-    /// can run.
+    /// Change the mode even if no other node is active. When draining, also stop instances that no
+    /// other node can run.
     pub force: bool,
 }
 
-/// Of a request for the messages of a queue.
+/// Query parameters for peeking at a queue.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 #[serde(default)]
@@ -130,13 +130,13 @@ pub struct PeekQuery {
     pub source: Option<SourceName>,
     /// Show the messages of its dead-letter queue instead.
     pub dlq: bool,
-    /// How many messages to show, 10 by default.
+    /// Number of messages to return. Defaults to 10.
     #[param(maximum = 100)]
     #[serde(deserialize_with = "at_most::<PEEK_MAX, _>")]
     pub limit: Option<u32>,
 }
 
-/// Of a request that moves dead letters back to their queue.
+/// Query parameters for redriving a dead-letter queue.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 #[serde(default)]
@@ -144,11 +144,11 @@ pub struct RedriveQuery {
     /// The event source that reads the queue, if several regions have a queue of this name.
     #[param(value_type = Option<String>)]
     pub source: Option<SourceName>,
-    /// How many messages to move at most, one by one; without it all.
+    /// Maximum number of messages to move, one by one. Defaults to all.
     pub max: Option<u64>,
 }
 
-/// Of a request that deletes the messages of a queue.
+/// Query parameters for purging a queue.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 #[serde(default)]
@@ -160,19 +160,19 @@ pub struct PurgeQuery {
     pub dlq: bool,
 }
 
-/// Of a request for logs. A text or a time that is empty counts as not given.
+/// Query parameters for logs. Empty strings and timestamps are treated as absent.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 #[serde(default)]
 pub struct LogQuery {
-    /// The names of components, with commas between them; without it all. Only for `/v1/logs`.
+    /// Comma-separated component names. Defaults to all. Only for `/v1/logs`.
     #[serde(deserialize_with = "text")]
     pub components: Option<String>,
     /// Send only lines from this time on, in RFC 3339.
     #[param(value_type = Option<String>)]
     #[serde(serialize_with = "write_time", deserialize_with = "time")]
     pub since: Option<Wall>,
-    /// Send only lines up to this time, in RFC 3339. The stream then ends, in spite of `follow`.
+    /// Send only lines up to this time (RFC 3339). The stream then ends, even with `follow`.
     #[param(value_type = Option<String>)]
     #[serde(serialize_with = "write_time", deserialize_with = "time")]
     pub until: Option<Wall>,
@@ -182,7 +182,7 @@ pub struct LogQuery {
     /// Send only lines of this run, such as `nightly/2026-11-28T02:00:00Z`.
     #[serde(deserialize_with = "text")]
     pub run: Option<String>,
-    /// How many of the last lines to send: 100 by default, and the maximum with `since` or `run`.
+    /// Number of trailing lines to send. Defaults to 100, or to the maximum with `since` or `run`.
     #[param(maximum = 100_000)]
     #[serde(deserialize_with = "at_most::<TAIL_MAX, _>")]
     pub tail: Option<u32>,
@@ -196,12 +196,12 @@ pub struct LogQuery {
     pub stream: Option<String>,
 }
 
-/// How the line of a log begins that has the reason for the error ID in an answer to a client.
+/// The prefix of the log line that explains an error ID returned to a client.
 pub fn error_line(id: &str) -> String {
     format!("error ID {id}: ")
 }
 
-/// Of a request for the event log.
+/// Query parameters for the event log.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 #[serde(default)]
@@ -212,17 +212,17 @@ pub struct EventQuery {
     /// Send only events that this node reported or that concern it, by name or id.
     #[param(value_type = Option<String>)]
     pub node: Option<NodeName>,
-    /// Send only events of the last so many milliseconds, by the clock of the node that answers.
+    /// Maximum event age in milliseconds, by the responding node's clock.
     pub since_ms: Option<u64>,
     /// Send only events from this time on, in RFC 3339.
     #[param(value_type = Option<String>)]
     #[serde(serialize_with = "write_time", deserialize_with = "time")]
     pub since: Option<Wall>,
-    /// Send only events up to this time, in RFC 3339. The stream then ends, in spite of `follow`.
+    /// Send only events up to this time (RFC 3339). The stream then ends, even with `follow`.
     #[param(value_type = Option<String>)]
     #[serde(serialize_with = "write_time", deserialize_with = "time")]
     pub until: Option<Wall>,
-    /// How many of the last events to send; without it the maximum.
+    /// Number of most recent events to send. Defaults to the maximum.
     #[param(maximum = 100_000)]
     #[serde(deserialize_with = "at_most::<EVENTS_MAX, _>")]
     pub tail: Option<u32>,
@@ -230,7 +230,7 @@ pub struct EventQuery {
     pub follow: bool,
 }
 
-/// Of a request that sends an event to a component.
+/// Query parameters for invoking a component.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 #[serde(default)]
@@ -239,7 +239,7 @@ pub struct InvokeQuery {
     pub method: Option<String>,
     /// The path and query of the event, `/` by default.
     pub path: Option<String>,
-    /// How long to wait for the head of the answer; by default as long as the component allows.
+    /// Timeout for the response head. Defaults to the component's request timeout.
     #[param(maximum = 3_600_000)]
     #[serde(deserialize_with = "at_most::<INVOKE_TIMEOUT_MAX, _>")]
     pub timeout_ms: Option<u32>,

@@ -5,15 +5,14 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// The longest body in bytes that is shown of a message: a hundred of them stay at 6 MiB.
+/// Message bodies are truncated to this many bytes, so 100 messages total about 6 MiB.
 pub const PEEK_BODY: usize = 64 * 1024;
 
-/// A queue that an event source reads. Its numbers are approximate, as the queue service counts
-/// them.
+/// A queue consumed by an event source. Counts are the queue service's approximations.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct QueueView {
     pub name: String,
-    /// The name of the event source that reads it.
+    /// The name of the event source that consumes the queue.
     pub source: String,
     /// The name of the component that handles its messages.
     pub component: String,
@@ -25,8 +24,8 @@ pub struct QueueView {
     /// Messages that were received and not deleted.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub in_flight: Option<u64>,
-    /// Age of the oldest message that the event source holds. The queue service does not tell the
-    /// age of the others.
+    /// Age of the oldest message held by the event source. The queue service does not report the
+    /// age of others.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub oldest_ms: Option<u64>,
     /// Messages whose delay has not passed.
@@ -38,22 +37,22 @@ pub struct QueueView {
     /// Messages in the dead-letter queue.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub dlq_messages: Option<u64>,
-    /// How often a message is received before it goes to the dead-letter queue.
+    /// Number of receives before a message moves to the dead-letter queue.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max_receives: Option<u32>,
-    /// Why some of this is missing, and what to do about it.
+    /// Explains any missing fields and suggests a fix.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
 }
 
-/// Messages of a queue.
+/// The result of peeking at a queue.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Peeked {
     /// The name of the queue.
     pub queue: String,
-    /// The messages in the order in which the queue gave them.
+    /// The messages, in the order received.
     pub messages: Vec<MessageView>,
-    /// How the request changed the messages, in a sentence.
+    /// Describes the peek's side effects on the messages.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub note: Option<String>,
 }
@@ -61,7 +60,7 @@ pub struct Peeked {
 /// A message of a queue.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct MessageView {
-    /// The id that the queue service gave it.
+    /// The id assigned by the queue service.
     pub id: String,
     /// The first 64 KiB of the body.
     pub body: String,
@@ -69,37 +68,37 @@ pub struct MessageView {
     pub size: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub sent_at: Option<String>,
-    /// How often it was received, including this time.
+    /// The receive count, including this receive.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub receives: Option<u64>,
     /// Its message group in a FIFO queue.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub group: Option<String>,
-    /// The attributes that its sender gave it. A binary one is shown as its size.
+    /// The message attributes. Binary values are shown as their size.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub attributes: BTreeMap<String, String>,
 }
 
-/// Dead letters that were moved back to their queue.
+/// The result of redriving a dead-letter queue.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Redriven {
-    /// The name of the queue that gets them.
+    /// The name of the destination queue.
     pub queue: String,
     /// The name of the dead-letter queue.
     pub dlq: String,
-    /// Whether the queue service moves them in the background; `moved` is 0 then.
+    /// Whether the queue service redrives the messages asynchronously, in which case `moved` is 0.
     pub started: bool,
-    /// How many messages this request moved.
+    /// Number of messages moved by this request.
     pub moved: u64,
-    /// Whether there may be more messages, which the next request moves.
+    /// Whether messages may remain; repeat the request to move them.
     pub more: bool,
 }
 
-/// A queue whose messages were deleted. Some may be received for another minute.
+/// The result of purging a queue. Some messages may still be received for up to a minute.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Purged {
     /// The name of the queue.
     pub queue: String,
-    /// About how many messages it had.
+    /// Approximate number of messages before the purge.
     pub messages: u64,
 }

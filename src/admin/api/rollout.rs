@@ -1,4 +1,4 @@
-//! How a component is placed and how it changes, in the admin API.
+//! API types for rollouts, revisions and placement.
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -6,29 +6,29 @@ use utoipa::ToSchema;
 
 use crate::admin::api::{ComponentDefinition, RolloutState};
 
-/// How far the rollout of the current revision of a component is.
+/// Rollout progress of a component's current revision.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct RolloutView {
     /// The name of the component.
     pub name: String,
     pub state: RolloutState,
-    /// The state in a sentence.
+    /// A human-readable status.
     pub message: String,
     /// The number of the current revision.
     pub revision: u32,
-    /// Why the revision became the current one.
+    /// The cause of this revision.
     pub reason: String,
-    /// The version that instances of this revision have.
+    /// The version of this revision's instances.
     pub version: String,
-    /// Instances of this revision that take events, or are frozen.
+    /// Instances of this revision that are ready or frozen.
     pub ready: u32,
     /// Instances of this revision that are starting.
     pub coming: u32,
-    /// Instances of other revisions that still take events.
+    /// Instances of other revisions that are still serving.
     pub old: u32,
     /// Whether an instance of this revision has been ready for ten seconds.
     pub healthy: bool,
-    /// Instances that are kept without load.
+    /// The minimum instance count.
     pub min: u32,
     /// The nodes that have instances, by name.
     pub nodes: Vec<RolloutNode>,
@@ -37,33 +37,33 @@ pub struct RolloutView {
     pub problem: Option<String>,
     /// When the revision became the current one.
     pub updated_at: String,
-    /// Its answers, as long as these may take it back.
+    /// Response statistics during the bake time, in which errors can trigger a rollback.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub trial: Option<TrialView>,
 }
 
-/// The answers of a revision on trial.
+/// Response statistics of a revision during its bake time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct TrialView {
     pub answers: u64,
-    /// How many of them were a 5xx, broke off or came too late.
+    /// Number of responses that were 5xx, aborted or timed out.
     pub failed: u64,
-    /// Whether these are far more than the revision before would have failed.
+    /// Whether the failure rate is far above that of the previous revision.
     pub in_doubt: bool,
 }
 
-/// The part of a rollout on one node.
+/// Rollout progress on one node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct RolloutNode {
     /// The name of the node.
     pub node: String,
-    /// Instances of the current revision that take events, or are frozen.
+    /// Instances of the current revision that are ready or frozen.
     pub ready: u32,
     /// Instances of the current revision that are starting.
     pub coming: u32,
-    /// Instances of other revisions that still take events.
+    /// Instances of other revisions that are still serving.
     pub old: u32,
-    /// Why the last start on this node failed.
+    /// The last start error on this node.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
 }
@@ -71,69 +71,68 @@ pub struct RolloutNode {
 /// One definition in the history of a component.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct RevisionView {
-    /// Grows with each change.
+    /// The revision number, which increases with each change.
     pub revision: u32,
-    /// Whether it is the current one.
+    /// Whether this is the current revision.
     pub in_force: bool,
-    /// Why it became the current one: `put`, `undo to revision N`, `rollback of revision N to
-    /// revision M: ...`.
+    /// The cause of this revision: `put`, `undo to revision N` or
+    /// `rollback of revision N to revision M: ...`.
     pub reason: String,
     /// `healthy` or `failed`, as soon as it is known.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub outcome: Option<RevisionOutcome>,
-    /// Why it failed.
+    /// The failure reason.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
-    /// The version that instances of this revision have.
+    /// The version of this revision's instances.
     pub version: String,
-    /// When it became the current one.
+    /// When this revision became current.
     pub at: String,
     /// The whole definition, without secrets.
     #[schema(value_type = ComponentDefinition)]
     pub definition: Value,
 }
 
-/// Why the instances of a component run where they run.
+/// An explanation of a component's placement.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct PlanView {
     /// The name of the component.
     pub component: String,
-    /// How many instances the cluster should run.
+    /// The desired instance count across the cluster.
     pub wanted: u32,
-    /// Why it is this number.
+    /// The reason for the desired count.
     pub why: String,
-    /// How many of them no node has room for.
+    /// Number of desired instances that fit on no node.
     pub unplaced: u32,
-    /// The name of the node that decides the number.
+    /// The name of the node that computes the desired count.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub counted_by: Option<String>,
-    /// All nodes, in the order in which this component prefers them.
-    /// How many WebSockets and event streams its instances have open.
+    /// Number of WebSockets and event streams open on the component's instances.
     #[serde(default)]
     pub connections: u32,
     pub nodes: Vec<PlanNode>,
 }
 
-/// The part of one node in a plan.
+/// One node's entry in a placement plan. Nodes are listed in the component's order of preference.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct PlanNode {
     /// The name of the node.
     pub node: String,
-    /// The place of the node in the order of the component, from 1.
+    /// The node's 1-based placement rank for this component.
     pub rank: usize,
-    /// How many instances the node should run.
+    /// The node's target instance count.
     pub planned: u32,
-    /// How many instances take events.
+    /// Number of ready instances.
     pub ready: u32,
-    /// How many instances are starting or frozen.
+    /// Number of starting or frozen instances.
     pub coming: u32,
-    /// How many events are in flight or waiting.
+    /// Number of events in flight or queued.
     pub events: u32,
-    /// Why the node gets no more instances, as the end of a sentence that begins with its name.
-    /// Missing if no more are needed.
+    /// The reason the node gets no more instances, phrased to follow its name. Absent if no more
+    /// are needed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub refused: Option<String>,
-    /// Why the node does not run the planned number yet.
+    /// The reason the node has not reached its target yet.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub waits_for: Option<String>,
 }

@@ -8,11 +8,11 @@ use crate::source::cron::history::{Cause, RunState};
 /// A run of a schedule, or one attempt at it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct RunView {
-    /// The same for all attempts, and in the header `Maelstrom-Run-Id` of their requests.
+    /// The run id, shared by all attempts and sent in the `Maelstrom-Run-Id` header.
     pub run: String,
-    /// The planned time of the run; for a manual run, when it was requested.
+    /// The scheduled time, or the request time of a manual run.
     pub planned_at: String,
-    /// Counts from 1.
+    /// The attempt number, starting at 1.
     pub attempt: u32,
     pub cause: Cause,
     pub status: RunState,
@@ -25,21 +25,21 @@ pub struct RunView {
     /// The name or id of the node that sent the request.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
-    /// The instance that answered.
+    /// The instance that responded.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub instance: Option<String>,
-    /// The status of the answer.
+    /// The response status.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub http_status: Option<u16>,
-    /// Why the run failed or was skipped, in a sentence.
+    /// The reason the run failed or was skipped.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
-    /// The end of the answer's body. It may contain control characters.
+    /// The tail of the response body. May contain control characters.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub output: Option<String>,
 }
 
-/// When a schedule runs next.
+/// The upcoming runs of a schedule.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct NextView {
     /// The name of the event source.
@@ -51,7 +51,7 @@ pub struct NextView {
     /// The version of the time zone database.
     pub zone_data: String,
     pub enabled: bool,
-    /// How long after its planned time a run starts.
+    /// Delay between a run's scheduled time and its start.
     pub jitter_ms: u64,
     /// RFC 3339 with the offset of the time zone.
     pub times: Vec<String>,

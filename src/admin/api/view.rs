@@ -1,4 +1,4 @@
-//! What the admin API shows of definitions, nodes and instances. Fields are only ever added.
+//! API representations of definitions, nodes and instances. Fields are only ever added.
 
 use std::collections::BTreeMap;
 
@@ -16,14 +16,13 @@ use crate::model::node_mode::NodeMode;
 /// The version of these types; it changes only if a field is removed or changes its meaning.
 pub const API_VERSION: &str = "v1";
 
-/// A list.
+/// The envelope of list responses.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct List<T> {
     pub api_version: String,
-    /// The items, in a fixed order.
+    /// The items, in a stable order.
     pub items: Vec<T>,
-    /// How long the node that answers has been missing news from other nodes; 0 if it is up to
-    /// date.
+    /// Time for which the responding node has been missing updates from its peers; 0 if up to date.
     pub view_age_ms: u64,
     /// The nodes that are down or did not respond, so that their part of the list is missing.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -42,7 +41,7 @@ impl<T> List<T> {
     }
 }
 
-/// What a request did to a definition.
+/// The effect of a write on a definition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema, strum::Display)]
 #[serde(rename_all = "snake_case")]
 #[strum(serialize_all = "kebab-case")]
@@ -52,21 +51,21 @@ pub enum Change {
     Unchanged,
 }
 
-/// A definition or setting that was changed. The change is on disk.
+/// The result of writing a definition or setting. The change is durable.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct PutAnswer {
     pub name: String,
     /// The current version.
     pub version: String,
     pub changed: Change,
-    /// What is allowed and probably a mistake, as sentences.
+    /// Warnings about valid but probably unintended values.
     pub warnings: Vec<String>,
-    /// What else is worth knowing about the change, as sentences.
+    /// Informational messages about the change.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub notes: Vec<String>,
 }
 
-/// What was removed. The change is on disk; instances stop after it.
+/// The result of a deletion. The change is durable; instances stop asynchronously.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Removed {
     /// The name of the component.
@@ -74,7 +73,7 @@ pub struct Removed {
     pub component: Option<String>,
     /// The names of the event sources.
     pub sources: Vec<String>,
-    /// The names of the settings. With a component its own settings are removed.
+    /// The names of the deleted settings. Deleting a component also deletes its settings.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub settings: Vec<String>,
 }
@@ -83,7 +82,7 @@ pub struct Removed {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct CfgView {
     pub name: String,
-    /// The name of the component that the setting is for; missing if it is for all.
+    /// The component that the setting is scoped to; absent if global.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub component: Option<String>,
     pub secret: bool,
@@ -95,7 +94,7 @@ pub struct CfgView {
     pub size: Option<u64>,
     /// The names of the components that use it.
     pub users: Vec<String>,
-    /// Changes whenever the setting is put.
+    /// Changes on every write.
     pub version: String,
     pub updated_at: String,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -111,29 +110,29 @@ pub struct ComponentView {
     /// The whole definition, without secrets.
     #[schema(value_type = ComponentDefinition)]
     pub definition: Value,
-    /// How many instances the cluster has in each state.
+    /// Cluster-wide instance counts by state.
     pub instances: BTreeMap<InstanceState, u32>,
-    /// How many events wait for an instance.
+    /// Number of events queued for an instance.
     pub waiting: u64,
     /// The names of its event sources.
     pub sources: Vec<String>,
-    /// Whether an operator has stopped it. Then nothing runs until it is started again.
+    /// Whether an operator has stopped the component. No instances run until it is started again.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stopped: bool,
-    /// The only node on which it runs, because its volumes are there or a constraint names it.
+    /// The node that the component is bound to by its volumes or a constraint.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub home: Option<HomeView>,
-    /// The names of the nodes on which its program listens on every address, so that other machines reach
-    /// it without the node.
+    /// Names of the nodes where the process listens on all interfaces, so other machines can bypass
+    /// the proxy.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub exposed_on: Vec<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub conflict: Option<ConflictView>,
     pub updated_at: String,
-    /// The last failed start, until an instance is ready.
+    /// The last start failure. Cleared once an instance is ready.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub problem: Option<Problem>,
-    /// The last events that concern it, oldest first. Missing in a list.
+    /// Recent related events, oldest first. Omitted in list responses.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub events: Vec<EventView>,
 }
@@ -145,11 +144,12 @@ pub struct VolumeView {
     /// The name of its node.
     pub node: String,
     pub node_id: String,
-    /// The names of the components that it belongs to, also of removed ones.
+    /// Names of the components that own the volume, including removed ones.
     pub components: Vec<String>,
-    /// Whether a container has it.
+    /// Whether a container mounts it.
     pub in_use: bool,
-    /// Whether a move has left this copy, or is still writing it. No instance mounts it.
+    /// Whether this copy was left behind by a move or is still being written. No instance mounts
+    /// it.
     #[serde(default)]
     pub stale: bool,
     /// Whether a move of the volume is under way.
@@ -168,20 +168,20 @@ pub struct VolumeView {
 pub struct HomeView {
     /// The ID of the node.
     pub id: String,
-    /// Its name, or the one that it had.
+    /// The node's current or last known name.
     pub node: String,
-    /// The volumes that the component has there.
+    /// The component's volumes on that node.
     pub volumes: Vec<String>,
     /// The node was removed from the cluster: the component runs nowhere until it is bound to another
     /// one.
     pub removed: bool,
 }
 
-/// Definitions of the same name that were put on several nodes at the same moment. One of them is
-/// in force; the conflict ends when any of them is put again.
+/// Concurrent writes to one definition on different nodes. One is in effect; writing any of them
+/// again resolves the conflict.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct ConflictView {
-    /// When and on which node each of the others was written, as sentences.
+    /// Describes when and on which node each of the other versions was written.
     pub others: Vec<String>,
     /// The other definitions in the same order, without secrets.
     #[schema(value_type = Vec<Object>)]
@@ -191,13 +191,13 @@ pub struct ConflictView {
 /// A failed start of an instance.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Problem {
-    /// What failed, in a sentence.
+    /// The error message.
     pub message: String,
     pub phase: Phase,
     pub at: String,
     /// The last lines that the instance wrote, oldest first.
     pub log: Vec<String>,
-    /// How long until the next attempt.
+    /// Time until the next attempt.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub retry_in_ms: Option<u64>,
 }
@@ -213,7 +213,7 @@ pub struct SourceView {
     /// The name of the component that gets its events.
     pub component: String,
     pub enabled: bool,
-    /// Whether its component is stopped, so that it rests.
+    /// Whether the source is suspended because its component is stopped.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stopped: bool,
     /// The whole definition, without secrets.
@@ -224,21 +224,19 @@ pub struct SourceView {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub conflict: Option<ConflictView>,
     pub updated_at: String,
-    /// The next planned time of a schedule.
+    /// The next scheduled time.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub next_at: Option<String>,
     /// The current run of a schedule, or the last one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub last_run: Option<RunView>,
-    /// The next five planned times of a schedule, with the offset of its time zone. Missing in a
-    /// list.
+    /// The next five scheduled times, with the time zone's offset. Omitted in list responses.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub next: Vec<String>,
-    /// Why the source does not work, in a sentence: its last run failed, or its queue cannot be
-    /// read.
+    /// The source's current error: a failed last run or an unreadable queue.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
-    /// The nodes that read the queues of the source. Missing in a list.
+    /// The nodes that poll the source's queues. Omitted in list responses.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub pollers: Vec<PollerView>,
     /// The nodes that are down or did not respond, so that their pollers are missing.
@@ -246,20 +244,20 @@ pub struct SourceView {
     pub missing_nodes: Vec<String>,
 }
 
-/// One queue and the node that reads it. The counters start when the node begins to read.
+/// Status of one node's poller for one queue. Counters start when polling begins.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct PollerView {
     /// The name of the node.
     pub node: String,
-    /// The partition of the event source that the node works.
+    /// The event source partition that the node owns.
     pub partition: u32,
     /// The name of the queue.
     pub queue: String,
-    /// Messages that the component handles or that wait for it.
+    /// Messages being handled by the component or queued for it.
     pub in_flight: u64,
-    /// How many messages the component may handle at once. The limit follows its answers.
+    /// The current concurrency limit, which adapts to the component's responses.
     pub allowed: u32,
-    /// About how many messages can be received.
+    /// Approximate number of visible messages.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub backlog: Option<u64>,
     /// Age of the oldest message in flight.
@@ -271,19 +269,19 @@ pub struct PollerView {
     /// Messages that were deleted after the component handled them.
     pub deleted: u64,
     pub failed: u64,
-    /// Messages that were given back to the queue.
+    /// Messages released back to the queue.
     pub released: u64,
-    /// How often the visibility timeout of a message was extended.
+    /// Number of visibility timeout extensions.
     pub extended: u64,
     /// Messages that were sent to the dead-letter queue.
     pub buried: u64,
-    /// Messages whose visibility timeout ended while they were in flight.
+    /// Messages whose visibility timeout expired in flight.
     pub lease_lost: u64,
-    /// Receives without a message.
+    /// Receive calls that returned no messages.
     pub empty_receives: u64,
-    /// Calls to the queue service, which it charges for.
+    /// Billable calls to the queue service.
     pub api_calls: u64,
-    /// Why the queue cannot be read, in a sentence.
+    /// The error that prevents reading the queue.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
 }
@@ -299,7 +297,7 @@ pub struct InstanceView {
     pub state: InstanceState,
     /// The name of the node.
     pub node: String,
-    /// Where it listens. Missing until it has started.
+    /// The listen address. Absent until the instance has started.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub address: Option<String>,
     /// Its process id or container id.
@@ -308,17 +306,17 @@ pub struct InstanceView {
     /// `process` or `docker`.
     pub runtime: String,
     pub started_at: String,
-    /// How many events it handles now.
+    /// Number of events in flight.
     pub in_flight: u32,
-    /// How many WebSockets and event streams are open.
+    /// Number of open WebSockets and event streams.
     #[serde(default)]
     pub connections: u32,
-    /// The memory that it uses, in bytes. Missing until its first health check.
+    /// Memory usage in bytes. Absent until the first health check.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub memory: Option<u64>,
-    /// How many events it has handled.
+    /// Number of completed events.
     pub served: u64,
-    /// How long ago it handled its last event.
+    /// Time since the last event.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub last_used_ms_ago: Option<u64>,
 }
@@ -329,66 +327,66 @@ pub struct NodeView {
     /// 16 hexadecimal digits.
     pub id: String,
     pub name: String,
-    /// Where it takes HTTP requests.
+    /// The HTTP listen address.
     pub address: String,
     pub state: NodeState,
     /// The version of `maelstromd`.
     pub version: String,
-    /// How long ago it started.
+    /// The node's uptime.
     pub age_ms: u64,
     /// `process` or `docker`.
     pub runtime: String,
-    /// Its processor in the words of images, such as `amd64`. Empty if unknown.
+    /// CPU architecture (OCI name), such as `amd64`. Empty if unknown.
     #[serde(default)]
     pub processor: String,
-    /// How many instances it runs.
+    /// Number of instances on the node.
     pub instances: u32,
-    /// How many components it knows.
+    /// Number of components in the node's registry.
     pub components: u32,
-    /// The load average of the last minute.
+    /// The 1-minute load average.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub load: Option<f64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub memory: Option<NodeMemory>,
-    /// The file system of its data directory.
+    /// Disk usage of the file system holding the data directory.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disk: Option<Usage>,
-    /// Where other nodes reach it (UDP).
+    /// The UDP address for peer traffic.
     pub peer: String,
-    /// Whether it is the node that answers.
+    /// Whether this is the responding node.
     pub own: bool,
-    /// How long it has been in its state.
+    /// Time since the last state change.
     pub since_ms: u64,
-    /// The round-trip time from the node that answers.
+    /// Round-trip time from the responding node.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rtt_ms: Option<f64>,
-    /// How long ago its registry was last equal to that of the node that answers.
+    /// Time since its registry was last in sync with the responding node's.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub registry_lag_ms: Option<u64>,
-    /// How far its clock is ahead of that of the node that answers; negative if it is behind.
+    /// Clock offset from the responding node; negative if behind.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub clock_offset_ms: Option<i64>,
-    /// Whether it answered the question for this view. If not, everything but its state is old or
-    /// missing.
+    /// Whether the node responded to this query. If not, all fields except `state` are stale or
+    /// absent.
     pub answered: bool,
     pub mode: NodeMode,
-    /// While it is drained: the components that it keeps or stops last, because no other node can run
+    /// During a drain, the components that are kept or stopped last because no other node can run
     /// them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub bound: Vec<String>,
-    /// While it is drained: how many of its instances have to move or end. Missing if it does not say.
+    /// During a drain, the number of instances left to move or stop. Absent if not reported.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub leaving: Option<u32>,
-    /// Whether its runtime does not answer, so that it gets no new instances.
+    /// Whether the runtime is unresponsive, in which case the node gets no new instances.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub runtime_lost: bool,
-    /// What the constraints of components can ask for.
+    /// Labels that placement constraints can match.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: BTreeMap<String, String>,
-    /// Where it serves the admin API with TLS, as `HOST:PORT`.
+    /// The TLS address of the admin API, as `HOST:PORT`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub api: Option<String>,
-    /// Names the newest secret of the cluster that it has.
+    /// Identifier of the newest cluster secret that the node holds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secret: Option<String>,
     /// The last error of each controller that has failed since the node started, by controller.
@@ -413,7 +411,7 @@ pub struct ControllerErrorView {
 pub struct NodeMemory {
     pub total: u64,
     pub available: u64,
-    /// Set aside for instances.
+    /// Reserved for instances.
     pub reserved: u64,
 }
 
@@ -423,8 +421,8 @@ pub struct LogLine {
     pub at: String,
     /// The name of the node that has the line.
     pub node: String,
-    /// The name of the component. Empty if the line is about the answer itself: it says that lines are
-    /// missing, or that the range begins before the oldest line that is kept.
+    /// The component name. Empty for notices about the response itself: missing lines, or a range
+    /// that starts before the oldest retained line.
     #[serde(default)]
     pub component: String,
     /// The id of the instance that wrote the line, or that it is about.
@@ -432,7 +430,7 @@ pub struct LogLine {
     /// `stdout`, `stderr`, `system` or `access`.
     pub stream: String,
     pub text: String,
-    /// Set if the line says that lines of a node are missing.
+    /// Marks a notice that a node's lines are missing.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub missing: bool,
 }
@@ -440,23 +438,23 @@ pub struct LogLine {
 /// An entry of the event log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct EventView {
-    /// When it happened, by the clock of the node that reported it.
+    /// Event timestamp, from the reporting node's clock.
     pub at: String,
     /// The name of the node that reported it.
     pub node: String,
-    /// What happened: `starting`, `ready`, `stopped`, `crashed`, `put`, `down`, ... Later versions
+    /// The event kind: `starting`, `ready`, `stopped`, `crashed`, `put`, `down`, ... Later versions
     /// may add kinds.
     pub kind: String,
     /// The kind of the subject: `component`, `instance`, `source`, `setting`, `project`, `node`, `token`, ...
     pub what: String,
     /// The name or id of the subject. Empty for the kind `gap`, which says that events are missing.
     pub subject: String,
-    /// The name of the component that it concerns.
+    /// The name of the affected component.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub component: Option<String>,
-    /// Details, and why it happened.
+    /// Details and cause of the event.
     pub text: String,
-    /// Who has asked for it: `user ann` on the node that reported it, or `token ci from 203.0.113.7`.
+    /// The initiator: `user ann` on the reporting node, or `token ci from 203.0.113.7`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub by: Option<String>,
 }

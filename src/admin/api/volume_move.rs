@@ -1,50 +1,51 @@
-//! The move of a volume to another node.
+//! API types for moving a volume to another node.
 
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
-/// Of a request to move a volume.
+/// Query parameters for moving a volume.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 #[serde(default)]
 pub struct MoveQuery {
-    /// The name or ID of the node that gets the volume.
+    /// The name or ID of the destination node.
     pub node: String,
 }
 
-/// A move of volumes.
+/// The status of a volume move.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct MoveView {
-    /// Higher than that of each earlier move of the volume. 0 if it is on the node already.
+    /// A per-volume sequence number of the move. 0 if the volume is already on the destination
+    /// node.
     pub number: u64,
     pub state: MoveState,
-    /// The names of the two nodes.
+    /// The name of the source node.
     pub from: String,
     pub to: String,
     /// The volumes that move together.
     pub volumes: Vec<String>,
     /// The components that mount them.
     pub components: Vec<String>,
-    /// How much was copied so far.
+    /// Bytes copied so far.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bytes: Option<u64>,
-    /// Why it failed.
+    /// The failure reason.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
 }
 
-/// How far a move is.
+/// The phase of a volume move.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum MoveState {
-    /// The new node fetches images. The components still run.
+    /// The destination node is pulling images. The components are still running.
     Preparing,
-    /// The instances stop.
+    /// The instances are stopping.
     Stopping,
     Copying,
-    /// The node that has the volumes is down. The move ends when that node is back.
+    /// The source node is down. The move cannot end until it returns.
     Stalled,
-    /// The volumes are where they were.
+    /// The move failed; the volumes remain on the source node.
     Failed,
     Done,
 }

@@ -1,4 +1,4 @@
-//! The requests about tokens, the secret of the cluster, and the labels of nodes.
+//! Client methods for tokens, secret rotation and node labels.
 
 use http::Method;
 use serde_json::json;

@@ -1,4 +1,4 @@
-//! The requests about alerts.
+//! Client methods for alerts.
 
 use http::Method;
 
@@ -22,7 +22,7 @@ impl Client {
             .await
     }
 
-    /// Removes an alert, and returns what it was.
+    /// Deletes an alert and returns it.
     pub async fn delete_alert(&self, name: &str) -> Result<AlertView, ClientError> {
         self.edit(Method::DELETE, &["alerts", name], &(), "", &Expect::Any)
             .await

@@ -1,4 +1,4 @@
-//! The requests about certificates.
+//! Client methods for certificates.
 
 use http::Method;
 
@@ -27,7 +27,7 @@ impl Client {
         .await
     }
 
-    /// Removes a certificate, and returns what it was.
+    /// Deletes a certificate and returns it.
     pub async fn delete_certificate(&self, name: &str) -> Result<CertificateView, ClientError> {
         self.edit(
             Method::DELETE,

@@ -1,6 +1,6 @@
-//! Opens a connection to a node within its deadline.
+//! Connects to a node, with a timeout.
 //!
-//! Knows nothing of what is asked.
+//! Independent of the request being sent.
 
 use std::io;
 use std::time::Duration;
@@ -18,12 +18,11 @@ use crate::admin::api::ApiToken;
 use crate::admin::client::{ClientError, Target, port_owner, ssh};
 use crate::model::authority::{self, Authority};
 
-/// To connect. A node on this machine answers in microseconds, one across the world in a third of a
-/// second; three lost SYN packets are repeated within 7 s, and nobody waits that long for a command
-/// to say so.
+/// Connect timeout. Ample for a worst-case round trip of a third of a second. Waiting out three SYN
+/// retransmissions (7 s) would be too slow for a CLI.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// A connection to a node, over whichever way.
+/// A connection to a node over any transport.
 pub(super) trait Stream: AsyncRead + AsyncWrite + Unpin + Send + 'static {}
 
 impl<S: AsyncRead + AsyncWrite + Unpin + Send + 'static> Stream for S {}
@@ -56,7 +55,7 @@ async fn tcp(
     token: Option<&ApiToken>,
 ) -> io::Result<Box<dyn Stream>> {
     let stream = TcpStream::connect(address).await?;
-    // A terminal sends single keys.
+    // Disable Nagle's algorithm: terminals send single keystrokes.
     stream.set_nodelay(true)?;
     let peer = stream.peer_addr()?;
     let authority = match (is_tls, token) {
@@ -103,13 +102,13 @@ async fn within<S>(connected: impl Future<Output = io::Result<S>>) -> io::Result
         .unwrap_or_else(late)
 }
 
-/// Sends one request. The connection lives until the body of the answer is dropped.
+/// Sends one request. The connection lives until the response body is dropped.
 pub(super) async fn exchange(
     stream: Box<dyn Stream>,
     request: Request<impl RequestBody>,
 ) -> hyper::Result<Response<Incoming>> {
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
-    // What goes wrong there reaches whoever waits for the answer.
+    // Connection errors surface through the response.
     spawn(connection.with_upgrades());
     sender.send_request(request).await
 }

@@ -1,7 +1,7 @@
-//! Sends requests to a node, over its unix socket or over TCP, with a deadline on everything.
+//! HTTP client for a node's Unix socket or TCP port, with timeouts on all operations.
 //!
-//! Each request has a connection of its own: a command line sends one or two. Of several nodes the
-//! first that accepts a connection is asked. A change that was sent is never sent again.
+//! Connections are not pooled, as a CLI command sends only one or two requests. With several nodes,
+//! the first that accepts a connection is used. Writes are never retried once sent.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -22,19 +22,19 @@ use crate::admin::api::{ApiError, ApiToken, CALL, Code, Expect};
 use crate::base::id::CallId;
 use crate::model::failure::with_causes;
 
-/// For a whole answer: that of the server and time for the way.
+/// Timeout for a complete response: the server's timeout plus a network margin.
 pub(super) const ANSWER_TIMEOUT: Duration = Duration::from_secs(35);
 
-/// For the answer to a question that the next node can answer as well.
+/// Timeout before a read fails over to the next node.
 const NEXT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// For the change of a component or project, and for an upload.
+/// Timeout for component updates, project updates and uploads.
 pub(super) const CHANGE_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
-/// The largest answer in bytes that is taken: 100,000 components of half a kibibyte.
+/// Maximum response size in bytes: 100,000 components at 0.5 KiB each.
 const ANSWER_MAX: usize = 64 * 1024 * 1024;
 
-/// What a part of a path may have as it is.
+/// Percent-encoding set for path segments. Leaves only unreserved characters unescaped.
 const UNESCAPED: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'-')
     .remove(b'.')
@@ -52,14 +52,14 @@ impl<B> RequestBody for B where
 {
 }
 
-/// Sends requests to one node of those it was given.
+/// An admin API client with failover across nodes.
 #[derive(Debug, Clone)]
 pub struct Client {
-    /// At least one.
+    /// Never empty.
     targets: Arc<[Target]>,
-    /// For each target, what its connections share if they go through ssh.
+    /// Per-target state shared by SSH connections.
     sessions: Arc<[ssh::Session]>,
-    /// The one that answered last.
+    /// Index of the target that last responded.
     current: Arc<AtomicUsize>,
     token: Option<ApiToken>,
     /// Identifies the requests that may run a job.
@@ -67,10 +67,10 @@ pub struct Client {
 }
 
 impl Client {
-    /// A client of the nodes at `targets`, which are tried in this order. Nothing is connected yet.
+    /// Creates a client that tries `targets` in order. Connects lazily.
     ///
     /// # Errors
-    /// The token is damaged, or there is no target.
+    /// The token is malformed or `targets` is empty.
     pub fn new(targets: impl Into<Arc<[Target]>>, token: Option<&str>) -> Result<Self, ApiError> {
         let targets: Arc<[Target]> = targets.into();
         if targets.is_empty() {
@@ -85,7 +85,7 @@ impl Client {
         })
     }
 
-    /// With this id, the job of a request can be found and ended while the request is under way.
+    /// Sets the call id, by which an in-flight request's job can be queried and terminated.
     #[must_use]
     pub fn with_call(self, call: Option<CallId>) -> Self {
         Self { call, ..self }
@@ -101,7 +101,7 @@ impl Client {
         path: &[&str],
         query: &impl Serialize,
     ) -> Result<T, ClientError> {
-        // A node that hangs accepts connections and does not answer.
+        // A hung node accepts connections but never responds.
         for _ in 1..self.targets.len() {
             let request = self.request(Method::GET, path, query, "")?;
             match self.ask(request, NEXT_TIMEOUT).await {
@@ -113,10 +113,10 @@ impl Client {
         self.ask(request, ANSWER_TIMEOUT).await
     }
 
-    /// Gets a file of the page, or what the page asks for: `target` is a path with its query.
+    /// Fetches a dashboard asset or API resource. `target` is a path and query.
     ///
     /// # Errors
-    /// No node answered, or one refused.
+    /// No node responded, or one returned an error.
     pub async fn page(&self, target: &str) -> Result<http::Response<Incoming>, ClientError> {
         let mut request = self.request(Method::GET, &[], &(), "")?;
         let invalid = |_| ApiError::invalid(format!("{target:?} is not a path"));
@@ -139,7 +139,7 @@ impl Client {
         self.ask(request, ANSWER_TIMEOUT).await
     }
 
-    /// Sends a change that is based on the version `expect`.
+    /// Sends a write with the version precondition `expect`.
     pub(super) async fn edit<T: DeserializeOwned>(
         &self,
         method: Method,
@@ -151,7 +151,7 @@ impl Client {
         let limit = match (&method, path) {
             // A job may run before the change.
             (&Method::PUT | &Method::PATCH, ["components", _]) => CHANGE_TIMEOUT,
-            // A second node gets a copy of the images first.
+            // Images are replicated to a second node first.
             (&Method::PUT | &Method::POST, ["projects", ..]) => CHANGE_TIMEOUT,
             _ => ANSWER_TIMEOUT,
         };
@@ -182,7 +182,7 @@ impl Client {
         Ok(LineStream::new(body))
     }
 
-    /// Sends a request after which the connection speaks `protocol`.
+    /// Sends a request and upgrades the connection to `protocol`.
     pub(super) async fn upgrade(
         &self,
         mut request: Request<Full<Bytes>>,
@@ -225,20 +225,20 @@ impl Client {
                 .insert(http::header::AUTHORIZATION, value);
         }
         if let Some(call) = &self.call {
-            // A name is visible ASCII.
+            // Names are visible ASCII, so they are valid header values.
             let id = HeaderValue::from_str(call.as_str());
             request.headers_mut().extend(id.ok().map(|id| (CALL, id)));
         }
         Ok(request)
     }
 
-    /// Sends, and reads the answer whole.
+    /// Sends a request and deserializes the JSON response.
     pub(super) async fn ask<T: DeserializeOwned>(
         &self,
         request: Request<impl RequestBody>,
         limit: Duration,
     ) -> Result<T, ClientError> {
-        // Outside the limit: ssh may ask for a password.
+        // Not covered by the timeout: ssh may prompt for a password.
         let stream = self.connect().await?;
         let answer = async {
             let response = self.send_over(stream, request, limit).await?;
@@ -253,7 +253,7 @@ impl Client {
         self.within(limit, answer).await
     }
 
-    /// Sends, and waits for the head of the answer; a refusal becomes an error.
+    /// Sends a request and waits for the response head. Error statuses become `Err`.
     pub(super) async fn send(
         &self,
         request: Request<Full<Bytes>>,
@@ -303,9 +303,8 @@ impl Client {
         }
     }
 
-    /// Connects to the first node that accepts, beginning with the one that answered last. Nothing
-    /// was asked before, so trying the next is safe for every question. If none does, the one that
-    /// does not let us in is worth naming.
+    /// Connects to the first reachable node, starting with the last one used. Failover is always
+    /// safe here because nothing has been sent. If all fail, a permission error takes precedence.
     pub(super) async fn connect(&self) -> Result<Box<dyn Stream>, ClientError> {
         let first = self.current.load(Ordering::Relaxed);
         let mut failed: Option<ClientError> = None;
@@ -357,7 +356,7 @@ impl Client {
     }
 }
 
-/// The path with these parts, which cannot leave their place in it.
+/// Builds an API path from percent-encoded segments.
 fn path_of(parts: &[&str]) -> String {
     let parts = parts
         .iter()

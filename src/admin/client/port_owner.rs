@@ -1,13 +1,13 @@
-//! Who listens on a port of this machine. Every local user may open a free port, and would be sent the
-//! secrets that are meant for a node.
+//! Verifies the owner of a local listening port. Any local user can bind a free port and would
+//! otherwise receive secrets meant for the node.
 
 use std::io;
 use std::net::SocketAddr;
 
 use crate::base::tcp_table;
 
-/// Refuses a loopback address at which another user than root or this one listens. A system without
-/// `/proc/net/tcp` cannot tell, and is believed.
+/// Rejects a loopback address whose listener belongs to neither root nor the current user. Skipped
+/// on systems without `/proc/net/tcp`.
 pub(super) fn check(address: SocketAddr) -> io::Result<()> {
     if !address.ip().to_canonical().is_loopback() {
         return Ok(());
@@ -27,7 +27,7 @@ pub(super) fn check(address: SocketAddr) -> io::Result<()> {
             "a program of user {user} listens there, and only one of root or of your own is trusted; \
              for the node of another user, name its socket: --node unix:PATH"
         ),
-        // Whoever has accepted the connection has closed the port since.
+        // The listener closed after accepting the connection.
         None if owners.is_empty() => "no program of this machine listens there".to_owned(),
         None => return Ok(()),
     };

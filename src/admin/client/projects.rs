@@ -1,4 +1,4 @@
-//! The requests about projects and their blobs.
+//! Client methods for projects and blobs.
 
 use std::io;
 use std::pin::Pin;
@@ -18,10 +18,11 @@ use crate::admin::api::{
 };
 use crate::model::blob::Digest;
 
-/// How long an upload may stand still. After its last byte the node writes it to its disk.
+/// Timeout for an upload that makes no progress. Also covers the node's disk write after the last
+/// byte.
 const STALL: Duration = Duration::from_secs(120);
 
-/// How many bytes of a blob are read at once.
+/// Read buffer size for blob uploads, in bytes.
 const CHUNK: u64 = 256 * 1024;
 
 /// A method for each request. All of them fail with a [`ClientError`].
@@ -39,12 +40,12 @@ impl Client {
         self.get(&["projects", name, "releases"], &()).await
     }
 
-    /// What a project consists of now, without its secrets.
+    /// Returns a project's current spec, without secrets.
     pub async fn project_spec(&self, name: &str) -> Result<ProjectSpec, ClientError> {
         self.get(&["projects", name, "spec"], &()).await
     }
 
-    /// Begins a release of this state, or without one the undo of the last release.
+    /// Starts a release of `spec`, or rolls back the last release if it is `None`.
     pub async fn release(
         &self,
         name: &str,
@@ -62,20 +63,21 @@ impl Client {
         self.edit(method, &path, query, body, &Expect::Any).await
     }
 
-    /// Removes a project with all that it has put, and returns what it was.
+    /// Deletes a project and the resources it created, and returns the deleted project.
     pub async fn remove_project(&self, name: &str) -> Result<ProjectView, ClientError> {
         self.edit(Method::DELETE, &["projects", name], &(), "", &Expect::Any)
             .await
     }
 
-    /// Those of these blobs that the cluster lacks.
+    /// Returns the subset of `blobs` that the cluster lacks.
     pub async fn missing_blobs(&self, blobs: &BlobList) -> Result<BlobList, ClientError> {
         let body = serde_json::json!(blobs).to_string();
         self.edit(Method::POST, &["blobs", "missing"], &(), body, &Expect::Any)
             .await
     }
 
-    /// Sends the next `size` bytes of `from` as a blob. `progress` gets how many of them are sent.
+    /// Uploads the next `size` bytes of `from` as a blob, calling `progress` with the bytes sent so
+    /// far.
     pub async fn put_blob(
         &self,
         (digest, size): (Digest, u64),
@@ -83,7 +85,8 @@ impl Client {
         mut progress: impl FnMut(u64),
     ) -> Result<(), ClientError> {
         let (left, mut changes) = watch::channel(size);
-        // The body is dropped after its last byte, and the wait for the answer still needs its deadline.
+        // Keep the channel open after the body is dropped, so the stall timeout also covers the
+        // response.
         let _kept = left.clone();
         let mut request = self.request(Method::PUT, &["blobs", &digest.to_string()], &(), "")?;
         request
@@ -105,7 +108,7 @@ impl Client {
 /// The body of an upload.
 struct Upload<R> {
     from: R,
-    /// How many bytes are still to be read.
+    /// Bytes remaining.
     left: watch::Sender<u64>,
 }
 

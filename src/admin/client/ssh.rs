@@ -24,22 +24,22 @@ use super::{Client, ClientError};
 /// The hidden command of `maelctl` that calls [`serve_stdio`].
 pub const DIAL_COMMAND: &str = "dial-stdio";
 
-/// The end of the line after which HTTP/2 begins. What a shell prints at a login comes before it.
+/// Marks the start of HTTP/2. Earlier output, such as a login banner, is skipped.
 const GREETING: &str = "maelstrom-stdio 1\n";
 
-/// How much may come before the greeting, and how much of the errors of `ssh` is read, in bytes.
+/// Byte limit for output before the greeting and for captured `ssh` stderr.
 const TEXT_MAX: u64 = 64 * 1024;
 
-/// How long a login may take: `ssh` may ask for a password, or for a touch of a key.
+/// Login timeout. Allows for a password prompt or a hardware key touch.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// How long a further connection may take: one round trip.
+/// Timeout for opening a tunnel on an established session, which takes one round trip.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The bytes that one connection may have under way: 320 Mbit/s at a round trip of 100 ms.
+/// HTTP/2 flow-control window per tunnel, in bytes: 320 Mbit/s at 100 ms RTT.
 const WINDOW: u32 = 4 << 20;
 
-/// The `ssh` of one target. It is started for the first connection, and again if it has ended.
+/// The `ssh` process for one target. Spawned lazily and respawned if it has exited.
 #[derive(Debug, Default)]
 pub(super) struct Session(Mutex<Option<(SendRequest<Empty<Bytes>>, Child)>>);
 
@@ -131,7 +131,7 @@ async fn log_in(mut command: Command) -> io::Result<(SendRequest<Empty<Bytes>>, 
     Ok((sender, child))
 }
 
-/// Says what is missing, from the exit code of `ssh` and its errors.
+/// Builds a descriptive error from the exit code and stderr of `ssh`.
 fn explain(code: Option<i32>, errors: &str) -> io::Error {
     let mut lines = errors
         .lines()
@@ -175,11 +175,11 @@ async fn tunnel(sender: &mut SendRequest<Empty<Bytes>>) -> io::Result<Box<dyn St
     Ok(Box::new(TokioIo::new(upgraded)))
 }
 
-/// The server's side: connects whoever is at the other end of standard input and output to the node of
-/// `client`, until the input ends.
+/// Server side of the tunnel: proxies connections from stdin/stdout to the node of `client` until
+/// EOF.
 ///
 /// # Errors
-/// The node cannot be reached at the beginning.
+/// The initial connection to the node fails.
 pub async fn serve_stdio(client: &Client) -> Result<(), ClientError> {
     drop(client.connect().await?);
     let mut output = tokio::io::stdout();
@@ -217,7 +217,7 @@ pub async fn serve_stdio(client: &Client) -> Result<(), ClientError> {
     http.initial_stream_window_size(WINDOW)
         .initial_connection_window_size(16 * WINDOW);
     let pipes = TokioIo::new(tokio::io::join(tokio::io::stdin(), output));
-    // The client ends its `ssh` without a goodbye.
+    // The client kills `ssh` without a graceful shutdown, so errors are expected.
     let _ = http.serve_connection(pipes, service).await;
     Ok(())
 }

@@ -1,6 +1,4 @@
-//! Answers that come in parts: a component's body, and values that come one by one.
-//!
-//! Knows nothing of who asked.
+//! Streaming responses: raw bodies and JSON Lines.
 
 use std::marker::PhantomData;
 
@@ -13,11 +11,11 @@ use crate::admin::api::{EventView, LogLine};
 use crate::admin::client::{ClientError, Target};
 use crate::model::failure::with_causes;
 
-/// The longest line in bytes that is taken: 16 KiB of text, six times longer if JSON escapes all of
-/// it, and the rest.
+/// Maximum line length in bytes: 16 KiB of text at worst-case (6x) JSON escaping, plus the other
+/// fields.
 const LINE_MAX: usize = 128 * 1024;
 
-/// A body that comes in parts. Dropping it closes the connection.
+/// A streaming response body. Dropping it closes the connection.
 #[derive(Debug)]
 pub struct BodyStream {
     target: Target,
@@ -29,10 +27,10 @@ impl BodyStream {
         Self { target, body }
     }
 
-    /// The next part; `None` at the end. Cancel safe.
+    /// Returns the next chunk, or `None` at the end. Cancel safe.
     ///
     /// # Errors
-    /// The connection broke: what came so far is not the whole.
+    /// The connection broke and the body is truncated.
     pub async fn next(&mut self) -> Result<Option<Bytes>, ClientError> {
         loop {
             match self.body.frame().await {
@@ -56,7 +54,7 @@ impl BodyStream {
     }
 }
 
-/// Values as they come, one a line. Dropping it ends the stream on the node too.
+/// A stream of JSON Lines values. Dropping it also cancels the stream on the node.
 #[derive(Debug)]
 pub struct LineStream<T> {
     body: BodyStream,
@@ -64,10 +62,10 @@ pub struct LineStream<T> {
     of: PhantomData<fn() -> T>,
 }
 
-/// Lines of a log.
+/// A stream of log lines.
 pub type LogStream = LineStream<LogLine>;
 
-/// What happened in the cluster.
+/// A stream of event log entries.
 pub type EventStream = LineStream<EventView>;
 
 impl<T: DeserializeOwned> LineStream<T> {
@@ -79,10 +77,10 @@ impl<T: DeserializeOwned> LineStream<T> {
         }
     }
 
-    /// The next one; `None` at the end. Cancel safe.
+    /// Returns the next value, or `None` at the end. Cancel safe.
     ///
     /// # Errors
-    /// The connection broke, or what came is none.
+    /// The connection broke or a line is malformed.
     pub async fn next(&mut self) -> Result<Option<T>, ClientError> {
         loop {
             if let Some(end) = self.rest.iter().position(|&b| b == b'\n') {

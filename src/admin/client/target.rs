@@ -1,36 +1,35 @@
-//! Where a node's admin API is: `https://HOST:PORT`, `http://HOST:PORT`, `unix:/PATH` or `ssh://USER@HOST`.
-//!
-//! Knows nothing of connecting.
+//! Parses admin API addresses: `https://HOST:PORT`, `http://HOST:PORT`, `unix:/PATH` or
+//! `ssh://USER@HOST`.
 
 use std::fmt;
 use std::path::PathBuf;
 use std::str::FromStr;
 
-/// The port of the admin API unless said otherwise.
+/// The default admin API port.
 const DEFAULT_PORT: u16 = 8374;
 
-/// A node's admin API.
+/// The address of a node's admin API.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Target {
     Tcp {
         /// Name or address, without brackets.
         host: String,
         port: u16,
-        /// The token names the authority of the certificate.
+        /// Whether to use TLS. The CA comes from the token.
         is_tls: bool,
     },
     Unix(PathBuf),
     Ssh {
         /// `HOST` or `USER@HOST`, as `ssh` takes it.
         destination: String,
-        /// Without one, the configuration of `ssh` decides.
+        /// Defaults to the port in the `ssh` configuration.
         port: Option<u16>,
-        /// The socket of the node on that machine, if it is not the usual one.
+        /// Path of the node's socket on the remote host, if not the default.
         socket: Option<String>,
     },
 }
 
-/// A text is not a node's address.
+/// An invalid node address.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{problem}; use https://HOST:PORT, http://HOST:PORT, unix:/PATH or ssh://USER@HOST")]
 pub struct TargetError {
@@ -38,7 +37,7 @@ pub struct TargetError {
 }
 
 impl Target {
-    /// What stands in the `Host` header.
+    /// The `Host` header value.
     pub(super) fn authority(&self) -> String {
         match self {
             Self::Tcp { host, port, .. } if host.contains(':') => format!("[{host}]:{port}"),
@@ -113,7 +112,7 @@ fn ssh(text: &str) -> Result<Target, &'static str> {
         }
         _ => (address, None),
     };
-    // Neither may be taken for an option of ssh, nor mean anything to the shell on the server.
+    // Prevent ssh option injection and remote shell injection.
     let is_plain = |text: &str| {
         text.bytes()
             .all(|b| b.is_ascii_alphanumeric() || b"@._-:[]/%".contains(&b))

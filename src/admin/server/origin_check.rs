@@ -1,18 +1,17 @@
-//! Who may ask: programs of this machine. A web page that the user has open may not.
+//! Protects the API against CSRF and DNS rebinding.
 //!
-//! A page can send requests to loopback from the user's browser (CSRF), and can read the answers if
-//! its own host name is made to resolve to loopback (DNS rebinding). Browsers name both in headers
-//! that pages cannot change.
+//! A web page can make the user's browser send requests to loopback, and can read the responses if
+//! its host name is rebound to loopback. Both are detectable from headers that scripts cannot set.
 
 use http::Method;
 use http::header::{HOST, HeaderMap, ORIGIN};
 
 use crate::admin::api::{ApiError, Code};
 
-/// Refuses what a browser sends for another site.
+/// Rejects cross-site browser requests.
 ///
 /// # Errors
-/// Says which header gave it away.
+/// Names the offending header.
 pub(super) fn check(headers: &HeaderMap) -> Result<(), ApiError> {
     let Some(host) = headers.get(HOST) else {
         return Err(
@@ -47,11 +46,11 @@ pub(super) fn check(headers: &HeaderMap) -> Result<(), ApiError> {
     }
 }
 
-/// The same for an API that programs reach under any name. It has no page, so no origin is its own.
-/// A person may follow a link to it.
+/// Like `check`, for an API reachable under any host name. It serves no pages, so every `Origin` is
+/// rejected. GET navigations are allowed.
 ///
 /// # Errors
-/// Says which header gave it away.
+/// Names the offending header.
 pub(super) fn check_public(method: &Method, headers: &HeaderMap) -> Result<(), ApiError> {
     let text = |name: &str| Some(headers.get(name)?.to_str().unwrap_or_default());
     let is_link = method == Method::GET && text("sec-fetch-mode") == Some("navigate");
@@ -69,7 +68,7 @@ fn cross_site(what: &str) -> ApiError {
     ApiError::new(Code::Unauthorized, message).hint("use maelctl, curl or a program of your own")
 }
 
-/// Whether a `Host` names the machine in a way that DNS has no part in.
+/// Whether `host` is `localhost` or an IP literal, and thus immune to DNS rebinding.
 fn is_local(host: &str) -> bool {
     let Ok(authority) = host.parse::<http::uri::Authority>() else {
         return false;

@@ -1,6 +1,7 @@
-//! Reads the query of a request into a type whose fields are the parameters.
+//! Strict query string deserialization.
 //!
-//! Other parameters, repeated ones and values of the wrong form are refused with what is allowed.
+//! Unknown, duplicate and malformed parameters are rejected with an error that says what is
+//! allowed.
 
 use std::fmt::Display;
 use std::str::FromStr;
@@ -15,7 +16,7 @@ use serde::{Deserializer, forward_to_deserialize_any};
 use crate::admin::api::ApiError;
 use crate::model::suggest::nearest;
 
-/// The query as a `T`; `()` takes no parameter.
+/// Extracts the query string as a `T`. `()` accepts no parameters.
 #[derive(Debug)]
 pub struct Query<T>(pub T);
 
@@ -31,7 +32,7 @@ impl<S: Sync, T: DeserializeOwned> FromRequestParts<S> for Query<T> {
     }
 }
 
-/// Names and values that are not read yet.
+/// Deserializer over the remaining name-value pairs.
 struct Parameters(Vec<(String, String)>);
 
 impl<'de> Deserializer<'de> for Parameters {
@@ -102,7 +103,7 @@ impl<'de> MapAccess<'de> for Parameters {
     }
 }
 
-/// The value of one parameter.
+/// Deserializer for one parameter value.
 struct Text<'a>(&'a str);
 
 impl Text<'_> {
@@ -116,7 +117,7 @@ impl Text<'_> {
 impl<'de> Deserializer<'de> for Text<'_> {
     type Error = ApiError;
 
-    /// A parameter without a value, such as `?follow`, is on.
+    /// A parameter without a value, such as `?follow`, is true.
     fn deserialize_bool<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ApiError> {
         match self.0 {
             "" | "true" | "1" => visitor.visit_bool(true),

@@ -1,4 +1,4 @@
-//! The other end of a connection, as far as its socket tells. Each request has it as an extension.
+//! Connection metadata, attached to each request as an extension.
 
 use std::io;
 use std::net::SocketAddr;
@@ -11,14 +11,15 @@ use tokio_util::sync::{CancellationToken, DropGuard, WaitForCancellationFutureOw
 #[derive(Debug, Clone)]
 pub struct Remote {
     pub origin: Origin,
-    /// Cancelling it cuts the connection, also after an upgrade. It is cancelled when the connection has ended.
+    /// Cancel to abort the connection, even after an upgrade. Also cancelled when the connection
+    /// closes.
     pub end: CancellationToken,
 }
 
-/// Where a connection comes from.
+/// The transport and peer of a connection.
 #[derive(Debug, Clone, Copy)]
 pub enum Origin {
-    /// The unix socket, from the user with this ID.
+    /// The Unix socket, with the peer's uid.
     Socket(Option<u32>),
     Tcp {
         peer: SocketAddr,
@@ -27,7 +28,7 @@ pub enum Origin {
     Tls(SocketAddr),
 }
 
-/// A stream that fails after [`Remote::end`].
+/// A stream that fails once [`Remote::end`] is cancelled.
 pub(super) struct Cuttable<S> {
     stream: S,
     cut: Pin<Box<WaitForCancellationFutureOwned>>,

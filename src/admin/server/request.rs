@@ -1,7 +1,6 @@
-//! What handlers take from a request: the name in its path, its body, and the version that a change
-//! is based on.
+//! Extractors for the path name, the body and the version precondition.
 //!
-//! Whatever is wrong is refused before the handler runs.
+//! Invalid requests are rejected before the handler runs.
 
 use std::fmt::Display;
 use std::str::FromStr;
@@ -64,8 +63,10 @@ impl<S: Sync, const MAX: usize> FromRequest<S> for Content<MAX> {
 pub struct Document(pub Value);
 
 impl Document {
+    /// Deserializes the document.
+    ///
     /// # Errors
-    /// The document is not of this type.
+    /// The document does not match `T`.
     pub fn read<T: serde::de::DeserializeOwned>(self) -> Result<T, ApiError> {
         let wrong = |error| ApiError::invalid(format!("the request body is invalid: {error:.300}"));
         serde_json::from_value(self.0).map_err(|error| wrong(error.to_string()))

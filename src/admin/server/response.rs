@@ -1,4 +1,4 @@
-//! Turns what handlers return into HTTP responses.
+//! Converts handler results into HTTP responses.
 
 use axum::response::{IntoResponse, Response};
 use http::header::{CONTENT_TYPE, ETAG, HeaderName};
@@ -7,7 +7,7 @@ use serde::Serialize;
 
 use crate::admin::api::{ApiError, Change, Code, PutAnswer};
 
-/// A value as JSON, in one line.
+/// A single-line JSON response.
 #[derive(Debug)]
 pub struct Json<T>(pub T);
 
@@ -27,7 +27,7 @@ impl<T: Serialize> IntoResponse for Json<T> {
     }
 }
 
-/// The header that says which version is shown.
+/// Builds the `ETag` header for a version.
 pub fn etag(version: &str) -> [(HeaderName, String); 1] {
     [(ETAG, format!("\"{version}\""))]
 }

@@ -1,4 +1,4 @@
-//! Requests that last as long as the client wants: there is room for a limited number of them.
+//! Streaming responses and the concurrency limit on long-running requests.
 
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ use tokio_util::sync::CancellationToken;
 use super::LASTING_MAX;
 use crate::admin::api::{ApiError, Code};
 
-/// Limits the number of long requests of a server. Every request has it among its extensions.
+/// Limits a server's concurrent long-running requests. Attached to every request as an extension.
 #[derive(Debug, Clone)]
 pub(super) struct LastingLimit {
     permits: Arc<Semaphore>,
@@ -32,9 +32,9 @@ impl LastingLimit {
     }
 }
 
-/// The permit of a long request. If none is free, the request is refused before its handler runs.
-/// The handler must answer with [`Lasting::lines`] or [`Lasting::body`], which free the permit at
-/// the end of the answer.
+/// Extracts a permit for a long-running request, rejecting the request if none is free. The handler
+/// must respond via [`Lasting::lines`] or [`Lasting::body`], which hold the permit until the
+/// response ends.
 #[derive(Debug)]
 pub struct Lasting {
     permit: OwnedSemaphorePermit,
@@ -63,12 +63,12 @@ impl<S: Sync> FromRequestParts<S> for Lasting {
 }
 
 impl Lasting {
-    /// Sends values as JSON, one in a line, until they end or the server stops.
+    /// Streams values as JSON Lines until the channel closes or the server stops.
     pub fn lines<T: Serialize + Send + 'static>(self, values: mpsc::Receiver<T>) -> Response {
         self.framed(values, "application/jsonl", ["", "\n"])
     }
 
-    /// The same as server-sent events, which browsers can follow.
+    /// Streams values as server-sent events, for browsers.
     pub fn events<T: Serialize + Send + 'static>(self, values: mpsc::Receiver<T>) -> Response {
         self.framed(values, "text/event-stream", ["data: ", "\n\n"])
     }
@@ -95,7 +95,8 @@ impl Lasting {
         self.stop.run_until_cancelled(work).await;
     }
 
-    /// Sends this body. An error cuts the connection, so that a part is never taken for the whole.
+    /// Streams `body` while holding the permit. A body error aborts the connection, so truncation
+    /// is detectable.
     pub fn body<B>(self, body: B) -> Body
     where
         B: HttpBody<Data = Bytes, Error: Into<axum::BoxError>> + Send + 'static,

@@ -1,5 +1,5 @@
-//! Requests whose connection goes on with another protocol. A web page cannot ask for that: browsers set
-//! the header `Upgrade` only for WebSockets.
+//! HTTP protocol upgrades. Web pages cannot trigger these, because browsers only set `Upgrade` for
+//! WebSockets.
 
 use axum::extract::FromRequestParts;
 use axum::response::{IntoResponse as _, Response};
@@ -14,7 +14,7 @@ use super::Lasting;
 use crate::admin::api::{ApiError, Code};
 use crate::base::telemetry;
 
-/// A request that may ask for another protocol. It counts as a [`Lasting`] one.
+/// Extractor for an upgrade request. Holds a [`Lasting`].
 #[derive(Debug)]
 pub struct Upgrade {
     lasting: Lasting,
@@ -34,11 +34,11 @@ impl<S: Sync> FromRequestParts<S> for Upgrade {
 }
 
 impl Upgrade {
-    /// Runs `serve` in a task of its own, and returns the answer that it gives. The task is cancelled when
-    /// the server stops, so it delays no upgrade of the daemon.
+    /// Spawns `serve` and responds once it accepts or rejects the upgrade. The task is cancelled on
+    /// server shutdown, so it cannot delay a daemon upgrade.
     ///
     /// # Errors
-    /// The client has not asked for this protocol, or `serve` has refused.
+    /// The client did not request `protocol`, or `serve` rejected the upgrade.
     pub async fn serve<F: Future<Output = ()> + Send + 'static>(
         self,
         protocol: &'static str,
@@ -58,7 +58,7 @@ impl Upgrade {
     }
 }
 
-/// An upgrade that has no answer yet.
+/// An upgrade that has not been accepted or rejected yet.
 #[derive(Debug)]
 pub struct Pending {
     answer: oneshot::Sender<Result<(), ApiError>>,
@@ -66,14 +66,14 @@ pub struct Pending {
 }
 
 impl Pending {
-    /// The connection, unless the client has left.
+    /// Accepts the upgrade. Returns `None` if the client has disconnected.
     pub async fn accept(self) -> Option<TokioIo<Upgraded>> {
         self.answer.send(Ok(())).ok()?;
         self.upgraded.await.ok().map(TokioIo::new)
     }
 
     pub fn refuse(self, error: ApiError) {
-        // It fails if the client has left.
+        // Fails only if the client has disconnected.
         let _ = self.answer.send(Err(error));
     }
 }
