@@ -1,10 +1,10 @@
-//! Maelstrom: "Lambda on your own machines". Equal nodes start containers when HTTP, cron or SQS
-//! events ask for them.
+//! Maelstrom: "Lambda on your own machines". Leaderless nodes start containers on demand for HTTP,
+//! cron and SQS events.
 //!
-//! The path of an event: a source receives it, the router finds the component, activation picks a
-//! live instance or queues the event and raises demand, a runtime starts missing instances, and the
-//! proxy delivers the event. Results come back as new facts; nothing calls upward. The cores decide
-//! without IO; the outer layer (feature `daemon`) carries out what they decide.
+//! A source receives an event, the router finds the component, activation picks a live instance or
+//! queues the event and raises demand, a runtime starts missing instances, and the proxy delivers
+//! the event. Results return as input events; lower layers never call upward. Sans-IO state
+//! machines make the decisions, and the I/O layer (feature `daemon`) executes them.
 
 #![cfg_attr(not(test), warn(clippy::too_many_lines, clippy::allow_attributes))]
 

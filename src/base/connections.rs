@@ -1,11 +1,9 @@
-//! What all servers have in common: how they accept connections, and how those end when the server
-//! stops or is replaced.
+//! Accept loop and graceful shutdown shared by all servers. Protocol-agnostic.
 //!
-//! A server makes its [`Connections`], and gives [`Server::spawn`] a future that calls
-//! [`Connections::accept`], drops the listener, and calls [`Connections::drain`]. A connection that is idle
-//! ends itself at [`Connections::lingered`]. `admin::server::serve` is a short example.
-//!
-//! Knows nothing of what is sent on the connections.
+//! A server creates its [`Connections`] and passes [`Server::spawn`] a future that calls
+//! [`Connections::accept`], drops the listener, and calls [`Connections::drain`]. Idle connections
+//! close themselves when [`Connections::lingered`] resolves. See `admin::server::serve` for an
+//! example.
 
 mod quota;
 mod slots;
@@ -24,20 +22,20 @@ use crate::base::telemetry;
 pub use quota::{Client, Share, Taken};
 pub use slots::{ActiveRequest, Seat, Seats, Usage};
 
-/// The pause after the system refused a connection (no file descriptors, no memory): long enough not
-/// to spin, short enough to go unnoticed once the cause is gone.
+/// Backoff after a failed `accept` (out of file descriptors or memory). Avoids spinning while
+/// recovering promptly.
 pub const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
-/// How a server treats its connections.
+/// Connection limits and shutdown timeouts of a server.
 #[derive(Debug, Clone, Copy)]
 pub struct Limits {
     /// The name of the server in the log.
     pub name: &'static str,
-    /// The most open connections of each socket; more wait in the system's backlog.
+    /// Maximum open connections per socket. Others wait in the listen backlog.
     pub connections: usize,
-    /// How long an idle connection stays open when connections must end: a request may be on its way.
+    /// Time an idle connection stays open during shutdown, in case a request is in transit.
     pub linger: Duration,
-    /// How long connections may go on after the server has stopped accepting.
+    /// Drain timeout, measured from when the server stops accepting.
     pub drain: Duration,
 }
 
@@ -47,19 +45,19 @@ pub struct Connections {
     limits: Limits,
     /// Cancelled when no more connections are accepted.
     stop: CancellationToken,
-    /// Cancelled when connections must end: after their next response, or when idle.
+    /// Cancelled to close connections gracefully: after their next response, or when idle.
     closing: CancellationToken,
     /// Connections accepted before `closing` was cancelled, and those accepted after.
     early: TaskTracker,
     late: TaskTracker,
-    /// Cancelled to end what has not drained in time.
+    /// Cancelled to abort the connections remaining at the drain timeout.
     kill: CancellationToken,
     has_successor: AtomicBool,
 }
 
 impl Connections {
-    /// `stop`: cancelled when the server accepts no more connections. Then they begin to end, if they
-    /// have not before.
+    /// Cancelling `stop` ends the accept loop and begins graceful shutdown, if it has not begun
+    /// already.
     pub fn new(limits: Limits, stop: CancellationToken) -> Arc<Self> {
         Arc::new(Self {
             limits,
@@ -72,7 +70,8 @@ impl Connections {
         })
     }
 
-    /// Until the stop, takes connections from `next` while there is room, and serves each with `serve`.
+    /// Accepts connections from `next`, up to the connection limit, and spawns `serve` for each.
+    /// Runs until stopped.
     pub async fn accept<S, A, F>(&self, mut next: impl FnMut() -> A, serve: impl Fn(S) -> F)
     where
         A: Future<Output = io::Result<S>>,
@@ -99,14 +98,14 @@ impl Connections {
         }
     }
 
-    /// Serves a connection in a task of its own, also if there is no room.
+    /// Spawns a connection task, bypassing the connection limit.
     pub fn serve(&self, connection: impl Future<Output = ()> + Send + 'static) {
         let tracker = if self.closing.is_cancelled() {
             &self.late
         } else {
             &self.early
         };
-        // Boxed, because it is large and would be copied several times on its way to a task.
+        // Boxed to avoid copying the large future several times while spawning it.
         let (kill, connection) = (self.kill.clone(), Box::pin(connection));
         let served = async move {
             kill.run_until_cancelled(connection).await;
@@ -114,24 +113,24 @@ impl Connections {
         telemetry::spawn("connection", tracker.track_future(served));
     }
 
-    /// Cancelled when connections must end.
+    /// Cancelled when graceful shutdown begins.
     pub fn closing(&self) -> &CancellationToken {
         &self.closing
     }
 
-    /// Waits until connections must end, and requests that were on their way have had time to arrive.
+    /// Waits for graceful shutdown to begin, then for the linger period.
     pub async fn lingered(&self) {
         self.closing.cancelled().await;
         tokio::time::sleep(self.limits.linger).await;
     }
 
-    /// Whether another process accepts the connections that wait at the stop.
+    /// Whether another process takes over the listen backlog on shutdown.
     pub fn has_successor(&self) -> bool {
         self.has_successor.load(Ordering::Acquire)
     }
 
-    /// After the stop, waits until all connections have ended, and then for `rest`. At the drain timeout
-    /// it cuts the connections off, and returns false.
+    /// Waits for the stop signal, then for all connections to close, then for `rest`. On drain
+    /// timeout, aborts the connections and returns false.
     pub async fn drain(&self, rest: impl Future<Output = ()>) -> bool {
         self.stop.cancelled().await;
         let ended = async {
@@ -164,7 +163,7 @@ pub struct Server {
 }
 
 impl Server {
-    /// Runs a server in a task of its own.
+    /// Spawns a server on its own task.
     pub fn spawn(
         connections: Arc<Connections>,
         run: impl Future<Output = ()> + Send + 'static,
@@ -173,9 +172,9 @@ impl Server {
         Self { connections, task }
     }
 
-    /// Prepares the stop when another process shares the sockets and will take over. From now on each
-    /// response is the last on its connection, and idle connections are closed. New connections are
-    /// accepted until the stop. Returns when the open ones have had the time for that.
+    /// Prepares a handover to another process that shares the sockets: disables keep-alive and
+    /// closes idle connections. New connections are still accepted until the stop. Returns after
+    /// the linger period.
     pub async fn close_connections(&self) {
         self.connections
             .has_successor
@@ -184,20 +183,20 @@ impl Server {
         self.connections.lingered().await;
     }
 
-    /// Withdraws the announcement of a successor that [`Self::close_connections`] has made.
+    /// Clears the successor flag set by [`Self::close_connections`].
     pub fn forget_successor(&self) {
         self.connections
             .has_successor
             .store(false, Ordering::Release);
     }
 
-    /// Waits until the connections have ended that were open at [`Self::close_connections`].
+    /// Waits for the connections that predate [`Self::close_connections`] to close.
     pub async fn early_ended(&self) {
         self.connections.early.close();
         self.connections.early.wait().await;
     }
 
-    /// Waits until the server has drained after its stop.
+    /// Waits until the stopped server has drained.
     pub async fn drained(&mut self) {
         if !self.task.is_finished()
             && let Err(error) = (&mut self.task).await

@@ -1,18 +1,18 @@
-//! Threads for work on files. A disk may hang for minutes (a network volume, a worn SD card), and
-//! whoever uses it hangs with it. So this work is never done on the few threads that serve requests.
+//! Runs blocking file IO off the async worker threads. A disk can hang for minutes (network volume,
+//! worn SD card), which must not stall request handling.
 
 use tokio::sync::Semaphore;
 
-/// How many threads may wait for the disk. The runtime has 512 for everything that blocks, and host
-/// names must still be looked up while the disk hangs.
+/// Maximum threads blocked on disk IO. Well below the blocking pool's 512, so DNS lookups still
+/// work while the disk hangs.
 const THREADS: usize = 128;
 
 static PLACES: Semaphore = Semaphore::const_new(THREADS);
 
-/// Does work that may block on a disk. `None` if it panicked. Whoever waits for a thread is bounded
-/// by what it asks for: one piece of work for each instance and each request.
+/// Runs `work` on the blocking pool. Returns `None` if it panics. The wait queue is bounded by the
+/// callers, which submit one operation per instance or request.
 ///
-/// The work goes on to its end even if the caller goes away.
+/// Once started, `work` runs to completion even if the future is dropped.
 pub(crate) async fn on_disk<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Option<T> {

@@ -1,25 +1,24 @@
-//! A 64-bit hash that is the same on every machine and in every release: nodes compare hashes of
-//! registry rows, and checksums are read back from disk. It is XXH3, whose results are fixed by a
-//! specification (<https://github.com/Cyan4973/xxHash/blob/dev/doc/xxhash_spec.md>).
+//! A 64-bit hash that is stable across machines and releases, as needed for comparing registry rows
+//! and for on-disk checksums. Uses XXH3, whose output is fixed by its specification
+//! (<https://github.com/Cyan4973/xxHash/blob/dev/doc/xxhash_spec.md>).
 //!
-//! Not for secrets: whoever chooses the input can make two texts collide. Knows nothing of what it
-//! hashes.
+//! Not cryptographic: an attacker who controls the input can produce collisions.
 
 use twox_hash::XxHash3_64;
 
-/// A hash of several fields. Each field is hashed with the hash of the earlier ones as its seed, so the
-/// borders between fields count, and a copy of the state costs nothing.
+/// An incremental hasher. Each field is seeded with the hash so far, so field boundaries matter and
+/// the state is cheap to copy.
 #[derive(Debug, Clone, Default)]
 pub struct Hash64(u64);
 
 impl Hash64 {
-    /// Adds one number.
+    /// Feeds an integer into the hash.
     #[inline]
     pub fn word(&mut self, word: u64) {
         self.bytes(&word.to_le_bytes());
     }
 
-    /// Adds a field of any length.
+    /// Feeds a variable-length field into the hash.
     #[inline]
     pub fn bytes(&mut self, bytes: &[u8]) {
         self.0 = XxHash3_64::oneshot_with_seed(self.0, bytes);

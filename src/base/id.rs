@@ -1,7 +1,6 @@
-//! Names and ids as types: parsed once, displayed in one way, cheap to compare.
+//! Validated newtypes for names and ids, with a canonical display form and cheap comparison.
 //!
-//! Knows nothing of what has a name. Uses no clock and no randomness: ids are built from numbers
-//! that the caller provides.
+//! Uses no clock or randomness: ids are built from numbers that the caller provides.
 
 use std::fmt;
 use std::str::FromStr;
@@ -13,8 +12,8 @@ use serde::{Deserialize, Serialize};
 /// a DNS label and of a container host name.
 pub const NAME_MAX: usize = 60;
 
-/// Why a text is not a valid name. Invariant of every name: `[a-z0-9][a-z0-9_-]*`, at most
-/// [`NAME_MAX`] bytes.
+/// A name validation error. Valid names match `[a-z0-9][a-z0-9_-]*` and have at most [`NAME_MAX`]
+/// bytes.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NameError {
     #[error("is empty; a name matches [a-z0-9][a-z0-9_-]* and has 1 to {NAME_MAX} bytes")]
@@ -29,12 +28,12 @@ pub enum NameError {
         /// Byte offset, from 0.
         at: usize,
     },
-    /// Only for the id of an instance.
+    /// An instance id lacks its suffix.
     #[error("has no `-`; an instance ID is the name of its component, `-` and a suffix")]
     NoSuffix,
 }
 
-/// Checks the rule for all names.
+/// Validates a name.
 ///
 /// # Errors
 /// Returns the first violation.
@@ -119,20 +118,20 @@ name! {
     AlertName
 }
 name! {
-    /// The id that a client chooses for a call, to find or end its job later.
+    /// A client-chosen invocation ID, used to look up or terminate the job later.
     CallId
 }
 name! {
-    /// The name of a node for people; its identity is [`NodeId`].
+    /// The human-readable name of a node. Its identity is [`NodeId`].
     NodeName
 }
 
-/// The identity of a node: a random number from its first start, kept in its data directory.
+/// A node's unique ID, generated randomly on first start and persisted in the data directory.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct NodeId(pub u64);
 
-/// The identity of a cluster: a random number from its first node.
+/// A cluster's unique ID, generated randomly by its first node.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct ClusterId(pub u64);

@@ -1,12 +1,12 @@
-//! Randomness as a value: one seed, and a child generator for each purpose, so that an additional
-//! draw in one place does not change the numbers in all others. Uses no system randomness.
+//! Deterministic, seeded randomness. Each purpose gets a child generator, so an extra draw in one
+//! place does not shift the other sequences. Uses no system randomness.
 
 use std::convert::Infallible;
 
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::{Rng as _, SeedableRng as _, TryRng};
 
-/// A generator that gives the same numbers for the same seed on every machine.
+/// A seeded PRNG that is deterministic across platforms.
 #[derive(Debug, Clone)]
 pub struct Rng(ChaCha8Rng);
 

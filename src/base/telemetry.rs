@@ -1,7 +1,5 @@
-//! Logs and tasks: the only place that sets up tracing, and the only one where the daemon spawns
-//! tasks, so that every task has a name and every panic is logged.
-//!
-//! Knows nothing of what is logged or what runs.
+//! Tracing setup and task spawning. The daemon spawns all tasks here, so every task is named and
+//! every panic is logged.
 
 mod supervision;
 
@@ -27,7 +25,7 @@ pub enum Format {
     Json,
 }
 
-/// Tracing could not be set up. State: nothing was changed.
+/// Tracing initialization failed, leaving global state unchanged.
 #[derive(Debug, thiserror::Error)]
 pub enum TracingError {
     /// The filter cannot be parsed.
@@ -36,7 +34,7 @@ pub enum TracingError {
         filter: String,
         source: tracing_subscriber::filter::ParseError,
     },
-    /// The process has already set it up.
+    /// Tracing is already initialized.
     #[error("tracing is set up already")]
     Twice,
 }
@@ -61,8 +59,8 @@ fn targets(filter: &str) -> Result<Targets, TracingError> {
         filter: filter.to_owned(),
         source,
     })?;
-    // For each of its attempts, the search for AWS credentials writes long warnings. Whoever searches
-    // says in one line that there are none.
+    // The AWS credential chain logs verbose warnings for each provider. Callers already report
+    // missing credentials in one line.
     let search = "aws_config";
     let is_chosen = targets.iter().any(|(target, _)| target.starts_with(search));
     let is_usual =
@@ -116,10 +114,9 @@ pub fn init_tracing(format: Format, filter: &str) -> Result<(), TracingError> {
     Ok(())
 }
 
-/// Runs `future` as a separate task. If it panics, that is logged under `name`, and whoever awaits
-/// the handle gets the panic.
+/// Spawns a named task. A panic is logged under `name` and propagated through the handle.
 ///
-/// The span has level DEBUG: with the usual filter `info` it costs nothing on each poll, which
+/// The span is at DEBUG level, so it adds no per-poll cost under the default `info` filter. This
 /// matters for connection tasks on the warm path.
 #[expect(clippy::disallowed_methods, reason = "the one place that spawns")]
 pub fn spawn<F>(name: &'static str, future: F) -> JoinHandle<F::Output>
@@ -134,7 +131,7 @@ where
     tokio::spawn(guarded.instrument(tracing::debug_span!("task", name)))
 }
 
-/// Logs which task panicked: the panic hook knows the place in the code, but not the task.
+/// Drop guard that logs the name of a panicking task, which the panic hook cannot see.
 struct PanicName(&'static str);
 
 impl Drop for PanicName {

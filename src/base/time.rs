@@ -1,4 +1,4 @@
-//! Time as a value. The cores take a [`Now`] as an argument; no clock is read here.
+//! Time types. State machines take a [`Now`] as an argument; no clock is read here.
 
 use std::fmt;
 use std::time::Duration;
@@ -6,13 +6,13 @@ use std::time::Duration;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-/// A moment on a clock that never steps, in nanoseconds since the start of the process (or of the
-/// simulation). Meaningless outside the process that created it.
+/// A monotonic timestamp, in nanoseconds since process (or simulation) start. Meaningless outside
+/// the process that created it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Mono(pub u64);
 
 impl Mono {
-    /// The moment `after` later; saturates at the end of time (584 years).
+    /// Adds a duration, saturating at the maximum (584 years).
     #[must_use]
     pub fn after(self, after: Duration) -> Self {
         Self(
@@ -21,14 +21,14 @@ impl Mono {
         )
     }
 
-    /// How long ago `earlier` was; zero if it is not earlier.
+    /// Time elapsed since `earlier`, saturating at zero.
     #[must_use]
     pub fn since(self, earlier: Self) -> Duration {
         Duration::from_nanos(self.0.saturating_sub(earlier.0))
     }
 }
 
-/// A moment on the wall clock, in milliseconds since 1970 UTC. May step in either direction.
+/// A wall-clock timestamp, in milliseconds since the Unix epoch. May jump in either direction.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
 )]
@@ -36,7 +36,7 @@ impl Mono {
 pub struct Wall(pub u64);
 
 impl Wall {
-    /// The moment `after` later; saturates at the end of time.
+    /// Adds a duration, saturating on overflow.
     #[must_use]
     pub fn after(self, after: Duration) -> Self {
         Self(
@@ -45,13 +45,13 @@ impl Wall {
         )
     }
 
-    /// How long ago `earlier` was; zero if it is not earlier.
+    /// Time elapsed since `earlier`, saturating at zero.
     #[must_use]
     pub fn since(self, earlier: Self) -> Duration {
         Duration::from_millis(self.0.saturating_sub(earlier.0))
     }
 
-    /// Reads RFC 3339 with any offset; `None` if it is something else or before 1970.
+    /// Parses RFC 3339 with any offset. Returns `None` if malformed or before 1970.
     pub fn parse(text: &str) -> Option<Self> {
         let at: Timestamp = text.trim().parse().ok()?;
         u64::try_from(at.as_millisecond()).ok().map(Self)
@@ -65,7 +65,7 @@ impl fmt::Display for Wall {
     }
 }
 
-/// A time beyond the calendar's end becomes its end, in the year 9999.
+/// Saturates at the maximum timestamp, in the year 9999.
 impl From<Wall> for Timestamp {
     fn from(at: Wall) -> Self {
         let millis = i64::try_from(at.0).unwrap_or(i64::MAX);
@@ -73,13 +73,13 @@ impl From<Wall> for Timestamp {
     }
 }
 
-/// The pauses between attempts, which double. Half of each is random, so that what failed together
-/// is not tried again together.
+/// Exponential backoff with equal jitter: half of each delay is random, to avoid synchronized
+/// retries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Backoff {
-    /// The longest pause after the first failure.
+    /// Maximum delay after the first failure.
     pub first: Duration,
-    /// The longest pause of all.
+    /// Upper bound on all delays.
     pub most: Duration,
 }
 
@@ -88,7 +88,7 @@ impl Backoff {
         Self { first, most }
     }
 
-    /// The pause after this many failures in a row. `random` is any number.
+    /// The delay after `failures` consecutive failures. `random` supplies the jitter.
     #[must_use]
     pub fn pause(self, failures: u32, random: u64) -> Duration {
         let factor = 1 << failures.saturating_sub(1).min(31);
@@ -98,18 +98,18 @@ impl Backoff {
     }
 }
 
-/// Both clocks, read together once per turn of a loop.
+/// Monotonic and wall-clock time, sampled together once per tick.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Now {
     /// For measurements and deadlines.
     pub mono: Mono,
-    /// For times that people read, and for hybrid logical clocks.
+    /// For user-facing timestamps and hybrid logical clocks.
     pub wall: Wall,
 }
 
 impl Now {
-    /// How long ago `earlier` was by the clock that shows more. The monotonic clock does not count
-    /// the time for which a machine was suspended.
+    /// Time elapsed since `earlier`, taking the larger of both clocks, because the monotonic clock
+    /// stops during system suspend.
     #[must_use]
     pub fn since(self, earlier: Self) -> Duration {
         self.mono

@@ -1,39 +1,37 @@
-//! Encodes and decodes the bytes that leave the process: the only place that names the codec.
+//! The binary codec for all data that leaves the process.
 //!
-//! The codec is bincode, pinned to 2.0.1: 3.0.0 is an empty tombstone and 2.0.1 has no maintainer
-//! (RUSTSEC-2025-0141, no known vulnerability). No other file may name it, so that replacing it
-//! changes only this file. The format is not self-describing: a reader must know the type of a
-//! message, which is why rows travel as opaque bytes. Knows no message. Every message starts with a
-//! version byte, decoding is bounded, and trailing bytes are refused.
+//! Uses bincode, pinned to 2.0.1: 3.0.0 is an empty tombstone release and 2.0.1 is unmaintained
+//! (RUSTSEC-2025-0141, no known vulnerability). Only this file may reference it, so it is easy to
+//! replace. The format is not self-describing, which is why rows are sent as opaque bytes. Every
+//! message starts with a version byte, decoding is bounded, and trailing bytes are rejected.
 
 use bytes::{Buf, BufMut};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// The version that this release writes, the first byte of every message. It grows when the codec
-/// or its settings change. The messages themselves evolve by new kinds, and by enums that only grow
-/// at the end.
+/// The wire format version, written as the first byte of every message. Bumped when the codec or
+/// its settings change. Messages evolve by adding kinds and appending enum variants.
 pub const VERSION: u8 = 1;
 
-/// Why bytes were not decoded, or a value not encoded. Nothing was changed in either case.
+/// An encoding or decoding error.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum WireError {
-    /// Not even the version byte is there.
+    /// The input is empty.
     #[error("the message is empty")]
     Empty,
-    /// Another release wrote it.
+    /// The wire version is unsupported.
     #[error("the message has wire version {found}; this node knows {VERSION}")]
     Version { found: u8 },
-    /// More bytes than the reader allows.
+    /// The message exceeds the size limit.
     #[error("the message has {found} bytes; the limit is {limit}")]
     TooLong { found: usize, limit: usize },
-    /// A whole message, followed by more bytes.
+    /// Trailing bytes follow the message.
     #[error("{0} bytes are left over after the message")]
     Trailing(usize),
     /// Truncated, of another type, or with an inner length beyond the limit.
     #[error("the message is malformed: {0}")]
     Malformed(String),
-    /// The codec cannot write this value. Only happens if we defined a type wrongly.
+    /// The codec does not support this value, which indicates a bug in a type definition.
     #[error("the value cannot be encoded: {0}")]
     Unencodable(String),
 }
@@ -46,10 +44,10 @@ pub fn encode<T: Serialize + ?Sized>(value: &T) -> Result<Vec<u8>, WireError> {
     encode_sized(value, 0)
 }
 
-/// The same, for a value that will take `about` bytes.
+/// Encodes a value, preallocating `about` bytes.
 ///
 /// # Errors
-/// As [`encode`].
+/// See [`encode`].
 pub fn encode_sized<T: Serialize + ?Sized>(value: &T, about: usize) -> Result<Vec<u8>, WireError> {
     let mut bytes = Vec::with_capacity(about + 1);
     bytes.push(VERSION);
@@ -58,11 +56,11 @@ pub fn encode_sized<T: Serialize + ?Sized>(value: &T, about: usize) -> Result<Ve
     Ok(bytes)
 }
 
-/// Decodes a whole message of at most `LIMIT` bytes. `T` must not contain a sequence of zero-sized
-/// values (such as `Vec<()>`): a short message could then cause long work.
+/// Decodes a complete message of at most `LIMIT` bytes. `T` must not contain a sequence of
+/// zero-sized values (such as `Vec<()>`), or a short message could take very long to decode.
 ///
 /// # Errors
-/// Says what is wrong with the bytes. Never panics, whatever they are.
+/// The input is invalid. Never panics.
 pub fn decode<T: DeserializeOwned, const LIMIT: usize>(bytes: &[u8]) -> Result<T, WireError> {
     if bytes.len() > LIMIT {
         return Err(WireError::TooLong {
@@ -167,7 +165,7 @@ mod tests {
 
     #[test]
     fn a_length_that_lies_is_refused_without_taking_memory() {
-        // A text that claims to have 2^63 bytes.
+        // A string with a length prefix of 2^63.
         let bomb = [1, 253, 0, 0, 0, 0, 0, 0, 0, 128];
         assert!(matches!(
             decode::<String, 64>(&bomb),

@@ -1,4 +1,4 @@
-//! Who a client is, and how much it gets of something that may run short.
+//! Client identity and per-client quotas on a shared resource.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -7,13 +7,13 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-/// What limits count as one client: an IPv4 address, or the /64 of an IPv6 address, because one
-/// subscriber has all of that.
+/// The key for per-client limits: an IPv4 address or an IPv6 /64 prefix, since one subscriber
+/// controls a whole /64.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Client(IpAddr);
 
 impl Client {
-    /// Its address. For IPv6, that of its network.
+    /// The IPv4 address or IPv6 network address.
     pub fn address(self) -> IpAddr {
         self.0
     }
@@ -37,8 +37,9 @@ impl fmt::Display for Client {
     }
 }
 
-/// An amount that clients share. Anybody may use the first half, because one address may be a load
-/// balancer or a whole office. The second half is for clients that have at most a 32nd of the whole.
+/// A resource budget shared between clients. The first half is unrestricted, because one address
+/// may be a load balancer or a whole office. The second half is reserved for clients holding at
+/// most 1/32 of the total.
 #[derive(Debug)]
 pub struct Share {
     limit: u64,
@@ -57,7 +58,7 @@ impl Share {
         Arc::new(Self { limit, used })
     }
 
-    /// An account for a client, with nothing in it yet.
+    /// Creates an empty permit for a client.
     pub fn open(self: &Arc<Self>, client: Client) -> Taken {
         Taken {
             share: Arc::clone(self),
@@ -66,13 +67,13 @@ impl Share {
         }
     }
 
-    /// What all clients have together.
+    /// Total usage across all clients.
     pub fn used(&self) -> u64 {
         self.used.lock().all
     }
 }
 
-/// What one request has of a [`Share`]. Dropping it gives that back.
+/// One request's allocation from a [`Share`]. Released on drop.
 #[derive(Debug)]
 pub struct Taken {
     share: Arc<Share>,
@@ -81,7 +82,7 @@ pub struct Taken {
 }
 
 impl Taken {
-    /// Takes more. Returns false, and takes nothing, if the client has had its share.
+    /// Grows the allocation. Returns false, changing nothing, if that would exceed the quota.
     pub fn grow(&mut self, more: u64) -> bool {
         let (limit, mut used) = (self.share.limit, self.share.used.lock());
         let own = used.by.get(&self.client).copied().unwrap_or(0) + more;

@@ -1,5 +1,5 @@
-//! Which connection is closed when a server has too many: the idlest one of the client that has most.
-//! So whoever opens connections and says nothing closes only its own.
+//! Connection slots with eviction. At the limit, the server closes the idlest connection of the
+//! client with the most connections, so a Slowloris attacker only evicts its own.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::Pin;
@@ -12,31 +12,31 @@ use parking_lot::Mutex;
 
 use super::Client;
 
-/// How many of the oldest connections of a client are compared, which bounds the time under the lock.
+/// Number of a client's oldest connections scanned for eviction. Bounds the lock hold time.
 const COMPARED_MAX: usize = 128;
 
-/// What happens on a connection.
+/// Activity counters and eviction signal of one connection.
 #[derive(Debug, Default)]
 pub struct Usage {
     /// Requests in progress.
     pub active: AtomicU64,
-    /// Counts changes, so that a standstill can be detected without reading a clock for each of them.
+    /// Activity counter, used to detect stalls without reading the clock on every change.
     pub changes: AtomicU64,
     is_closed: AtomicBool,
     waker: AtomicWaker,
 }
 
 impl Usage {
-    /// Begins a request; it ends when the result is dropped.
+    /// Marks a request as active until the returned guard is dropped.
     pub fn begin(self: &Arc<Self>) -> ActiveRequest {
         self.active.fetch_add(1, Ordering::AcqRel);
         self.changes.fetch_add(1, Ordering::AcqRel);
         ActiveRequest(Arc::clone(self))
     }
 
-    /// Runs `work` until the connection is chosen to be closed.
+    /// Runs `work`, returning `None` if the connection is evicted first.
     pub async fn unless_closed<F: Future>(&self, mut work: Pin<&mut F>) -> Option<F::Output> {
-        // The task of a connection keeps its waker.
+        // The connection task's waker never changes, so register it once.
         let mut is_registered = false;
         std::future::poll_fn(|cx| {
             if !std::mem::replace(&mut is_registered, true) {
@@ -80,21 +80,21 @@ struct State {
 
 #[derive(Debug, Default)]
 struct Holder {
-    /// By arrival, each with its `changes` at the last comparison.
+    /// Connections in arrival order, each with its `changes` value at the last eviction scan.
     open: BTreeMap<u64, (Arc<Usage>, u64)>,
     is_proxy: bool,
     turn: Arc<tokio::sync::Mutex<()>>,
 }
 
-/// The place of one connection, until it is dropped.
+/// One connection's slot. Released on drop.
 #[derive(Debug)]
 pub struct Seat {
     seats: Arc<Seats>,
     client: Client,
     arrival: u64,
-    /// All connections of the client share this lock, to take turns at work that costs much.
+    /// Per-client lock that serializes expensive work across its connections.
     pub turn: Arc<tokio::sync::Mutex<()>>,
-    /// The client that has lost a connection for this one.
+    /// The client whose connection was evicted to admit this one.
     pub displaced: Option<Client>,
 }
 
@@ -104,13 +104,14 @@ impl Seats {
         Arc::new(Self { limit, state })
     }
 
-    /// How many connections to accept for `limit` seats. A new one must be accepted to take the place of another.
+    /// The accept limit for `limit` slots. Includes headroom, because a connection must be accepted
+    /// before it can evict another.
     pub const fn room(limit: usize) -> usize {
         limit + limit / 16 + 1
     }
 
-    /// Seats a connection, and closes another one if there are too many. `is_proxy`: its requests may be
-    /// those of many clients, so none of them is cut off.
+    /// Acquires a slot, evicting another connection if at the limit. With `is_proxy`, the address
+    /// may represent many clients, so its active requests are never aborted.
     pub fn take(self: &Arc<Self>, client: Client, is_proxy: bool, usage: &Arc<Usage>) -> Seat {
         let mut state = self.state.lock();
         let displaced = (state.taken >= self.limit).then(|| state.close_one(self.limit));
@@ -133,7 +134,8 @@ impl Seats {
 }
 
 impl State {
-    /// A request is cut off only if its client has more than a 16th of all seats.
+    /// Evicts one connection. An active request is aborted only if its client holds more than 1/16
+    /// of the slots.
     fn close_one(&mut self, limit: usize) -> Option<Client> {
         let mut greediest = self.by_count.iter().rev().take(8);
         let (client, arrival) = greediest.find_map(|&(count, client)| {

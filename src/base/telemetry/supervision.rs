@@ -54,7 +54,7 @@ fn spawn_guarded(
     guard: TaskGuard,
     future: impl Future<Output: Send> + Send + 'static,
 ) -> JoinHandle<()> {
-    // Each enclosing async block would double its size.
+    // Boxed because each enclosing async block would double the future's size.
     let future = Box::pin(future);
     super::spawn(guard.name, async move {
         let _guard = guard;
@@ -62,7 +62,7 @@ fn spawn_guarded(
     })
 }
 
-/// Reports the end of the task or thread that owns it.
+/// Drop guard that reports the exit of the owning task or thread.
 #[derive(Debug)]
 pub(crate) struct TaskGuard {
     name: &'static str,
