@@ -1,8 +1,8 @@
-//! Reads a project from the files of docker compose, and writes one as such a file.
+//! Imports and exports projects as Docker Compose files.
 //!
-//! [`Files::open`] finds and merges the files as docker compose does. [`Files::translate`] turns their services
-//! into components and event sources; `keys.rs` says what becomes of each key. [`Docker`] builds and saves the
-//! images that the project brings. Knows nothing of any node.
+//! [`Files::open`] discovers and merges the files as Docker Compose does. [`Files::translate`]
+//! converts their services to components and event sources; `keys.rs` defines how each key is
+//! handled. [`Docker`] builds and saves the images to upload. Never contacts a node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -34,7 +34,7 @@ pub use variables::read_env_file;
 use variables::Variables;
 use yaml::Node;
 
-/// The files that docker compose looks for, in its order.
+/// Default compose file names, in Docker Compose's order of precedence.
 const FILE_NAMES: [&str; 4] = [
     "compose.yaml",
     "compose.yml",
@@ -42,21 +42,21 @@ const FILE_NAMES: [&str; 4] = [
     "docker-compose.yaml",
 ];
 
-/// How many services may extend each other in a row.
+/// Maximum length of an `extends` chain.
 const EXTENDS_MAX: usize = 16;
 
-/// What the command line says.
+/// Command-line options for loading a project.
 #[derive(Debug, Clone, Default)]
 pub struct Options {
-    /// Later files are merged into earlier ones. Without any, they are looked for.
+    /// Later files are merged into earlier ones. If empty, files are discovered automatically.
     pub files: Vec<PathBuf>,
-    /// In place of `.env` beside the first file.
+    /// Used instead of the `.env` next to the first file.
     pub env_files: Vec<PathBuf>,
     pub name: Option<String>,
     pub profiles: Vec<String>,
-    /// The variables of the shell, which win over those of the files.
+    /// The shell environment, which takes precedence over env files.
     pub environment: BTreeMap<String, String>,
-    /// Where relative paths of the command line begin.
+    /// Base directory for relative command-line paths.
     pub working_dir: PathBuf,
 }
 
@@ -65,28 +65,29 @@ pub struct Options {
 pub struct Files {
     /// The name of the project.
     pub name: String,
-    /// The folder of the first file.
+    /// The directory of the first file.
     pub dir: PathBuf,
     root: Node,
     variables: Variables,
     profiles: BTreeSet<String>,
 }
 
-/// A project as it is to run.
+/// A translated project and its local artifacts.
 #[derive(Debug, Default)]
 pub struct Project {
-    /// Images that are built here are not pinned yet, and it has no seeds.
+    /// The spec, before locally built images are pinned and volume seeds are added.
     pub spec: ProjectSpec,
-    /// The images that are built, by their names.
+    /// Images to build, keyed by name.
     pub builds: BTreeMap<String, Build>,
     /// The archives of the files that are mounted.
     pub blobs: Vec<Blob>,
-    /// For each volume that stands for a folder with content, that folder.
+    /// The non-empty local directories that seed volumes, keyed by volume name.
     pub folders: BTreeMap<String, PathBuf>,
 }
 
 impl Files {
-    /// `None` after an error in `notes`.
+    /// Discovers, parses and merges the files. On failure, records an error in `notes` and returns
+    /// `None`.
     pub fn open(options: &Options, notes: &Notes) -> Option<Self> {
         let given = options
             .files
@@ -146,7 +147,7 @@ impl Files {
     }
 }
 
-/// The files that docker compose takes in this folder or above it.
+/// Finds the compose files in `from` or its ancestors, as Docker Compose does.
 fn find(from: &Path, listed: Option<&str>, notes: &Notes) -> Option<Vec<PathBuf>> {
     if let Some(listed) = listed.filter(|listed| !listed.is_empty()) {
         return Some(listed.split(':').map(|file| from.join(file)).collect());
@@ -188,7 +189,7 @@ fn name_of_folder(dir: &Path) -> String {
     name.trim_start_matches(['-', '_']).to_owned()
 }
 
-/// Merges each service that has `extends` into the one that it names.
+/// Resolves `extends` by merging each service over its base service.
 fn extend_services(file: &mut Node, dir: &Path, notes: &Notes) -> Option<()> {
     let original = file.clone();
     for (_, service) in file

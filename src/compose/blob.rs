@@ -1,4 +1,4 @@
-//! The blobs that a project brings, in temporary files until they are sent: archives of its files and folders.
+//! Archives of a project's files and directories, staged in temporary files for upload.
 
 use std::fs::{self, File};
 use std::io::{self, BufWriter, Read, Seek as _, SeekFrom, Write as _};
@@ -10,18 +10,19 @@ use tar::HeaderMode;
 
 use crate::model::blob::{CONTENT, Digest, VOLUMES};
 
-/// A part of a temporary file. The file has no name, so nothing is left of it however this program ends.
+/// A byte range of a temporary file. The file is unlinked, so it is cleaned up however the process
+/// exits.
 #[derive(Debug, Clone)]
 pub struct Blob {
     pub digest: Digest,
-    /// In bytes.
+    /// Size in bytes.
     pub size: u64,
     file: Arc<File>,
     offset: u64,
 }
 
 impl Blob {
-    /// The blob in a part of a file.
+    /// Creates a blob from a byte range of `file` and computes its digest.
     pub(super) fn within(file: &Arc<File>, offset: u64, size: u64) -> io::Result<Self> {
         let mut blob = Self {
             digest: Digest([0; 32]),
@@ -38,10 +39,11 @@ impl Blob {
         Ok(blob)
     }
 
-    /// The file, at the first byte of the blob. Only one blob of a file can be read at a time.
+    /// Returns a file handle positioned at the start of the blob. Handles share a cursor, so only
+    /// one blob per file can be read at a time.
     ///
     /// # Errors
-    /// Those of the system.
+    /// Any IO error.
     pub fn open(&self) -> io::Result<File> {
         let mut file = self.file.try_clone()?;
         file.seek(SeekFrom::Start(self.offset))?;
@@ -60,16 +62,16 @@ impl Blob {
         Self::written(|file| file.write_all(bytes))
     }
 
-    /// The archive of a file or folder for a mount of type `files`. It depends only on names, contents and
-    /// what is executable, and every user may read it.
+    /// Archives a file or directory for a `files` mount. Reproducible: depends only on names,
+    /// contents and executable bits. All entries are world-readable.
     pub(super) fn of_files(path: &Path) -> io::Result<Self> {
         Self::archive(path, Path::new(CONTENT), HeaderMode::Deterministic)
     }
 
-    /// The archive that fills a volume with a folder, with its owners and times.
+    /// Archives a directory as a volume seed, preserving owners and timestamps.
     ///
     /// # Errors
-    /// A file cannot be read; the error names it.
+    /// A file cannot be read; the error includes its path.
     pub fn of_volume(name: &str, folder: &Path) -> io::Result<Self> {
         Self::archive(folder, &Path::new(VOLUMES).join(name), HeaderMode::Complete)
     }
@@ -84,7 +86,7 @@ impl Blob {
             while let Some((path, name)) = open.pop() {
                 let mut add = || {
                     let kind = path.symlink_metadata()?.file_type();
-                    // Sockets and pipes belong to programs that run.
+                    // Skip special files such as sockets and FIFOs.
                     if kind.is_dir() || kind.is_file() || kind.is_symlink() {
                         archive.append_path_with_name(&path, &name)?;
                     }

@@ -1,5 +1,5 @@
-//! Who calls whom, and what follows from it: whether a service is a server, a worker or a one-time job, which a
-//! compose file does not say.
+//! Infers the call graph between services, and from it whether each is a server, worker or one-shot
+//! job, which compose files do not specify.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,30 +7,30 @@ use super::service::Service;
 use super::yaml::Node;
 use crate::model::component::Use;
 
-/// The parts of a variable's name that show that it holds a host.
+/// Substrings of a variable name that indicate a host name value.
 const HOST_WORDS: [&str; 9] = [
     "HOST", "SERVER", "ADDR", "URL", "URI", "ENDPOINT", "UPSTREAM", "BACKEND", "SERVICE",
 ];
 
-/// The words in a service's name that show a one-time job, and the beginnings of such words.
+/// Words in a service name that indicate a one-shot job. `JOB_STEMS` lists prefixes.
 const JOB_WORDS: [&str; 6] = ["init", "initdb", "setup", "seed", "seeder", "bootstrap"];
 const JOB_STEMS: [&str; 2] = ["migrat", "create"];
 
-/// What a service does.
+/// The inferred workload type of a service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Role {
     Server,
     Worker,
-    /// It ends, and runs in a release.
+    /// Runs to completion during a release.
     Job,
-    /// Only its first start shows whether it listens on a port. Whether others wait for it says how long that may
-    /// take.
+    /// Determined at first start, by whether it opens a port. `is_awaited` (it has dependents)
+    /// selects the timeout.
     Unknown {
         is_awaited: bool,
     },
 }
 
-/// The services of a project, and what they say of each other.
+/// The references between a project's services.
 pub(super) struct Calls<'a, 'n> {
     pub(super) services: &'a [Service<'n>],
 }
@@ -63,7 +63,7 @@ impl Service<'_> {
         all
     }
 
-    /// The names by which another service calls this one. Empty if the two share no network.
+    /// The host names under which `caller` can reach this service. Empty if they share no network.
     fn names_for(&self, caller: &Self) -> BTreeSet<String> {
         let (mut shared, theirs) = (self.networks(), caller.networks());
         shared.retain(|name, _| theirs.contains_key(name));
@@ -95,13 +95,13 @@ impl Service<'_> {
         self.texts.iter().chain(self.environment.values())
     }
 
-    /// Whether the name is a word anywhere in its variables, commands and files.
+    /// Whether `name` appears as a whole word in the service's variables, commands or files.
     fn mentions(&self, name: &str) -> bool {
         self.all_texts()
             .any(|text| places(text, name).next().is_some())
     }
 
-    /// Whether the name stands there as that of a host.
+    /// Whether the service's configuration uses `name` as a host name.
     fn calls(&self, name: &str) -> bool {
         let is_host = |(before, after): (&str, &str)| {
             let has_port = after
@@ -133,7 +133,7 @@ impl Service<'_> {
     }
 }
 
-/// What stands before and after each place at which a name is a word of its own.
+/// Yields the text before and after each whole-word occurrence of `name`.
 fn places<'a>(text: &'a str, name: &'a str) -> impl Iterator<Item = (&'a str, &'a str)> {
     let is_inner = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
     let all = text
@@ -148,7 +148,7 @@ impl<'n> Calls<'_, 'n> {
         self.services.iter().filter(move |other| other.name != name)
     }
 
-    /// The entries of the services that depend on this one.
+    /// The dependency entries that point to this service.
     fn awaited(&self, service: &Service<'_>) -> Vec<Node> {
         let all = self.others(service).flat_map(Service::dependencies);
         all.filter_map(|(name, entry)| (name == service.name).then_some(entry))
@@ -205,7 +205,7 @@ impl<'n> Calls<'_, 'n> {
         let is_named_job = (service.name.split(|c: char| !c.is_ascii_alphabetic())).any(|word| {
             JOB_WORDS.contains(&word) || JOB_STEMS.iter().any(|stem| word.starts_with(stem))
         }) && !service.is_always_restarted();
-        // Files for development say `restart: "no"` of everything.
+        // Development compose files often set `restart: "no"` on every service.
         let is_one_time = matches!(service.restart(), Some("no" | "none" | "false"))
             && self.others(service).any(Service::is_always_restarted);
         let origin =
@@ -230,7 +230,7 @@ impl<'n> Calls<'_, 'n> {
         }
     }
 
-    /// The ports that others name with this service.
+    /// This service's ports that other services reference.
     pub(super) fn called_ports(&self, service: &Service<'n>) -> BTreeSet<u16> {
         let mut ports = BTreeSet::new();
         let Ok(component) = service.component.parse::<crate::base::id::ComponentName>() else {
@@ -249,7 +249,7 @@ impl<'n> Calls<'_, 'n> {
         ports
     }
 
-    /// Whether one service depends on another one, also by way of others.
+    /// Whether `service` transitively depends on `other`.
     fn depends_on(&self, service: &Service<'_>, other: &str) -> bool {
         let (mut seen, mut open) = (BTreeSet::new(), service.dependencies());
         while let Some((name, _)) = open.pop() {
@@ -261,10 +261,10 @@ impl<'n> Calls<'_, 'n> {
         seen.contains(other)
     }
 
-    /// The names that a service may call, each with its component.
+    /// Maps the host names that `caller` may use to their components.
     ///
-    /// A new name replaces the instances of the caller. So a database gets none that it does not mention, and no
-    /// service gets the names of those that depend on it, unless it mentions them.
+    /// Adding a name replaces the caller's instances, so the set is kept small: a database gets
+    /// only names it references, and a service gets its dependents' names only if it mentions them.
     pub(super) fn uses(&self, caller: &Service<'n>, roles: &[Role]) -> BTreeMap<String, String> {
         let mut uses = BTreeMap::new();
         for (callee, role) in self.services.iter().zip(roles) {
@@ -277,7 +277,7 @@ impl<'n> Calls<'_, 'n> {
                 && matches!(role, Role::Server | Role::Unknown { .. })
             {
                 for name in names {
-                    // The name of a service wins over an alias of another one.
+                    // A service name takes precedence over another service's alias.
                     if name == callee.name || !uses.contains_key(&name) {
                         uses.insert(name, callee.component.clone());
                     }

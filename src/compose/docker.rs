@@ -14,9 +14,9 @@ use serde::{Deserialize, Serialize};
 use super::Blob;
 use crate::model::blob::{Digest, MANIFEST_MAX, Manifest};
 
-/// The last words of the variables that a compose file may set for `docker`. An allowlist, because
-/// `docker` and its helpers run what many variables name: `PATH`, `LD_PRELOAD`, `DOCKER_CONFIG`, and
-/// some that look like secrets, such as `GIT_ASKPASS`.
+/// Name suffixes of the environment variables that a compose file may set for `docker`. An
+/// allowlist, because many variables enable code execution in `docker` or its helpers: `PATH`,
+/// `LD_PRELOAD`, `DOCKER_CONFIG`, and some that look like secrets, such as `GIT_ASKPASS`.
 const CREDENTIAL_SUFFIXES: [&str; 13] = [
     "_APIKEY",
     "_AUTH",
@@ -44,7 +44,7 @@ pub enum DockerError {
     Archive(io::Error),
 }
 
-/// How an image is built.
+/// Build parameters of an image.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Build {
     /// The arguments of `docker build`, without the name of the image.
@@ -75,19 +75,20 @@ impl Build {
 #[serde(rename_all = "PascalCase")]
 pub struct LocalImage {
     id: String,
-    /// Such as `amd64`.
+    /// CPU architecture, such as `amd64`.
     pub architecture: String,
     repo_digests: Option<Vec<String>>,
 }
 
 impl LocalImage {
-    /// Whether it may have come from a registry. Newer engines say so of every image.
+    /// Whether the image has a repo digest and so may come from a registry. Always true on newer
+    /// engines.
     pub fn has_digest(&self) -> bool {
         self.repo_digests.iter().flatten().next().is_some()
     }
 }
 
-/// What is remembered of an image that was saved, so that it is not saved again while the cluster has it.
+/// Cached metadata of a saved image. Avoids another `docker save` while the cluster has its blobs.
 #[derive(Debug, Serialize, Deserialize)]
 struct Saved {
     manifest: Digest,
@@ -96,7 +97,7 @@ struct Saved {
 
 #[derive(Debug, Clone, Default)]
 pub struct Docker {
-    /// The folder for what is remembered.
+    /// The image metadata cache directory.
     pub cache: Option<PathBuf>,
     /// Whether builds show their progress on standard error.
     pub is_verbose: bool,
@@ -135,10 +136,11 @@ impl Docker {
             .pop()
     }
 
-    /// Builds an image, for `processor` unless the file names a platform.
+    /// Builds an image for the CPU architecture `processor`, unless the compose file sets a
+    /// platform.
     ///
     /// # Errors
-    /// The build has failed.
+    /// The build failed.
     pub fn build(
         &self,
         image: &str,
@@ -158,7 +160,7 @@ impl Docker {
                     .flat_map(|platform| ["--platform", platform]),
             );
             command.args(&build.arguments).envs(&build.variables);
-            // With attestations each build has another ID, although nothing has changed.
+            // Attestations would change the image ID on every build.
             command.env("BUILDX_NO_DEFAULT_ATTESTATIONS", "1");
             if self.is_verbose {
                 command.stdout(io::stderr()).stderr(Stdio::inherit())
@@ -177,16 +179,16 @@ impl Docker {
         )
     }
 
-    /// The manifest of an image and the sizes of all its blobs, if it was saved before.
+    /// The cached manifest digest and blob sizes of a previously saved image.
     pub fn remembered(&self, image: &LocalImage) -> Option<(Digest, BTreeMap<Digest, u64>)> {
         let saved: Saved = serde_json::from_slice(&fs::read(self.cache_file(image)?).ok()?).ok()?;
         Some((saved.manifest, saved.sizes))
     }
 
-    /// The digest of the manifest of an image, and all its blobs.
+    /// Saves an image and returns its manifest digest and blobs.
     ///
     /// # Errors
-    /// Docker has failed, or the folder for temporary files is full.
+    /// Docker failed, or the temporary directory is full.
     pub fn save(&self, image: &LocalImage) -> Result<(Digest, Vec<Blob>), DockerError> {
         let file = tempfile::tempfile().map_err(DockerError::Archive)?;
         let output = file.try_clone().map_err(DockerError::Archive)?;
@@ -195,22 +197,22 @@ impl Docker {
         if let Some((dir, path)) = self.cache.as_ref().zip(self.cache_file(image)) {
             let sizes = blobs.iter().map(|blob| (blob.digest, blob.size)).collect();
             let saved = serde_json::to_vec(&Saved { manifest, sizes }).unwrap_or_default();
-            // Without it the image is only saved again.
+            // Best effort: a cache miss only costs another save.
             let _ = fs::create_dir_all(dir).and_then(|()| fs::write(path, saved));
         }
         Ok((manifest, blobs))
     }
 }
 
-/// Finds the blobs in the archive of `docker save`: in its old layout, and in that of OCI, whose layers may be
-/// compressed.
+/// Splits a `docker save` archive into blobs. Supports the legacy layout and the OCI layout, whose
+/// layers may be compressed.
 pub(super) fn split(file: &Arc<File>) -> io::Result<(Digest, Vec<Blob>)> {
     let (mut parts, mut links, mut index) = (BTreeMap::new(), BTreeMap::new(), Vec::new());
     io::Seek::rewind(&mut &**file)?;
     for entry in tar::Archive::new(&**file).entries_with_seek()? {
         let entry = entry?;
         let name = entry.path()?.into_owned();
-        // A layer that is in the image twice is a link the second time.
+        // Duplicate layers are stored as links.
         if let Some(to) = entry.link_name()? {
             links.insert(
                 name.clone(),

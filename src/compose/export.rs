@@ -1,12 +1,12 @@
-//! Writes a project as a compose file whose `apply` changes nothing.
+//! Exports a project as a compose file for which `apply` is a no-op.
 //!
-//! The file has no secret: `x-maelstrom.secrets` lists the names of those that the cluster keeps.
+//! Secret values are omitted; `x-maelstrom.secrets` lists the names of those stored in the cluster.
 
 use serde_json::{Map, Value as Json, json};
 
 use crate::admin::api::ProjectSpec;
 
-/// The fields that are written as the key of a compose file.
+/// Definition fields and their equivalent compose keys.
 const KEYS: [(&str, &str); 11] = [
     ("image", "image"),
     ("command", "command"),
@@ -21,7 +21,7 @@ const KEYS: [(&str, &str); 11] = [
     ("labels", "labels"),
 ];
 
-/// The document of the file.
+/// Builds the compose document for a project.
 pub fn export(name: &str, spec: &ProjectSpec) -> Json {
     let mut services = Map::new();
     for (component, one) in &spec.components {
@@ -34,7 +34,8 @@ pub fn export(name: &str, spec: &ProjectSpec) -> Json {
                 service.extend(own.remove(field).map(|value| (key.to_owned(), value)));
             }
         }
-        // As a key of the service, a variable with the name of a secret would become one.
+        // Under `environment`, a variable that looks like a secret would be turned into one on
+        // import.
         let is_plain = |(name, value): (&String, &Json)| {
             !super::service::is_secret(name, value.as_str().unwrap_or_default())
         };
@@ -89,7 +90,7 @@ pub fn export(name: &str, spec: &ProjectSpec) -> Json {
     file
 }
 
-/// Doubles each dollar sign, which would begin a variable.
+/// Escapes `$` as `$$` to prevent interpolation.
 fn escape(value: &mut Json) {
     match value {
         Json::String(text) => *text = text.replace('$', "$$"),

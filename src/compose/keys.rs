@@ -1,6 +1,6 @@
-//! What becomes of each key of a compose file. `docs/compose.md` has this table; a test compares them.
+//! Support table for compose keys. A test keeps the copy in `docs/compose.md` in sync.
 //!
-//! A key that is in no row is an error, so none is dropped in silence.
+//! Unlisted keys are errors, so none is silently dropped.
 
 use super::notes::Notes;
 use super::yaml::{Node, Value};
@@ -8,13 +8,13 @@ use crate::model::suggest::nearest;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Treatment {
-    /// It becomes this.
+    /// Supported; describes what the key maps to.
     Taken(&'static str),
-    /// It means nothing here.
+    /// Not applicable, and safe to ignore.
     Harmless,
-    /// The project runs without it. The text says what that means, and what to write instead.
+    /// Ignored with a warning that gives the consequence and an alternative.
     Ignored(&'static str),
-    /// The project would not work without it.
+    /// Rejected, because the project would not work without it.
     Refused(&'static str),
 }
 
@@ -63,7 +63,7 @@ pub(super) const SERVICE: &[(&str, Treatment)] = &[
     ("build.dockerfile_inline build.additional_contexts build.secrets build.ssh build.extra_hosts build.shm_size build.ulimits build.privileged build.entitlements build.isolation", Refused("the build would lack it; run `docker compose build`, and then `maelctl apply --no-build`")),
 ];
 
-/// The keys at the top of a file.
+/// The top-level keys.
 #[rustfmt::skip]
 pub(super) const TOP: &[(&str, Treatment)] = &[
     ("name", Taken("the name of the project")),
@@ -77,7 +77,7 @@ pub(super) const TOP: &[(&str, Treatment)] = &[
     ("models", Refused("no model is run; add its server as a service")),
 ];
 
-/// The keys that must be a single value.
+/// Keys whose value must be a scalar.
 const SINGLE: &str = "image user hostname working_dir restart container_name network_mode stop_signal \
                       stop_grace_period shm_size mem_limit mem_reservation cpus scale deploy.replicas deploy.mode \
                       pull_policy platform privileged read_only init";
@@ -86,7 +86,7 @@ const SINGLE: &str = "image user hostname working_dir restart container_name net
 const MAPS: &str =
     "deploy healthcheck logging ulimits deploy.resources deploy.resources.limits services";
 
-/// The keys that have one of a few values. What follows a colon is a count.
+/// Keys with enumerated values. A value may have a `:count` suffix.
 #[rustfmt::skip]
 const CHOICES: [(&str, &str); 4] = [
     ("restart", "no, false, always, on-failure, unless-stopped"),
@@ -95,7 +95,7 @@ const CHOICES: [(&str, &str); 4] = [
     ("depends_on.*.condition", "service_started, service_healthy, service_completed_successfully"),
 ];
 
-/// The values that a key allows, if it has another one.
+/// Returns the key's allowed values if `value` is not among them.
 fn choices(path: &str, value: &Node) -> Option<&'static str> {
     let (_, allowed) = CHOICES.iter().find(|(key, _)| *key == path)?;
     let word = value
@@ -109,7 +109,8 @@ fn choices(path: &str, value: &Node) -> Option<&'static str> {
         .then_some(allowed)
 }
 
-/// Tells of each key below `node` that is not taken. `builds`: whether images are built now.
+/// Reports unknown, unsupported and malformed keys under `node`. `builds` is whether images will be
+/// built.
 pub(super) fn check(
     table: &[(&str, Treatment)],
     node: &Node,

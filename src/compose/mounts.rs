@@ -1,6 +1,6 @@
-//! The mounts of the services. A path beside the compose file is one of four things, because the nodes do not have
-//! it: files that are sent with each release, data that become a volume, source code that the image has anyway, or
-//! a path of each node.
+//! Translates service mounts. Local paths do not exist on the nodes, so each bind mount is
+//! classified as files uploaded with each release, data that becomes a volume, source code already
+//! in the image, or a host path on the node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -16,21 +16,21 @@ use crate::base::hash::hash64;
 use crate::model::cfg::VALUE_MAX;
 use crate::model::component::CREATE;
 
-/// How the names of folders with data begin, also inside the context of a build.
+/// Name prefixes that indicate a data directory, even inside a build context.
 const DATA_WORDS: &str = "data db upload media storage log files backup volume state cache pg postgres mysql maria \
                           redis mongo";
 
-/// What may follow the target of a mount.
+/// Valid mount options in the short syntax.
 const MODES: &str =
     "ro rw z Z cached delegated consistent nocopy shared rshared slave rslave private rprivate";
 
-/// How many files of a mounted folder are searched for the names of other services.
+/// Maximum number of files in a mounted directory to scan for service names.
 const SEARCHED_MAX: usize = 200;
 
 /// One item of `volumes`.
 struct Mount<'a> {
     node: &'a Node,
-    /// A name or a path; `None` for a volume without a name.
+    /// A volume name or path; `None` for an anonymous volume.
     source: Option<&'a str>,
     target: String,
     read_only: bool,
@@ -42,7 +42,7 @@ fn is_mode(word: &str) -> bool {
 }
 
 impl<'a> Mount<'a> {
-    /// Whether a word of its source or target is a usual one for data.
+    /// Whether the source or target name suggests a data directory.
     fn is_named_data(&self) -> bool {
         let text = format!("{} {}", self.source.unwrap_or_default(), self.target).to_lowercase();
         let is_data = |word: &str| {
@@ -52,7 +52,7 @@ impl<'a> Mount<'a> {
             || text.split(|c: char| !c.is_alphanumeric()).any(is_data)
     }
 
-    /// `None` for a tmpfs, and for what is no mount.
+    /// Returns `None` for a tmpfs or an invalid mount.
     fn parse(node: &'a Node) -> Option<Self> {
         let (source, target, read_only) = match node
             .text()
@@ -87,7 +87,7 @@ impl<'a> Mount<'a> {
         })
     }
 
-    /// The path on this machine. `None` for a volume, and for a path of the nodes.
+    /// The local path. `None` for volumes and for host paths on the nodes.
     fn local_path(&self, files: &Files) -> Option<PathBuf> {
         let source = self.source.filter(|_| self.is_path)?;
         let path = normal(&match source.strip_prefix('~') {
@@ -106,7 +106,7 @@ enum Content {
     Sources,
 }
 
-/// A path without `.` and `..`. Links are not followed.
+/// Lexically normalizes `.` and `..`, without following symlinks.
 pub(super) fn normal(path: &Path) -> PathBuf {
     let mut normal = PathBuf::new();
     for part in path.components() {
@@ -120,11 +120,11 @@ pub(super) fn normal(path: &Path) -> PathBuf {
 }
 
 fn has_entries(path: &Path) -> bool {
-    // One that cannot be read has data of another user.
+    // An unreadable directory is assumed to hold another user's data.
     fs::read_dir(path).map_or_else(|_| path.is_dir(), |mut entries| entries.next().is_some())
 }
 
-/// The folder from which the image of a service is built, also if another service of the project builds it.
+/// The build context of a service's image, even if another service builds it.
 fn build_context(service: &Service<'_>, files: &Files) -> Option<PathBuf> {
     let all = files
         .root
@@ -143,7 +143,7 @@ fn build_context(service: &Service<'_>, files: &Files) -> Option<PathBuf> {
     Some(normal(&files.dir.join(context.unwrap_or(".")))).filter(|context| context.is_dir())
 }
 
-/// What a path beside the file is to one service.
+/// Classifies a local path mounted by a service.
 fn content(service: &Service<'_>, mount: &Mount<'_>, path: &Path, files: &Files) -> Content {
     let (context, target) = (build_context(service, files), &mount.target);
     let is_config =
@@ -167,7 +167,7 @@ fn content(service: &Service<'_>, mount: &Mount<'_>, path: &Path, files: &Files)
     }
 }
 
-/// The folders in which at least one service keeps data. Those that only read them get the same volume.
+/// Directories in which at least one service stores data. Read-only users mount the same volume.
 pub(super) fn data_folders(services: &[Service<'_>], files: &Files) -> BTreeSet<PathBuf> {
     let of = |service: &Service<'_>| {
         let mounts = service.node.list("volumes").iter().filter_map(Mount::parse);
@@ -179,14 +179,14 @@ pub(super) fn data_folders(services: &[Service<'_>], files: &Files) -> BTreeSet<
     services.iter().flat_map(of).collect()
 }
 
-/// A text as a part of the name of a volume or setting.
+/// Sanitizes a string for use in a volume or setting name.
 fn plain(text: &str) -> String {
     let words = text.split(|c: char| !c.is_ascii_alphanumeric() && !"-.".contains(c));
     let plain = Vec::from_iter(words.filter(|word| !["", ".", ".."].contains(word))).join("_");
     if text.is_ascii() {
         plain
     } else {
-        // Other letters are left out, and must still make a difference.
+        // Non-ASCII characters are dropped, so append a hash to avoid collisions.
         format!("{plain}{:06x}", hash64(text.as_bytes()) >> 40)
     }
 }
@@ -194,10 +194,10 @@ fn plain(text: &str) -> String {
 /// Reads the mounts of the services of one project.
 pub(super) struct Mounts<'a> {
     pub(super) files: &'a Files,
-    /// The keys at the top of the file, with the values of their variables.
+    /// The top-level keys, after interpolation.
     pub(super) top: &'a Node,
     pub(super) data_folders: BTreeSet<PathBuf>,
-    /// The folder that each volume stands for, so far.
+    /// The source directory of each volume generated so far.
     pub(super) folders: BTreeMap<String, PathBuf>,
     pub(super) project: &'a mut Project,
 }
@@ -208,7 +208,7 @@ impl Mounts<'_> {
         let mut mounts: Vec<Mount<'_>> = Vec::new();
         for item in node.list("volumes") {
             if let Some(mount) = Mount::parse(item) {
-                // Of two mounts at one place the later counts, which is how a second file replaces one.
+                // The last mount for a target wins, so override files can replace mounts.
                 mounts.retain(|other| other.target != mount.target);
                 mounts.push(mount);
             } else if let (Some("tmpfs"), Some(target)) =
@@ -238,7 +238,8 @@ impl Mounts<'_> {
         mounts.sort_by_key(|mount| mount.source.is_none());
         for mount in &mounts {
             match (mount.source, mount.local_path(self.files)) {
-                // It only keeps the sources from hiding what the image has there.
+                // This anonymous volume only shields image content from a source mount that was
+                // omitted.
                 (None, _)
                     if left_out
                         .iter()
@@ -305,7 +306,7 @@ impl Mounts<'_> {
         }
     }
 
-    /// Mounts a path of this machine, and returns what it was taken for.
+    /// Translates a mount of a local path and returns its classification.
     fn local(
         &mut self,
         service: &mut Service<'_>,
@@ -418,7 +419,7 @@ impl Mounts<'_> {
         }
     }
 
-    /// One item of `secrets` or `configs`.
+    /// Translates one item of `secrets` or `configs`.
     fn file(&mut self, service: &mut Service<'_>, item: &Node, kind: &str) {
         let source = item
             .get("source")
@@ -460,7 +461,7 @@ impl Mounts<'_> {
                 service.texts.push(text.to_owned());
                 Ok(text.into())
             }
-            // The setting of that name, which `maelctl cfg put` has made.
+            // Refers to an existing setting created with `maelctl cfg put`.
             _ if declared.get("external").is_some() => {
                 let name = declared.get_text("name").unwrap_or(source);
                 return service.push("cfg", item, json!({"name": name, "file": target}));
@@ -484,7 +485,7 @@ impl Mounts<'_> {
     }
 }
 
-/// At most one byte more than a secret may have.
+/// Reads up to one byte past the secret size limit, so the caller can detect oversized files.
 fn read_secret(path: &Path) -> std::io::Result<Vec<u8>> {
     let (mut bytes, file) = (Vec::new(), fs::File::open(path)?);
     std::io::Read::read_to_end(
@@ -513,7 +514,7 @@ fn tmpfs(service: &mut Service<'_>, node: &Node, target: &str, options: &str) {
     );
 }
 
-/// Mounts a path of whichever node runs the instance.
+/// Bind-mounts a host path on whichever node runs the instance.
 fn node_path(service: &mut Service<'_>, mount: &Mount<'_>, source: &str) {
     let Mount {
         node,

@@ -1,4 +1,4 @@
-//! What the user is told about the files of a project, each with its place.
+//! Diagnostics for compose files, with source locations.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -7,26 +7,26 @@ use std::rc::Rc;
 
 use super::yaml::Node;
 
-/// A line of a file.
+/// A file name and line number.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Place {
     pub(super) file: Rc<str>,
-    /// From 1.
+    /// 1-based line number.
     pub(super) line: usize,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, strum::Display)]
 #[strum(serialize_all = "kebab-case")]
 pub enum Level {
-    /// Says what was chosen where the file leaves a choice.
+    /// Reports an inferred choice.
     Note,
-    /// Something works otherwise than with docker compose.
+    /// Behavior differs from Docker Compose.
     Warning,
-    /// Nothing is changed.
+    /// Prevents the project from being applied.
     Error,
 }
 
-/// One line for the user.
+/// A user-facing diagnostic message.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Note {
     pub level: Level,
@@ -44,7 +44,7 @@ impl fmt::Display for Note {
     }
 }
 
-/// Collects notes. What an anchor repeats in many services is told once.
+/// Collects diagnostics, deduplicating those repeated through YAML anchors.
 #[derive(Debug, Default)]
 pub struct Notes {
     all: RefCell<BTreeSet<Note>>,
@@ -69,17 +69,17 @@ impl Notes {
         self.add(Level::Note, Some(&at.place), text);
     }
 
-    /// An error without a place.
+    /// Records an error without a location.
     pub(super) fn fail(&self, text: impl Into<String>) {
         self.add(Level::Error, None, text);
     }
 
-    /// A note without a place.
+    /// Records a note without a location.
     pub(super) fn tell(&self, text: impl Into<String>) {
         self.add(Level::Note, None, text);
     }
 
-    /// A key that means nothing here, and that nobody will miss.
+    /// Records a key that is safe to ignore.
     pub(super) fn harmless(&self, key: &str) {
         self.harmless.borrow_mut().insert(key.to_owned());
     }
@@ -91,7 +91,7 @@ impl Notes {
             .any(|note| note.level == Level::Error)
     }
 
-    /// Takes all notes: the errors last, and each level in the order of the files.
+    /// Takes all diagnostics, sorted by severity (errors last) and then by location.
     pub fn take(&self) -> Vec<Note> {
         let harmless = Vec::from_iter(self.harmless.take());
         if !harmless.is_empty() {

@@ -1,5 +1,5 @@
-//! What becomes of published ports. Ports of the nodes would collide between projects, so HTTP gets a host name.
-//! Other protocols get a port of every node, and a database stays private.
+//! Translates published ports. HTTP ports get a host name, since node ports would collide between
+//! projects. Other protocols get a port on every node, and databases stay private.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,39 +8,39 @@ use serde_json::{Value as Json, json};
 use super::service::Service;
 use super::yaml::Node;
 
-/// The usual ports of databases, caches and brokers.
+/// Well-known ports of databases, caches and brokers.
 const STORE_PORTS: [u16; 15] = [
     1433, 1521, 2181, 2379, 3306, 4222, 5432, 5672, 6379, 9042, 9092, 9200, 11211, 26257, 27017,
 ];
 
-/// The names of their usual images.
+/// Well-known image names of databases, caches and brokers.
 const STORE_IMAGES: &str = "postgres postgis pgvector timescaledb mysql mysql-server mariadb redis valkey keydb dragonfly \
                             memcached mongo rabbitmq elasticsearch opensearch cassandra zookeeper nats";
 
-/// The usual ports of other protocols than plain HTTP, such as ssh, mail and TLS.
+/// Well-known ports of protocols other than plain HTTP, such as SSH, mail and TLS.
 const TCP_PORTS: [u16; 27] = [
     21, 22, 23, 25, 53, 110, 143, 389, 443, 465, 514, 587, 636, 993, 995, 1025, 1883, 2222, 2525,
     3478, 5044, 5222, 6881, 8443, 8883, 22000, 25565,
 ];
 
-/// The most ports in a range.
+/// Maximum size of a port range.
 const RANGE_MAX: u16 = 32;
 
 /// One port in `ports`.
 #[derive(Debug, Clone)]
 pub(super) struct Published {
     node: Node,
-    /// That of the container.
+    /// The container port.
     pub(super) target: u16,
-    /// That of the host.
+    /// The host port.
     published: Option<u16>,
     is_loopback: bool,
-    /// Whether it is published on one address of the host, and not on all.
+    /// Whether the port is published on a specific host address.
     has_address: bool,
     is_udp: bool,
 }
 
-/// A port, or the ports from one to another.
+/// Parses a port or port range.
 fn range(text: &str) -> Option<Vec<u16>> {
     let (first, last) = text.split_once('-').unwrap_or((text, text));
     let (first, last): (u16, u16) = (first.parse().ok()?, last.parse().ok()?);
@@ -89,7 +89,7 @@ impl Service<'_> {
                 .any(|name| name == self.image_name())
     }
 
-    /// Its published TCP ports, each once.
+    /// The service's published TCP ports, deduplicated.
     pub(super) fn published(&self) -> Vec<Published> {
         let mut all = Vec::new();
         for node in self.node.list("ports") {
@@ -148,7 +148,8 @@ impl Service<'_> {
     }
 }
 
-/// Makes the event sources for the published ports, and sets the main ports. `host` is that of the project.
+/// Creates event sources for published ports and sets each service's main port. `host` is the
+/// project's host name.
 pub(super) fn route(services: &mut [Service<'_>], host: &str) -> BTreeMap<String, Json> {
     let published = Vec::from_iter(services.iter().map(Service::published));
     let http = |(service, ports): (&Service<'_>, &Vec<Published>)| {
@@ -161,7 +162,8 @@ pub(super) fn route(services: &mut [Service<'_>], host: &str) -> BTreeMap<String
     };
     let mut http = Vec::from_iter(services.iter().zip(&published).map(http));
     let is_public = |ports: &&Vec<Published>| ports.iter().any(|port| !port.is_loopback);
-    // A port on the loopback address is that for a proxy in front, unless the project has others.
+    // A loopback port is assumed to be meant for a reverse proxy, unless the project has public
+    // HTTP ports.
     if http.iter().any(|ports| is_public(&ports)) || http.iter().flatten().count() > 1 {
         let only = (http.iter().position(|ports| !ports.is_empty()))
             .filter(|_| !http.iter().any(|ports| is_public(&ports)));
@@ -189,7 +191,7 @@ pub(super) fn route(services: &mut [Service<'_>], host: &str) -> BTreeMap<String
             let kind = if position.is_some() { "http" } else { "tcp" };
             if position == Some(0) {
                 service.set("port", node, *target);
-                // A program behind a published port gets bodies of any size.
+                // Docker's published ports impose no body size limit.
                 service.set("max_body", node, "unlimited");
             }
             let (name, section) = match (position, port.published) {

@@ -1,4 +1,4 @@
-//! One service of a compose file on its way to a component, and the keys that concern no other service.
+//! Per-service translation state, and translation of the keys that do not depend on other services.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,7 @@ use crate::model::cfg::{CfgName, VALUE_MAX};
 use crate::model::component::START_TIMEOUT;
 use crate::model::units::{format_duration, parse_duration};
 
-/// The keys whose value is that of a field as it is.
+/// Compose keys that map directly to a definition field.
 const PLAIN: [(&str, &str); 21] = [
     ("user", "user"),
     ("working_dir", "cwd"),
@@ -30,7 +30,7 @@ const PLAIN: [(&str, &str); 21] = [
     ("healthcheck.interval", "health.interval"),
     ("healthcheck.timeout", "health.timeout"),
     ("healthcheck.retries", "health.failures"),
-    // 0 and -1 stand for no limit in these.
+    // For these keys, 0 and -1 mean unlimited.
     ("pids_limit", "pids_limit"),
     ("deploy.resources.limits.pids", "pids_limit"),
     ("cpus", "cpu"),
@@ -39,7 +39,7 @@ const PLAIN: [(&str, &str); 21] = [
     ("entrypoint", "entrypoint"),
 ];
 
-/// The keys that are amounts of bytes.
+/// Compose keys with byte-size values.
 const SIZES: [(&str, &str); 5] = [
     ("shm_size", "shm_size"),
     ("mem_limit", "memory.limit"),
@@ -48,7 +48,7 @@ const SIZES: [(&str, &str); 5] = [
     ("deploy.resources.reservations.memory", "memory.reserve"),
 ];
 
-/// The parts of a variable's name that show a secret.
+/// Substrings of a variable name that indicate a secret.
 const SECRET_WORDS: [&str; 10] = [
     "PASS",
     "PWD",
@@ -67,17 +67,17 @@ pub(super) struct Service<'a> {
     pub(super) name: &'a str,
     /// `PROJECT-service`.
     pub(super) component: String,
-    /// With the values of its variables.
+    /// The service's YAML, after interpolation.
     pub(super) node: Node,
     pub(super) notes: &'a Notes,
-    /// The definition so far, and for each of its fields the key that it is from.
+    /// The definition being built. `origins` maps each field to its source key.
     pub(super) doc: Json,
     pub(super) origins: BTreeMap<String, Node>,
-    /// All its variables, the secret ones included.
+    /// All environment variables, including secrets.
     pub(super) environment: BTreeMap<String, String>,
-    /// `None` keeps the value that the cluster has.
+    /// `None` keeps the value stored in the cluster.
     pub(super) secrets: BTreeMap<String, Option<Vec<u8>>>,
-    /// The text of its command and configuration files, in which it may name other services.
+    /// Commands and config file contents, scanned for references to other services.
     pub(super) texts: Vec<String>,
 }
 
@@ -103,7 +103,7 @@ impl Service<'_> {
         self.doc[field] = items.into();
     }
 
-    /// A key below `x-maelstrom`.
+    /// Looks up a key under `x-maelstrom`.
     pub(super) fn own(&self, path: &str) -> Option<&Node> {
         self.node.get("x-maelstrom")?.get(path)
     }
@@ -119,7 +119,7 @@ impl Service<'_> {
             .unwrap_or_default()
     }
 
-    /// Takes the keys that need no other service.
+    /// Translates the keys that do not depend on other services.
     pub(super) fn read(&mut self, files: &Files) {
         let node = self.node.clone();
         for (key, field) in PLAIN {
@@ -161,7 +161,7 @@ impl Service<'_> {
             self.set("labels", labels, Json::from_iter(pairs));
         }
         if let Some((policy, text)) = node.get("pull_policy").zip(node.get_text("pull_policy")) {
-            // A tag is looked up at each release anyway, and then the image never changes.
+            // Tags are resolved and pinned at each release regardless of the policy.
             if !["always", "missing", "if_not_present", "never", "build"].contains(&text) {
                 self.notes.warn(
                     policy,
@@ -252,7 +252,7 @@ impl Service<'_> {
         };
         if let Some(command) = command {
             self.set("health.command", check, command);
-            // The defaults of Docker.
+            // Docker's defaults.
             for field in ["interval", "timeout"]
                 .into_iter()
                 .filter(|field| check.get(field).is_none())
@@ -344,8 +344,8 @@ impl Service<'_> {
             .extend(Vec::from_iter(kept.map(|name| (name.to_owned(), None))));
     }
 
-    /// Returns the variables into which a secret is filled. A secret in a command becomes a setting, and where that
-    /// is impossible there is a warning.
+    /// Returns the variables that interpolate a secret. Secrets in commands become settings, or
+    /// produce a warning if that is impossible.
     fn find_secrets(&mut self, files: &Files) -> Vec<String> {
         let written = files
             .root
@@ -373,7 +373,7 @@ impl Service<'_> {
         secret.map(|(name, _)| name).collect()
     }
 
-    /// What gives a container power over its node must be said a second time.
+    /// Requires host-level privileges to be confirmed in `x-maelstrom`.
     fn read_privileges(&self, node: &Node) {
         if let Some(one) = node
             .get("privileged")
@@ -407,7 +407,7 @@ impl Service<'_> {
         }
     }
 
-    /// Sets the image. Returns how it is built, if it is.
+    /// Sets the image and returns its build parameters, if any.
     pub(super) fn read_image(&mut self, files: &Files) -> Option<Build> {
         let node = self.node.clone();
         let image = node.get("image").filter(|image| image.text() != Some(""));
@@ -490,8 +490,8 @@ impl Service<'_> {
     }
 }
 
-/// Whether a variable is stored encrypted and never shown: its name says so, or it is a URL with a password. A
-/// value that a setting cannot hold exactly is none.
+/// Whether to store a variable as a secret, based on its name or an embedded password. False if a
+/// setting cannot represent the value.
 pub(super) fn is_secret(name: &str, value: &str) -> bool {
     let upper = name.to_ascii_uppercase();
     let is_named = SECRET_WORDS.iter().any(|word| upper.contains(word)) || upper.ends_with("_PW");
@@ -509,7 +509,7 @@ fn fits_setting(name: &str, value: &str) -> bool {
     name.parse::<CfgName>().is_ok() && (1..=VALUE_MAX).contains(&value.len())
 }
 
-/// An amount of bytes as Docker reads it: `512m` and `512MB` are 512 MiB.
+/// Parses a byte size as Docker does: `512m` and `512MB` are 512 MiB.
 pub(super) fn bytes(text: &str) -> Option<u64> {
     let lower = text.trim().to_ascii_lowercase();
     let rest = lower.trim_end_matches('b').trim_end_matches('i');

@@ -1,4 +1,4 @@
-//! What compose files become, and what their authors are told.
+//! Tests of compose translation and its diagnostics.
 
 use std::sync::Arc;
 
@@ -8,7 +8,7 @@ use super::keys::{SERVICE, TOP, Treatment};
 use super::*;
 use crate::model::blob::Manifest;
 
-/// The project in a folder with these files, and all its notes.
+/// Translates the given files in a temporary directory. Returns the project and its diagnostics.
 fn read(files: &[(&str, &str)]) -> (Option<Project>, String) {
     let dir = tempfile::tempdir().expect("a folder");
     for (name, text) in files {

@@ -1,5 +1,5 @@
-//! Turns the services of a project into components and event sources, in steps: the keys of each service, then
-//! what follows from all of them together, and last `x-maelstrom`, which overrides the rest.
+//! Translates services to components and event sources in three passes: per-service keys,
+//! cross-service inference, and `x-maelstrom` overrides.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,12 +19,12 @@ use crate::model::component::merge;
 use crate::model::source::Trigger;
 use crate::model::{Component, Invalid, Source};
 
-/// The lists of `x-maelstrom` that add to those of the service. Other values replace.
+/// `x-maelstrom` lists that are appended to the service's. Other values override.
 const JOINED: [&str; 4] = ["volumes", "uses", "cfg", "constraints"];
 
 impl Files {
-    /// `host` is the host name of the project unless its file names one; `builds` says whether images will be
-    /// built. `None` after an error in `notes`.
+    /// Translates the project. `host` overrides the host name in the file; `builds` is whether
+    /// images will be built. On failure, records an error in `notes` and returns `None`.
     pub fn translate(&self, host: Option<&str>, builds: bool, notes: &Notes) -> Option<Project> {
         keys::check(keys::TOP, &self.root, "", builds, notes);
         let kept = ["volumes", "networks", "secrets", "configs", "x-maelstrom"];
@@ -111,7 +111,7 @@ impl Files {
         (!notes.has_errors()).then_some(project)
     }
 
-    /// The host name that the file gives the project.
+    /// The project host name set in the file.
     pub fn host(&self) -> Option<String> {
         let filled = self
             .variables
@@ -122,7 +122,7 @@ impl Files {
             .map(str::to_owned)
     }
 
-    /// The services that the profiles start.
+    /// The services enabled by the active profiles.
     fn services<'a>(&'a self, builds: bool, notes: &'a Notes) -> Option<Vec<Service<'a>>> {
         let mut services: Vec<Service<'_>> = Vec::new();
         for (name, node) in self
@@ -196,7 +196,7 @@ impl Files {
         Some(services).filter(|all| !all.is_empty())
     }
 
-    /// For each component, those that it comes after.
+    /// Maps each component to its dependencies, and reports cycles.
     fn order(&self, services: &[Service<'_>], notes: &Notes) -> BTreeMap<String, BTreeSet<String>> {
         let mut after = BTreeMap::new();
         for service in services {
@@ -278,7 +278,7 @@ fn check_networks(services: &[Service<'_>], top: &Node, notes: &Notes) {
 }
 
 impl Service<'_> {
-    /// Sets what docker compose does without being told, and Maelstrom does not.
+    /// Applies Docker Compose's implicit defaults where Maelstrom's differ.
     fn infer(&mut self, role: Role, uses: BTreeMap<String, String>, called: BTreeSet<u16>) {
         let node = self.node.clone();
         let is_function = self.own("kind").and_then(Node::text) == Some("function");
@@ -331,7 +331,7 @@ impl Service<'_> {
             Role::Unknown { .. } => {}
         }
         let replicas = self.infer_scale(role);
-        // Docker gives a container's own address to its host name.
+        // Docker resolves a container's host name to its own address.
         if is_container
             && replicas == Some(1)
             && role != Role::Job
@@ -342,8 +342,8 @@ impl Service<'_> {
         }
     }
 
-    /// Docker compose runs exactly as many instances as it is told, all the time. Returns how many, if that is
-    /// fixed.
+    /// Sets instance limits to match Docker Compose's static replica count. Returns the count if it
+    /// is fixed.
     fn infer_scale(&mut self, role: Role) -> Option<u32> {
         let node = self.node.clone();
         let own = |field: &str| {
@@ -392,7 +392,7 @@ impl Service<'_> {
         count(&replicas).filter(|_| is_fixed)
     }
 
-    /// The event sources in `x-maelstrom`: under the name of their kind, or under `sources` with a name each.
+    /// The event sources in `x-maelstrom`, keyed either by kind or by name under `sources`.
     fn own_sources(&self) -> Vec<(String, Node)> {
         let direct = Trigger::NAMES.iter().filter_map(|kind| {
             let section = self.own(kind)?;
@@ -490,7 +490,7 @@ impl Service<'_> {
                     .or_else(|| self.origins.get(path))
             };
             let place = place(&error.field).or_else(|| paths.find_map(place));
-            // A service without an image was reported as such.
+            // A missing image has already been reported.
             if error.field != "image" || self.doc.get("image").is_some() {
                 self.notes
                     .error(place.unwrap_or(&self.node), error.to_string());

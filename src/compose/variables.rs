@@ -1,6 +1,6 @@
-//! Variables as docker compose has them: `${NAME:-default}` in the files, and `.env` files.
+//! Docker Compose variable interpolation (`${NAME:-default}`) and `.env` parsing.
 //!
-//! No note shows the value of a variable.
+//! Diagnostics never include variable values.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -11,17 +11,18 @@ use super::notes::{Level, Notes, Place};
 use super::service::is_secret;
 use super::yaml::{Node, Value, read_text};
 
-/// How deep defaults may be nested.
+/// Maximum nesting depth of default values.
 const DEPTH_MAX: usize = 16;
 
-/// The longest value in bytes: that of a variable of a process is 128 KiB.
+/// Maximum interpolated size in bytes. For comparison, an environment variable is limited to 128
+/// KiB.
 const VALUE_MAX: usize = 1 << 20;
 
 /// The keys of a service that hold a command.
 pub(super) const COMMANDS: [&str; 3] = ["command", "entrypoint", "healthcheck.test"];
 
-/// The name of the setting for a secret that is filled into a command. `None` if the value would change how the
-/// command is split into words.
+/// The setting name for a secret interpolated into a command. `None` if the value would affect word
+/// splitting.
 pub(super) fn argument_setting(name: &str, value: &str) -> Option<String> {
     let is_special = |c: char| c.is_whitespace() || ['"', '\'', '\\'].contains(&c);
     (!value.contains(is_special)).then(|| format!("COMPOSE_{name}"))
@@ -58,7 +59,7 @@ impl Variables {
         self.0.get(name).map(String::as_str)
     }
 
-    /// The variables with a secret value that a text, or the texts in a tree, name; and these values.
+    /// Returns the names and values of the secret variables referenced under `node`.
     pub(super) fn secrets_in(&self, node: &Node) -> Vec<(String, &str)> {
         match &node.value {
             Value::Null => Vec::new(),
@@ -101,7 +102,7 @@ impl Variables {
         filled
     }
 
-    /// A copy of a tree with the values of the variables in its texts.
+    /// Returns a copy of the tree with variables interpolated.
     pub(super) fn filled(&self, node: &Node, notes: &Notes) -> Node {
         node.with(match &node.value {
             Value::Null => Value::Null,
@@ -120,7 +121,7 @@ impl Variables {
         })
     }
 
-    /// The variables of a `.env` file. Its values may name these variables, and those of earlier lines.
+    /// Parses a `.env` file. Values may reference variables from `self` and from earlier lines.
     pub(super) fn env_file(
         &self,
         text: &str,
@@ -155,7 +156,7 @@ impl Variables {
             } else if value.is_empty() {
                 self.get(name).map(str::to_owned)
             } else {
-                // A value in quotes may go on in the next lines.
+                // A quoted value may span multiple lines.
                 let from =
                     rest[line.trim_end().len() - value.len() + 1..].trim_start_matches([' ', '\t']);
                 match quoted(from) {
@@ -189,7 +190,7 @@ impl Variables {
     }
 }
 
-/// The variables of a `.env` file, which may name those of `environment`.
+/// Parses a `.env` file, whose values may reference `environment`.
 pub fn read_env_file(
     text: &str,
     shown: &str,
@@ -199,7 +200,8 @@ pub fn read_env_file(
     Variables(environment).env_file(text, shown, notes)
 }
 
-/// The text between the quotes at the beginning, and what follows. `None` without a quote there.
+/// Parses a leading quoted string and returns it with the remaining input. `None` if there is no
+/// opening quote.
 fn quoted(text: &str) -> Option<Result<(String, &str), ()>> {
     let quote = text
         .chars()
@@ -230,7 +232,7 @@ fn quoted(text: &str) -> Option<Result<(String, &str), ()>> {
 
 type Lookup<'a, 'v> = &'a dyn Fn(&str) -> Option<&'v str>;
 
-/// A text with the values of its variables.
+/// Interpolates variables into a string.
 fn fill(text: &str, lookup: Lookup<'_, '_>, at: (&Notes, &Place), depth: usize) -> String {
     let tell = |level, text: String| at.0.add(level, Some(at.1), text);
     let (mut filled, mut rest) = (String::new(), text);
@@ -306,7 +308,7 @@ fn name_length(text: &str) -> usize {
     }
 }
 
-/// The position of the `}` that ends an expression which may contain others.
+/// The position of the matching `}`, allowing for nested expressions.
 fn closing_brace(text: &str) -> Option<usize> {
     let mut open = 0;
     text.bytes().position(|byte| {

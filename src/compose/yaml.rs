@@ -1,7 +1,7 @@
-//! A YAML document as a tree in which each value knows its line. Anchors and `<<` are resolved, and every
-//! scalar stays the text that was written: `1.10` and `no` are texts in a compose file.
+//! A YAML tree with line numbers. Anchors and `<<` merge keys are resolved. Scalars are kept
+//! verbatim as strings, so `1.10` and `no` are not coerced.
 //!
-//! Also merges two such trees by the rules of docker compose.
+//! Also merges trees by Docker Compose's rules.
 
 use std::collections::BTreeMap;
 use std::io::Read as _;
@@ -13,17 +13,17 @@ use serde_saphyr::granit_parser::{Event, Parser, ScalarStyle, StrInput, Tag};
 
 use super::notes::{Level, Notes, Place};
 
-/// The largest file in bytes. That of Sentry, the largest of 98, has 30 KiB.
+/// Maximum file size in bytes. The largest of 98 sampled files (Sentry's) is 30 KiB.
 const FILE_MAX: u64 = 4 << 20;
 
-/// The size of a tree after its aliases are resolved, in bytes with [`NODE_SIZE`] for each value. A small file
-/// can repeat an anchor until no memory is left.
+/// Maximum tree size in bytes after alias expansion, counting [`NODE_SIZE`] per value. Guards
+/// against billion-laughs attacks.
 const TREE_MAX: usize = 64 << 20;
 const NODE_SIZE: usize = 64;
 
 const DEPTH_MAX: usize = 64;
 
-/// The keys whose lists replace each other. Other lists are joined.
+/// Keys whose lists are replaced on merge. Other lists are concatenated.
 const REPLACED: [&str; 3] = ["command", "entrypoint", "test"];
 
 /// The keys that may be a map, or a list of `NAME` or `NAME=VALUE`.
@@ -38,10 +38,11 @@ const PAIRS: [&str; 6] = [
 
 #[derive(Debug, Clone)]
 pub(super) struct Node {
-    /// For the value of a key, the line of the key.
+    /// Source location. For a map value, this is the line of its key.
     pub(super) place: Place,
     pub(super) value: Value,
-    /// It has the tag `!override` or `!reset`, and replaces the value of an earlier file.
+    /// Whether the value is tagged `!override` or `!reset`, and so replaces the value from an
+    /// earlier file.
     replaces: bool,
 }
 
@@ -54,7 +55,8 @@ pub(super) enum Value {
 }
 
 impl Node {
-    /// Reads a file whose top is a map. `None` after an error in `notes`.
+    /// Parses a file whose root is a map. On failure, records an error in `notes` and returns
+    /// `None`.
     pub(super) fn read(path: &Path, shown: &str, notes: &Notes) -> Option<Self> {
         let read =
             read_text(path).map_err(|error| notes.fail(format!("cannot read {shown}: {error}")));
@@ -84,7 +86,7 @@ impl Node {
         read.ok()
     }
 
-    /// A value at the place of this one.
+    /// Creates a node with this node's source location.
     pub(super) fn with(&self, value: Value) -> Self {
         Self {
             place: self.place.clone(),
@@ -148,7 +150,7 @@ impl Node {
         }
     }
 
-    /// The value of a key, also if that is null.
+    /// The value of a key, even if null.
     pub(super) fn child(&self, key: &str) -> Option<&Self> {
         let found = self.entries().iter().find(|(name, _)| name == key);
         found.map(|(_, node)| node)
@@ -186,7 +188,7 @@ impl Node {
         Some(entries.remove(at).1)
     }
 
-    /// Each scalar is a text, which the fields of a definition all take.
+    /// Converts to JSON. Scalars become strings, which all definition fields accept.
     pub(super) fn json(&self) -> Json {
         match &self.value {
             Value::Null => Json::Null,
@@ -252,7 +254,7 @@ impl Node {
     }
 }
 
-/// Reads a text of at most [`FILE_MAX`] bytes.
+/// Reads a text file of at most [`FILE_MAX`] bytes.
 pub(super) fn read_text(path: &Path) -> std::io::Result<String> {
     let mut text = String::new();
     std::fs::File::open(path)?
@@ -398,7 +400,7 @@ impl<'a> Reader<'a> {
                 )),
             }
         }
-        // Of two maps that are merged in, the first wins.
+        // When several maps are merged in, the first takes precedence.
         entries.extend(
             merged
                 .into_iter()
