@@ -1,23 +1,20 @@
-//! The replicated registry: components, event sources and settings, known to every node, without a
-//! leader.
+//! The leaderless, fully replicated registry of components, event sources and settings.
 //!
-//! **Shared rows** may be written on any node. Each key has one register (`crdts::MVReg`; several
-//! values only while writes are concurrent) whose dots are timestamps of hybrid logical clocks.
-//! [`Register::merge`] is commutative, associative and idempotent, so copies may be lost,
-//! duplicated and reordered; nodes that have merged the same registers hold equal bytes. This works
-//! because
-//! - a delete writes an empty value and keeps its clock, so an older copy cannot restore the row;
-//! - the context of a write is the clock of its own register and no more (a wider one would hide
-//!   removals);
-//! - a dot is (time, node), not a counter, so a key that is created again after its tombstone was
-//!   dropped is still newer than old copies.
+//! **Shared rows** may be written on any node. Each key is a multi-value register (`crdts::MVReg`)
+//! whose dots are hybrid logical clock timestamps; it holds several values only after concurrent
+//! writes. [`Register::merge`] is commutative, associative and idempotent, so messages may be lost,
+//! duplicated and reordered, and nodes that merged the same registers hold identical bytes. This
+//! relies on three rules:
+//! - A delete writes a tombstone that keeps its clock, so an older copy cannot resurrect the row.
+//! - A write's causal context is only its own register's clock; a wider one would hide removals.
+//! - A dot is (time, node), not a counter, so a key recreated after tombstone collection is still
+//!   newer than old copies.
 //!
-//! **Owned rows** have one writer each, and the greatest (epoch, seq) wins; [`StatusReplica`]
+//! **Owned rows** have a single writer, and the greatest (epoch, seq) wins. [`StatusReplica`]
 //! replicates them.
 //!
-//! Does no IO, reads no clock and draws no random numbers. The contents of rows are opaque: a node
-//! stores and forwards kinds that it does not know. Changes are returned to be made durable
-//! *before* they are acknowledged or sent.
+//! Sans-IO and deterministic. Row contents are opaque, so nodes store and forward unknown kinds.
+//! Changes are returned to be persisted *before* they are acknowledged or sent.
 
 pub mod clock;
 pub mod context;

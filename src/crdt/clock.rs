@@ -1,17 +1,17 @@
-//! The hybrid logical clock: wall time and a counter, so that timestamps always grow.
+//! Hybrid logical clock: combines wall time with a counter for strictly increasing timestamps.
 //!
-//! Reads no clock: wall time is an argument. Knows nothing of rows.
+//! Wall time is passed in as an argument.
 
 use std::fmt;
 
 use crate::base::mutants::{self, Bug};
 use crate::base::time::Wall;
 
-/// How many bits of an [`Hlc`] count within one millisecond. The other 48 bits hold milliseconds
-/// until the year 10889.
+/// Width of the logical counter in an [`Hlc`]. The other 48 bits hold milliseconds, up to the year
+/// 10889.
 const COUNTER_BITS: u32 = 16;
 
-/// The latest millisecond that fits.
+/// The largest representable millisecond value.
 const MS_MAX: u64 = u64::MAX >> COUNTER_BITS;
 
 /// A timestamp of a hybrid logical clock: 48 bits of milliseconds since 1970 UTC, 16 bits of
@@ -92,7 +92,7 @@ impl Clock {
         Some(next)
     }
 
-    /// Takes over a timestamp that this node issued earlier, however far ahead it is.
+    /// Advances the clock to a timestamp that this node issued earlier, however far ahead it is.
     pub fn restore(&mut self, known: Hlc) {
         self.last = self.last.max(known);
     }

@@ -1,8 +1,8 @@
-//! The version vector: what a node has seen of every writer without a gap. It makes it safe to drop
-//! tombstones.
+//! The version vector: the contiguous prefix of each writer's history that a node has seen. Makes
+//! tombstone collection safe.
 //!
-//! Knows nothing of rows. A dot that is covered but is not among the current values of its key has
-//! been overwritten and must not be merged again. `replica` decides when a version vector may grow.
+//! A covered dot that is not among its key's current values has been overwritten and must not be
+//! merged again. `replica` decides when a version vector may advance.
 
 use std::collections::BTreeMap;
 
@@ -11,9 +11,9 @@ use crate::base::id::NodeId;
 use crate::crdt::clock::Hlc;
 use crate::crdt::row::Dot;
 
-/// The most writers in a version vector. Every wiped disk adds one; 4,096 allow for ten replaced
-/// machines a day for a year. A writer that does not fit is not covered, so tombstones that depend
-/// on it are kept.
+/// Maximum writers in a version vector. Each wiped disk adds one; 4,096 allows ten replaced
+/// machines a day for a year. Writers beyond the limit are not covered, so tombstones that depend
+/// on them are kept.
 pub const WRITERS_MAX: usize = 4096;
 
 /// A version vector: for each writer, the timestamp up to which all its writes (or their
@@ -48,7 +48,7 @@ impl VersionVector {
         self.0.is_empty()
     }
 
-    /// A hash that is equal if the version vectors are.
+    /// A digest for comparing version vectors.
     #[must_use]
     pub fn digest(&self) -> u64 {
         let mut hash = Hash64::default();
@@ -59,8 +59,8 @@ impl VersionVector {
         hash.finish()
     }
 
-    /// Raises the timestamp of a writer. Returns whether that changed anything. Ignores timestamps
-    /// after [`Hlc::LAST`]: they would cover all future writes of that writer.
+    /// Advances a writer's timestamp and returns whether it changed. Ignores timestamps after
+    /// [`Hlc::LAST`], which would cover all future writes of that writer.
     pub fn raise(&mut self, writer: NodeId, at: Hlc) -> bool {
         if at > Hlc::LAST
             || at <= self.seen(writer)

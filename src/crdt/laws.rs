@@ -1,6 +1,6 @@
-//! Property tests of merging over random schedules: messages are lost, duplicated and reordered,
-//! and clocks disagree. All nodes must end up equal, with exactly the writes that no later write
-//! had seen. The model keeps the true history as sets.
+//! Property tests of merging under message loss, duplication, reordering and clock skew. All nodes
+//! must converge on exactly the writes that no later write had seen. The reference model tracks
+//! causal histories as sets.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -30,7 +30,7 @@ struct Message {
 struct World {
     rng: Rng,
     nodes: Vec<Registry>,
-    /// How far each wall clock is ahead, in milliseconds.
+    /// Per-node wall clock skew, in milliseconds.
     skew: Vec<u64>,
     seen: Vec<BTreeMap<Key, Seen>>,
     /// Every write, with the writes that its writer had seen.
@@ -177,7 +177,7 @@ impl World {
             );
         }
         for (key, writes) in &self.writes {
-            // The expected values: the writes that no other write had seen.
+            // Expect exactly the writes that no other write causally supersedes.
             let replaced: Seen = writes
                 .values()
                 .flat_map(|(seen, _)| seen.iter().copied())

@@ -1,15 +1,15 @@
-//! Rows with one writer: what a node reports of itself. The greatest version wins, and all rows of
-//! a node are dropped when it is gone.
+//! Single-writer rows in which a node publishes its own status. The greatest version wins, and a
+//! node's rows are dropped when it is gone.
 //!
-//! Does not replicate them (see `status`) and knows nothing of their contents.
+//! Contents are opaque. See `status` for replication.
 
 use std::collections::BTreeMap;
 
 use crate::base::id::NodeId;
 use crate::crdt::row::{Key, Row};
 
-/// The version of an owned row. The epoch grows with every start of the owner and is durable before
-/// the owner sends anything.
+/// The version of an owned row. The epoch increases on every start of the owner and is persisted
+/// before the owner sends anything.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct OwnedVersion {
     pub epoch: u64,
@@ -34,9 +34,9 @@ impl OwnedRow {
     }
 }
 
-/// All owned rows that a node knows.
+/// The local copy of all nodes' owned rows.
 ///
-/// Invariant: all rows of one owner have the same epoch, the highest one known.
+/// Invariant: all rows of one owner have the same epoch, the highest seen.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Owned(BTreeMap<NodeId, (u64, BTreeMap<Key, OwnedRow>)>);
 

@@ -1,8 +1,8 @@
-//! All shared rows of one node: writes with a precondition, merges of peers' registers, and one
-//! hash that shows whether two nodes are equal.
+//! A node's shared rows: conditional writes, merging of remote registers, and a root hash for
+//! detecting divergence.
 //!
-//! Does no IO: every change is returned, to be made durable before it is acknowledged or sent.
-//! Knows no kind of row by name.
+//! Sans-IO: every change is returned, to be persisted before it is acknowledged or sent. Row kinds
+//! are opaque.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -36,7 +36,7 @@ pub struct Write {
     pub expect: Expect,
 }
 
-/// A changed register: its bytes are to be made durable, and sent after that.
+/// A changed register, which must be persisted before it is replicated.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Change {
     pub key: Key,
@@ -47,12 +47,12 @@ pub struct Change {
 /// An accepted write.
 #[derive(Debug)]
 pub struct Written {
-    /// What must be durable before the write is acknowledged; empty if nothing changed.
+    /// Changes to persist before the write is acknowledged; empty for a no-op.
     pub changed: Vec<Change>,
     /// The version of the batch's last key; `None` if the batch deletes that key and it never
     /// existed.
     pub version: Option<Version>,
-    /// The clock's high-water mark, to be made durable in the same step.
+    /// The clock's high-water mark, to be persisted in the same commit.
     pub hlc: Hlc,
     undo: Vec<(Key, Option<Register>, Version)>,
 }
@@ -64,7 +64,7 @@ impl Written {
     }
 }
 
-/// Why a write was refused. Nothing was changed, not even other keys of the batch.
+/// The reason a write was rejected. No key in the batch was changed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PutError {
     #[error(transparent)]
@@ -108,11 +108,11 @@ pub enum PutError {
 /// The result of merging a peer's register.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Merged {
-    /// Nothing in it was new.
+    /// The remote register contained nothing new.
     Unchanged,
-    /// Something in it was new; make the change durable, then send it on.
+    /// The local register changed. Persist the change, then propagate it.
     Changed(Change),
-    /// It cannot be merged. Our register is unchanged.
+    /// The merge failed; the local register is unchanged.
     Refused(RowError),
 }
 
@@ -235,14 +235,14 @@ impl Registry {
         )
     }
 
-    /// Writes several keys, all or none. A key that already has the row and no conflict is left
-    /// alone.
+    /// Writes a batch atomically. Keys that already hold the same row without a conflict are
+    /// skipped.
     ///
-    /// The change is visible at once; if it cannot be made durable, pass the result to
+    /// The change is visible immediately; if it cannot be persisted, pass the result to
     /// [`Registry::undo`].
     ///
     /// # Errors
-    /// Names the first key that is refused. Nothing was changed.
+    /// Names the first rejected key. Nothing was changed.
     pub fn write(&mut self, batch: Vec<Write>, now: Wall) -> Result<Written, PutError> {
         let mut keys = BTreeSet::new();
         for write in &batch {
@@ -412,8 +412,8 @@ impl Registry {
             .map(|(tree_key, entry)| (&tree_key.key, &entry.register))
     }
 
-    /// Drops a key that only has deletes left. Returns whether it did. Safe once the version vector
-    /// covers the deletes or every member has them.
+    /// Garbage-collects a key that holds only tombstones, and returns whether it did. Safe once the
+    /// version vector covers the deletes or every member has them.
     pub fn forget(&mut self, key: &Key) -> bool {
         let gone = self.register(key).is_some_and(Register::is_tombstone);
         if gone {
@@ -422,8 +422,7 @@ impl Registry {
         gone
     }
 
-    /// A hash that is equal on two nodes if all their registers are, and almost surely different
-    /// otherwise.
+    /// A digest of all registers, for detecting divergence between replicas.
     #[must_use]
     pub fn root(&self) -> u64 {
         self.tree.root()
@@ -450,7 +449,7 @@ impl Registry {
         self.node
     }
 
-    /// What this node has seen of every writer without a gap.
+    /// This node's version vector.
     #[must_use]
     pub fn context(&self) -> &VersionVector {
         &self.context

@@ -1,16 +1,15 @@
-//! Replicates the registry: sends changes to peers, finds differences and repairs them.
+//! Registry replication: eager push plus anti-entropy repair.
 //!
-//! **New rows are pushed** along a tree, without acknowledgement. **Lost rows are fetched**: now
-//! and then two nodes compare two hashes, and if these differ, a node walks down the sums and
-//! requests the rows that differ. **Tombstones are dropped** by proof: once everything up to some
-//! timestamp of a writer has been fetched, the [`VersionVector`](crate::crdt::VersionVector) records
-//! that timestamp, and a covered value that is not there any more needs no tombstone to stay away.
-//! So a node may return after any time: its old rows are recognised as old, and its own unseen
-//! writes as new.
+//! - **Push**: new rows are broadcast along a tree, without acknowledgement.
+//! - **Anti-entropy**: nodes periodically compare root hashes. On a mismatch, a node descends the
+//!   hash tree and fetches the rows that differ.
+//! - **Tombstone GC**: once all of a writer's updates up to a timestamp have been fetched, the
+//!   [`VersionVector`](crate::crdt::VersionVector) records it, and covered values cannot be
+//!   resurrected even without a tombstone. A node may therefore rejoin after any absence: its stale
+//!   rows are discarded and its unreplicated writes are kept.
 //!
-//! Does no IO, reads no clock and has no source of randomness of its own: frames and times go in,
-//! outputs come out. [`Writer`](crate::crdt::Writer) drives it, and keeps the order of commits, writes
-//! and frames.
+//! A deterministic sans-IO state machine. [`Writer`](crate::crdt::Writer) drives it and orders
+//! commits, writes and frames.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -46,37 +45,37 @@ use peers::Peer;
 use pull::Pull;
 use push::Recent;
 
-/// What the caller is to do, in order.
+/// An action for the caller to execute, in order.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Output {
     /// Send this frame after everything before it is durable.
     Send { to: NodeId, frame: Bytes },
-    /// Make these changes durable in one step. They come from a peer or from dropped tombstones.
-    /// After a disk error, try the same output again before anything else is written or sent.
+    /// Atomically persist changes from a peer or from tombstone GC. After a disk error, retry this
+    /// output before writing or sending anything else.
     Commit {
-        /// Rows to store, and to show locally like own writes.
+        /// Rows to store and apply to the local view.
         changes: Vec<Change>,
         /// Keys to remove from the store, and from the local view if they are still visible there.
         forgotten: Vec<Key>,
         /// The clock's high-water mark.
         hlc: Hlc,
-        /// The new [`SyncState`] state, if it changed: to be stored in the same step as the rows or
-        /// before them.
+        /// The new [`SyncState`], if it changed. Must be stored atomically with the rows, or before
+        /// them.
         saved: Option<SyncState>,
     },
 }
 
-/// Counters since the start.
+/// Replication counters since startup.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Stats {
     pub frames_in: u64,
-    /// Frames that were returned to be sent.
+    /// Frames emitted for sending.
     pub frames_out: u64,
     pub bytes_in: u64,
     pub bytes_out: u64,
-    /// Rows in frames that were returned to be sent; each copy counts.
+    /// Rows queued for sending, counted once per recipient.
     pub rows_sent: u64,
-    /// Received rows that changed something here.
+    /// Received rows that changed local state.
     pub rows_taken: u64,
     /// Fetches that were completed.
     pub repairs: u64,
@@ -84,23 +83,23 @@ pub struct Stats {
     pub stalled: u64,
     /// Rows and frames that could not be decoded or merged.
     pub refused: u64,
-    /// The last of them: the sender and the reason.
+    /// Sender and reason of the last rejected row or frame.
     pub last_refused: Option<String>,
     /// Frames that were dropped because the queue was full.
     pub dropped: u64,
-    /// Keys that were dropped because only deletes were left.
+    /// Tombstones garbage-collected.
     pub collected: u64,
 }
 
-/// One node's copy of the registry.
+/// One node's replica of the registry.
 ///
-/// Invariant: whatever an [`Output::Send`] reveals was in an earlier [`Output::Commit`], or is an
-/// own write that `Replica::publish` declared durable.
+/// Invariant: an [`Output::Send`] only exposes durable data, either from an earlier
+/// [`Output::Commit`] or from a local write passed to `Replica::publish`.
 #[derive(Debug)]
 pub struct Replica {
     registry: Registry,
     node: NodeId,
-    /// A random number that is new at each start.
+    /// Random id of this process, used by peers to detect restarts.
     process: u64,
     options: Options,
     rng: Rng,
@@ -109,21 +108,20 @@ pub struct Replica {
     known: BTreeSet<NodeId>,
     peers: BTreeMap<NodeId, Peer>,
     pull: Option<Pull>,
-    /// Grows whenever a fetch changed something, so that differences found earlier are checked
-    /// again.
+    /// Incremented whenever a fetch changes local state, so that earlier mismatches are rechecked.
     generation: u64,
     recent: Recent,
     out: VecDeque<(NodeId, Bytes)>,
     out_bytes: usize,
-    /// Rows to be committed, in the order that the store writes fastest.
+    /// Uncommitted rows, sorted in the store's optimal write order.
     dirty: BTreeMap<TreeKey, Bytes>,
     forgotten: BTreeSet<Key>,
     is_save_due: bool,
     synced: Wall,
     began: Mono,
-    /// The timestamp of the last own write.
+    /// Timestamp of the last local write.
     own: Hlc,
-    /// Whether this node claims to know all its own writes; see [`Replica::vouch`].
+    /// Whether the version vector may cover this node's own writes; see [`Replica::vouch`].
     vouches: bool,
     compare_at: Mono,
     collect_at: Mono,
@@ -131,7 +129,7 @@ pub struct Replica {
 }
 
 impl Replica {
-    /// Takes over a restored registry and the state that was stored beside it.
+    /// Creates a replica from a restored registry and its persisted sync state.
     #[must_use]
     pub fn new(
         mut registry: Registry,
@@ -186,8 +184,8 @@ impl Replica {
         &self.stats
     }
 
-    /// Writes rows; see [`Registry::write`]. Nothing else may wait for a commit. Make the result durable,
-    /// then call [`Replica::publish`], or [`Replica::undo`] if that failed.
+    /// Writes rows locally. No other commit may be pending. Persist the result, then call
+    /// [`Replica::publish`], or [`Replica::undo`] on failure.
     ///
     /// # Errors
     /// See [`Registry::write`].
@@ -204,7 +202,7 @@ impl Replica {
         self.registry.undo(written);
     }
 
-    /// Sends own writes to all members. They must be durable.
+    /// Broadcasts local writes, which must already be durable.
     pub(super) fn publish(&mut self, changes: &[Change], now: Now) {
         self.now = now;
         let own = changes
@@ -235,7 +233,7 @@ impl Replica {
         self.forward(self.node, id, 0, rows);
     }
 
-    /// Sends rows to this node's children in the tree of `origin`.
+    /// Forwards rows to this node's children in the broadcast tree rooted at `origin`.
     fn forward(&mut self, origin: NodeId, id: u64, depth: u8, rows: Bytes) {
         let (flat, fan_out) = (self.options.flat, self.options.fan_out);
         let children = push::children(origin, self.node, &self.members(origin), flat, fan_out);
@@ -265,15 +263,15 @@ impl Replica {
         }
     }
 
-    /// All members in the tree of `origin`, which this node may believe dead.
+    /// The members of the broadcast tree rooted at `origin`. Includes `origin` even if it is
+    /// considered down.
     fn members(&self, origin: NodeId) -> BTreeSet<NodeId> {
         let mut members = self.alive.clone();
         members.extend([self.node, origin]);
         members
     }
 
-    /// Queues a frame. If the queue is full the frame is dropped; the next comparison finds what it
-    /// would have brought.
+    /// Queues a frame. If the queue is full, drops it and relies on anti-entropy.
     fn send(&mut self, to: NodeId, frame: Bytes) -> bool {
         if self.out_bytes + frame.len() > self.options.queue {
             self.stats.dropped += 1;
@@ -310,21 +308,21 @@ impl Replica {
             peer.stop();
         }
         (self.alive, self.known) = (alive, known);
-        // When a large cluster starts, all peers are new; a few comparisons find everything.
+        // When a large cluster starts, all peers are new; anti-entropy with a few of them suffices.
         for peer in fresh.into_iter().take(self.options.flat) {
             let spread = self.rng.below(100);
             self.check_soon(peer, Duration::from_millis(spread));
         }
     }
 
-    /// A connection to a peer was established: compares with it at once.
+    /// Starts an anti-entropy round with a newly connected peer.
     pub fn connected(&mut self, peer: NodeId, now: Now) {
         self.now = now;
         self.send_root(peer, false);
     }
 
-    /// A frame could not be sent, or the peer went down. Ends all exchanges with it, and sends its
-    /// children in the tree the recent rows that it may not have forwarded.
+    /// Handles a send failure or a peer going down. Aborts all exchanges with the peer and resends
+    /// recent pushes to its children in the broadcast tree.
     pub fn unreachable(&mut self, peer: NodeId, now: Now) {
         self.now = now;
         if let Some(state) = self.peers.get_mut(&peer) {
@@ -353,7 +351,7 @@ impl Replica {
         }
     }
 
-    /// When [`Replica::handle_timeout`] is due.
+    /// The deadline for the next call to [`Replica::handle_timeout`].
     #[must_use]
     pub fn poll_timeout(&self) -> Option<Mono> {
         let peers = self
@@ -369,7 +367,7 @@ impl Replica {
             .min()
     }
 
-    /// Runs everything that is due.
+    /// Handles all expired timers.
     pub fn handle_timeout(&mut self, now: Now) {
         self.now = now;
         if self
@@ -404,7 +402,7 @@ impl Replica {
         !self.dirty.is_empty() || !self.forgotten.is_empty() || self.is_save_due
     }
 
-    /// The next output. Everything that is to be committed comes first.
+    /// Returns the next output. Pending commits take priority.
     pub fn poll_output(&mut self) -> Option<Output> {
         if self.must_commit() {
             let changes = std::mem::take(&mut self.dirty).into_iter();

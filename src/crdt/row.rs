@@ -1,6 +1,6 @@
-//! The register of one key: its current values, their clock, and the merge of two copies.
+//! The multi-value register of one key: its siblings, their causal clocks and the merge function.
 //!
-//! Knows nothing of the contents of a row, of other keys or of time.
+//! Row contents are opaque.
 
 use std::fmt;
 use std::str::FromStr;
@@ -21,21 +21,20 @@ mod codec;
 
 pub use codec::{REGISTER_MAX, RowError};
 
-/// The longest row in bytes. Definitions take a few hundred bytes; 256 KiB leave room for an event that a
-/// function gets later, and keep a register within one message between nodes.
+/// Maximum row size in bytes. Definitions take a few hundred; 256 KiB also fits a deferred function
+/// event and keeps a register within one peer message.
 pub const ROW_MAX: usize = 256 * 1024;
 
-/// The longest key in bytes, without its kind: twice the room for two names of 60 bytes and what
-/// separates them.
+/// Maximum key length in bytes, excluding the kind: about twice what two 60-byte names and a
+/// separator need.
 pub const KEY_MAX: usize = 256;
 
-/// The most concurrent values that are kept for one key; the greatest stay. More than two
-/// concurrent writers are rare, and eight rows still fit on a screen. Without a limit, a loop of
-/// conflicting writers would grow a register forever.
+/// Maximum concurrent values per key; those with the greatest dots are kept. More than two are
+/// rare, and eight still fit on a screen. Prevents unbounded growth under repeated conflicts.
 pub const SIBLINGS_MAX: usize = 8;
 
-/// What a row describes. Kinds that this release does not know are stored and forwarded as well.
-/// The numbers below 16 are named here, for the registry and for node status.
+/// The type tag of a registry or node status row. Kinds unknown to this release are still stored
+/// and forwarded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Kind(pub u16);
 
@@ -44,7 +43,7 @@ impl Kind {
     pub const SOURCE: Self = Self(2);
     /// A setting or a file for components.
     pub const CONFIG: Self = Self(3);
-    /// What operators decided about a node: its mode, or that it was removed.
+    /// Operator-set node state: its mode or its removal.
     pub const NODE: Self = Self(4);
     /// A node's load for one component, reported by the node itself.
     pub const LOAD: Self = Self(5);
@@ -54,15 +53,15 @@ impl Kind {
     pub const REVISIONS: Self = Self(7);
     /// The desired count of a component, reported by the node that computes it.
     pub const DESIRED_COUNT: Self = Self(8);
-    /// The partitions of an event source that a node works, reported by the node itself.
+    /// The event source partitions that a node owns, reported by the node itself.
     pub const PARTITIONS: Self = Self(9);
     /// The runs of a schedule.
     pub const RUNS: Self = Self(10);
     /// A block of a node's event log, reported by the node itself.
     pub const EVENTS: Self = Self(11);
-    /// The home of a component: the node that has its volumes.
+    /// A component's node binding: the node that holds its volumes.
     pub const HOME: Self = Self(12);
-    /// What operators ordered for a component beside its definition: that it is stopped.
+    /// A component's operator overrides, such as being stopped.
     pub const ORDERS: Self = Self(13);
     /// The volumes that the image of a component declares.
     pub const VOLUMES: Self = Self(14);
@@ -70,9 +69,9 @@ impl Kind {
     pub const MOVE: Self = Self(15);
     /// The definition of an alert.
     pub const ALERT: Self = Self(18);
-    /// What the receiver of an alert was told.
+    /// An alert's notification log.
     pub const ALERT_LEDGER: Self = Self(19);
-    /// The certificate of a name, and its order.
+    /// A host name's certificate and ACME order.
     pub const CERTIFICATE: Self = Self(20);
     /// The key of the ACME account, or the keys of session tickets.
     pub const TLS_KEY: Self = Self(21);
@@ -80,7 +79,7 @@ impl Kind {
     pub const KEYRING: Self = Self(22);
     /// A node's events in flight and waiting for one component, reported to one peer.
     pub const DEMAND: Self = Self(40);
-    /// A node's trial counters for one component, reported to the component's owner.
+    /// A node's bake-time counters for one component, reported to the component's owner.
     pub const TRIAL: Self = Self(41);
 }
 
@@ -164,7 +163,7 @@ impl Key {
         &self.name
     }
 
-    /// The bytes for disk and network, which sort like the key itself.
+    /// The order-preserving encoding used on disk and on the wire.
     #[must_use]
     pub fn to_bytes(&self) -> Vec<u8> {
         let mut bytes = self.kind.0.to_be_bytes().to_vec();
@@ -187,8 +186,7 @@ impl fmt::Display for Key {
     }
 }
 
-/// One value: opaque bytes and the number of their format, which only the code for this kind of row
-/// understands.
+/// An opaque value with a kind-specific format version.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Row {
     pub format: u16,
@@ -198,7 +196,7 @@ pub struct Row {
 
 impl fmt::Debug for Row {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // Without the bytes: a setting may be a secret.
+        // Omit the payload, which may be a secret.
         write!(
             f,
             "Row {{ format: {}, {} bytes }}",
@@ -223,14 +221,14 @@ pub struct Dot {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Sibling {
     pub dot: Dot,
-    /// What the writer had seen of this key: the latest dot of each other node, sorted by node.
+    /// The write's causal context: the latest dot of each other node for this key, sorted by node.
     seen: Box<[Dot]>,
     /// `None` if the write was a delete.
     pub row: Option<Row>,
 }
 
 impl Sibling {
-    /// Its own dot and all that its writer had seen.
+    /// The sibling's own dot, followed by its causal context.
     fn dots(&self) -> impl Iterator<Item = Dot> {
         std::iter::once(self.dot).chain(self.seen.iter().copied())
     }
@@ -302,12 +300,11 @@ impl Register {
         Self(Arc::new([Sibling { dot, seen, row }]))
     }
 
-    /// Merges two copies of the same key: keeps the values that neither copy knows to be replaced.
+    /// Merges two copies of a register, keeping the values that neither has superseded.
     #[must_use]
     pub fn merge(&self, other: &Self) -> Self {
         let mut all: Vec<&Sibling> = self.0.iter().chain(&*other.0).collect();
-        // A fixed order, so that both sides get the same result: among equal clocks the last one
-        // applied stays.
+        // Sort so that the merge is deterministic: among equal clocks, the last one applied wins.
         all.sort_unstable();
         all.dedup();
         let mut register: MVReg<usize, NodeId> = MVReg::new();
@@ -355,13 +352,13 @@ impl Register {
             .any(|pair| matches!(pair, [a, b] if a.row != b.row))
     }
 
-    /// Whether only deletes are left.
+    /// Whether all siblings are tombstones.
     #[must_use]
     pub fn is_tombstone(&self) -> bool {
         self.0.iter().all(|sibling| sibling.row.is_none())
     }
 
-    /// The latest timestamp in its clock.
+    /// The latest timestamp in the register's vector clock.
     #[must_use]
     pub fn latest(&self) -> Hlc {
         self.0
@@ -381,7 +378,7 @@ impl Register {
             .all(|dot| context.covers(dot))
     }
 
-    /// The latest timestamp of one writer in its clock; zero if there is none.
+    /// A writer's latest timestamp in the register's vector clock, or zero.
     #[must_use]
     pub fn latest_of(&self, writer: NodeId) -> Hlc {
         let dots = self
@@ -420,7 +417,7 @@ impl Register {
         clock
     }
 
-    /// What a client sends back to show that it has read this state.
+    /// The version token for conditional writes.
     #[must_use]
     pub fn version(&self) -> Version {
         let mut hash = Hash64::default();
@@ -431,8 +428,7 @@ impl Register {
         Version(hash.finish() >> 16)
     }
 
-    /// A hash that is equal on two nodes if their copies are, and almost surely different
-    /// otherwise.
+    /// A digest of the register, for detecting divergence between replicas.
     #[must_use]
     pub fn digest(&self, kind: Kind, name: &str) -> u64 {
         let mut hash = Hash64::default();

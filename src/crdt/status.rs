@@ -1,15 +1,14 @@
-//! Replicates node status: the rows that each node reports of itself. Own rows are sent to peers as
-//! deltas; the deltas of peers are applied.
+//! Delta replication of node status, the rows that each node publishes about itself.
 //!
-//! A [`StatusDelta`] holds what its owner changed after a certain write, or a snapshot of all its
-//! rows. A reader that lacks an earlier write asks for a snapshot, so a lost delta, a restart on
-//! either side and a network partition are all handled in the same way. Nothing is durable: a
-//! restarted node sends all its rows again. Does no IO; the caller decides when to send what to
-//! whom.
+//! A [`StatusDelta`] holds the owner's changes since a sequence number, or a full snapshot. A
+//! reader that detects a gap requests a snapshot, which uniformly handles lost deltas, restarts and
+//! network partitions. Nothing is persisted: a restarted node resends all its rows. Sans-IO; the
+//! caller schedules sends.
 //!
-//! A row is for all peers, or for one reader. Both kinds share one sequence, so they stay consistent.
+//! A row is addressed either to all peers or to one reader. Both kinds share one sequence, so they
+//! stay consistent.
 //!
-//! Invariant: the rows held for an owner are its rows at one point in time, never a mixture of two.
+//! Invariant: the rows held for an owner form a consistent point-in-time view.
 
 use std::collections::BTreeMap;
 
@@ -19,12 +18,12 @@ use crate::base::id::NodeId;
 use crate::crdt::owned::{Owned, OwnedRow, OwnedVersion};
 use crate::crdt::row::{Key, ROW_MAX, Row};
 
-/// The most removed rows that are kept as tombstones, so that deltas can report them; a peer that
-/// is further behind gets a snapshot. A component whose last instance ended leaves one, so this is
-/// many more than change between two deltas.
+/// Maximum tombstones retained for deltas; a peer that is further behind gets a snapshot. A
+/// component leaves one when its last instance stops, so this far exceeds the churn between two
+/// deltas.
 const TOMBSTONES_MAX: usize = 1024;
 
-/// The most bytes of rows in one delta: well below the longest message of the transport (2 MiB).
+/// Maximum bytes of rows per delta; well below the transport's 2 MiB message limit.
 pub const DELTA_MAX: usize = 1 << 20;
 
 /// One row of a delta.
@@ -39,7 +38,7 @@ pub struct StatusRow {
 /// The rows that their owner wrote after `from`, up to `upto`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StatusDelta {
-    /// Grows with each start of the owner.
+    /// Increases on every start of the owner.
     pub epoch: u64,
     /// The last write that the reader must already have; with 0 this is a snapshot, and the rows
     /// replace all that the reader holds.
@@ -47,11 +46,11 @@ pub struct StatusDelta {
     /// The last write that is included. Not the owner's latest if not everything fitted into one
     /// delta.
     pub upto: u64,
-    /// Ordered by write.
+    /// The rows in write order.
     pub rows: Vec<StatusRow>,
 }
 
-/// How much of this node's status a peer has received.
+/// A peer's replication position in this node's status.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Cursor {
     /// All writes up to this one have been received.
@@ -69,16 +68,16 @@ impl Cursor {
     }
 }
 
-/// The answer to a delta.
+/// The response to a delta.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DeltaAck {
-    /// The reader has it, now or from before.
+    /// The delta was applied, or was a duplicate.
     Applied,
     /// The reader lacks an earlier write and needs a snapshot.
     NeedSnapshot,
 }
 
-/// Why a delta is invalid. Nothing was applied.
+/// A delta validation error. Nothing was applied.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DeltaError {
     #[error("a row of the delta has no valid key")]
@@ -86,20 +85,20 @@ pub enum DeltaError {
     /// Longer than [`ROW_MAX`].
     #[error("a row of the delta has {0} bytes; the limit is {ROW_MAX}")]
     TooLong(usize),
-    /// The writes are out of order, or outside the bounds that the delta names.
+    /// The writes are out of order, or outside the delta's declared range.
     #[error("the rows of the delta are not in order")]
     Order,
 }
 
-/// The status of all nodes, as one node knows it.
+/// One node's replica of all nodes' status.
 #[derive(Debug)]
 pub struct StatusReplica {
     epoch: u64,
     seq: u64,
     own: BTreeMap<Key, OwnedRow>,
-    /// The keys of `own` by write, which is the order of sending, each with its reader if it has only one.
+    /// Keys of `own` in sequence (send) order, each with its sole reader, if any.
     order: BTreeMap<u64, (Key, Option<NodeId>)>,
-    /// How many rows of `own` are tombstones.
+    /// Number of tombstones in `own`.
     tombstones: usize,
     /// The latest write whose tombstone was dropped. A peer that lacks it needs a snapshot.
     floor: u64,
@@ -179,10 +178,9 @@ impl StatusReplica {
         self.floor = self.floor.max(seq);
     }
 
-    /// Raises the epoch if peers know a later `start` of this node than its own: its disk was
-    /// restored from an older state, and its counter of starts with it. Otherwise they would ignore
-    /// its status as that of an earlier start. `incarnation` grows each time this happens. Returns
-    /// whether the epoch has changed.
+    /// Raises the epoch if peers have seen a later `start` of this node, which happens after a
+    /// restore from backup resets its start counter. They would otherwise ignore its status as
+    /// stale. `incarnation` increases on each occurrence. Returns whether the epoch changed.
     pub fn raise_epoch(&mut self, start: u64, incarnation: u64) -> bool {
         let is_behind = start > self.epoch;
         if is_behind {
@@ -191,7 +189,7 @@ impl StatusReplica {
         is_behind
     }
 
-    /// The last write of this node.
+    /// The sequence number of the last local write.
     #[must_use]
     pub fn head(&self) -> u64 {
         self.seq
@@ -255,8 +253,8 @@ impl StatusReplica {
         let rows = validate(&delta)?;
         let head = self.applied.get(&owner).copied();
         match head {
-            // From an earlier start, or applied before. That includes a snapshot that was overtaken
-            // on its way.
+            // From an earlier epoch or already applied. Includes snapshots that arrive out of
+            // order.
             Some(known) if known >= (delta.epoch, delta.upto) => {
                 return Ok((DeltaAck::Applied, Vec::new()));
             }
@@ -410,7 +408,7 @@ mod tests {
             reader.apply(OWNER, all(&owner)).map(|(ack, _)| ack),
             Ok(DeltaAck::Applied)
         );
-        // The owner restarts and counts its writes from the beginning.
+        // The owner restarts, which resets its sequence numbers.
         let mut again = StatusReplica::new(2);
         again.set(key("b"), row("9"));
         assert_eq!(
@@ -554,7 +552,7 @@ mod tests {
             let send = |owner: &StatusReplica, reader: &mut StatusReplica, cursor: &mut Cursor, is_lost: bool| {
                 let (delta, after) = owner.delta(READER, *cursor);
                 match reader.apply(OWNER, delta) {
-                    // The delta arrived, but the answer was lost.
+                    // The delta arrived, but its ack was lost.
                     Ok(_) if is_lost => {}
                     Ok((DeltaAck::Applied, _)) => *cursor = after,
                     Ok((DeltaAck::NeedSnapshot, _)) => *cursor = Cursor::default(),

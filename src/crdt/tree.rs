@@ -1,8 +1,7 @@
-//! Sums of digests over parts of the key space: two nodes use them to find what differs without
-//! listing every key.
+//! A Merkle-style hash tree that lets two nodes find differing rows without listing every key.
 //!
-//! 64 groups of 64 buckets, by the first bits of a key's hash. Knows hashes and digests, but no
-//! rows.
+//! Has 64 groups of 64 buckets, indexed by key hash prefix. Each tree node is the sum of the
+//! digests below it.
 
 use crate::base::hash::Hash64;
 use crate::crdt::row::{Key, Kind};
@@ -11,11 +10,10 @@ use crate::crdt::row::{Key, Kind};
 /// keys: to find one difference costs two lists of 64 sums and a list of 24 keys, about 1.5 KB.
 pub const FAN: usize = 64;
 
-/// How far a hash is shifted to get its bucket.
+/// Right shift that maps a hash to its bucket.
 const BUCKET_SHIFT: u32 = 64 - 12;
 
-/// A key behind its hash, which is the same on every node. Rows are kept in this order in memory,
-/// on disk and on the way to a peer.
+/// A key prefixed with its stable hash. Defines the row order in memory, on disk and on the wire.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct TreeKey {
     pub hash: u64,
@@ -142,7 +140,7 @@ mod tests {
 
     #[test]
     fn a_key_has_the_same_place_in_every_release() {
-        // The order on disk depends on this hash: another one would be another format of the store.
+        // The on-disk order depends on this hash, so changing it changes the storage format.
         assert_eq!(key_hash(Kind::COMPONENT, "api"), 2_174_464_212_535_720_153);
         assert_ne!(
             key_hash(Kind::COMPONENT, "api"),

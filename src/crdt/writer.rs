@@ -1,11 +1,11 @@
-//! The order in which the registry changes: write in memory, commit to disk, then publish or undo.
+//! The registry write pipeline: apply in memory, commit to disk, then publish or roll back.
 //!
-//! Edits that are made before the next [`Writer::poll_output`] share one commit. If the disk refuses
-//! them, they are undone, the last one first. Rows of peers cannot be undone: their commit is
-//! repeated until the disk takes it, and nothing else changes meanwhile.
+//! Edits made before the next [`Writer::poll_output`] share a group commit. If it fails, they are
+//! rolled back in reverse order. Rows from peers cannot be rolled back, so their commit is retried
+//! until it succeeds, blocking other changes.
 //!
-//! Does no IO and knows nothing of what rows mean. The daemon and the simulations drive it in the
-//! same way: they hand over inputs and edits, and then carry out all outputs in order.
+//! Sans-IO, and rows are opaque. The daemon and the simulations both drive it by submitting inputs
+//! and edits, then executing all outputs in order.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -21,14 +21,14 @@ use crate::crdt::{Change, Hlc, Key, PutError, Write, Written};
 #[cfg(test)]
 mod tests;
 
-/// How many edits and inputs a caller may hand over before it carries out the outputs. With more, the
-/// first edit would wait longer without making the disk faster.
+/// Maximum edits and inputs to submit before executing the outputs. Larger batches add latency
+/// without improving disk throughput.
 pub const BATCH_MAX: usize = 64;
 
-/// The pause before a disk that failed is tried again. A full disk is not emptied faster.
+/// Retry delay after a disk error. A full disk is unlikely to recover sooner.
 const DISK_RETRY: Duration = Duration::from_secs(1);
 
-/// A change of the members that the registry must know.
+/// A membership change relevant to replication.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PeerChange {
     /// The nodes that are alive, and all that belong to the cluster.
@@ -36,7 +36,7 @@ pub enum PeerChange {
         alive: BTreeSet<NodeId>,
         known: BTreeSet<NodeId>,
     },
-    /// A node is up, or up again: compare the registries.
+    /// A node came up; triggers anti-entropy.
     Connected(NodeId),
     /// A node is down, or a frame could not be sent to it.
     Unreachable(NodeId),
@@ -48,28 +48,29 @@ enum Input {
     Peer(PeerChange),
 }
 
-/// What the caller has to do. `R` is the receipt of an edit: what the caller needs to answer it.
+/// An action for the caller to execute. `R` is an edit's receipt, which the caller uses to respond
+/// to it.
 #[derive(Debug)]
 pub enum Output<R> {
     /// Send this frame. All rows in it are durable.
     Send { to: NodeId, frame: Bytes },
-    /// Store this in one step, and then call [`Writer::handle_commit`].
+    /// Persist this atomically, then call [`Writer::handle_commit`].
     Commit(Commit<R>),
-    /// Write something that takes room and remove it again, and then call [`Writer::handle_test`].
-    /// Otherwise nobody would notice that a disk works again.
+    /// Probe for disk recovery by writing and removing some data, then call
+    /// [`Writer::handle_test`].
     TestDisk,
     /// Peers have changed these rows, and the changes are durable.
     Merged(Vec<Key>),
     /// These edits are durable, and have changed these rows.
     Acknowledge { keys: Vec<Key>, edits: Vec<R> },
-    /// The disk refused these edits. The rows are as they were before.
+    /// These edits failed to commit and were rolled back.
     Undone { keys: Vec<Key>, edits: Vec<R> },
 }
 
-/// Rows that become durable together, or not at all.
+/// A set of rows to persist atomically.
 #[derive(Debug)]
 pub struct Commit<R> {
-    /// Rows to store. If a key occurs twice, the later row counts.
+    /// Rows to persist. For duplicate keys, the last row wins.
     pub changes: Vec<Change>,
     /// Keys to remove from the store.
     pub forgotten: Vec<Key>,
@@ -81,20 +82,20 @@ pub struct Commit<R> {
 }
 
 impl<R> Commit<R> {
-    /// The receipts of the edits in it. There are none if the rows are from peers.
+    /// The receipts of the edits in this commit. Empty if the rows came from peers.
     pub fn edits(&self) -> impl ExactSizeIterator<Item = &R> {
         self.edits.iter().map(|(receipt, _)| receipt)
     }
 
-    /// All rows that it changes. A forgotten row may have been in effect, if a peer proved that it was
-    /// deleted.
+    /// The keys of all changed rows. Includes purged rows, which may have been live until a peer
+    /// proved them deleted.
     pub fn keys(&self) -> impl Iterator<Item = &Key> {
         let changed = self.changes.iter().map(|change| &change.key);
         changed.chain(&self.forgotten)
     }
 }
 
-/// Why an edit was not made.
+/// The reason an edit was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum WriteError {
     #[error("cannot write to the disk of this node; free some space")]
@@ -103,22 +104,23 @@ pub enum WriteError {
     Put(#[from] PutError),
 }
 
-/// The only way to change a [`Replica`].
+/// Serializes all changes to a [`Replica`].
 ///
-/// Invariant: edits and rows of peers never wait for the disk at the same time. So an edit only sees rows
-/// that are durable or in its own commit, and nothing is built on an edit that may be undone.
+/// Invariant: local edits and remote rows are never uncommitted at the same time. An edit therefore
+/// only sees rows that are durable or in its own commit, and nothing depends on an edit that may be
+/// rolled back.
 #[derive(Debug)]
 pub struct Writer<R> {
     replica: Replica,
-    /// Edits that are made in memory and wait for their commit.
+    /// Edits applied in memory but not yet committed.
     edits: Vec<(R, Written)>,
     /// Inputs that are handled after these edits: [`BATCH_MAX`] at most.
     inputs: Vec<Input>,
-    /// Whether the caller has a commit and has not yet reported the result.
+    /// Whether a commit is in flight.
     is_committing: bool,
-    /// Rows of peers that the disk has refused.
+    /// A failed commit of remote rows, awaiting retry.
     refused: Option<Commit<R>>,
-    /// When the disk is tried again. `None` while it works.
+    /// Time of the next disk retry. `None` while the disk is healthy.
     retry_at: Option<Mono>,
     /// The result of the last commit.
     result: Option<Output<R>>,
@@ -139,7 +141,7 @@ impl<R> Writer<R> {
         }
     }
 
-    /// Its rows include those that are not durable yet.
+    /// The underlying replica, including uncommitted rows.
     #[must_use]
     pub fn replica(&self) -> &Replica {
         &self.replica
@@ -151,18 +153,18 @@ impl<R> Writer<R> {
         self.retry_at.is_none()
     }
 
-    /// Whether edits are refused, because rows of peers wait for the disk.
+    /// Whether edits are rejected because a commit is pending.
     #[must_use]
     pub fn is_blocked(&self) -> bool {
         self.refused.is_some() || self.is_committing || self.replica.must_commit()
     }
 
-    /// Makes an edit in memory: all of its writes or none. Returns the changed keys. The receipt comes back
-    /// in [`Output::Acknowledge`] or [`Output::Undone`]; also that of an edit that changes nothing, because
-    /// the value may be from an earlier edit that is not durable yet.
+    /// Applies an edit atomically in memory and returns the changed keys. The receipt is returned
+    /// in [`Output::Acknowledge`] or [`Output::Undone`], even for a no-op, because the existing
+    /// value may come from an uncommitted edit.
     ///
     /// # Errors
-    /// Nothing was changed, and `receipt` is not called.
+    /// On error, nothing is changed and `receipt` is not called.
     pub fn write(
         &mut self,
         writes: Vec<Write>,
@@ -219,14 +221,14 @@ impl<R> Writer<R> {
         self.retry_at = (!is_durable).then(|| now.after(DISK_RETRY));
     }
 
-    /// When [`Writer::poll_output`] has to be called again.
+    /// The deadline for the next call to [`Writer::poll_output`].
     #[must_use]
     pub fn poll_timeout(&self) -> Option<Mono> {
         let replica = self.replica.poll_timeout().filter(|_| !self.is_blocked());
         replica.into_iter().chain(self.retry_at).min()
     }
 
-    /// The next thing to do. Call it until it returns `None`.
+    /// Returns the next action. Call until it returns `None`.
     pub fn poll_output(&mut self, now: Now) -> Option<Output<R>> {
         if self.result.is_some() {
             // Frames go first, so that peers commit while this node applies the change.
@@ -274,7 +276,7 @@ impl<R> Writer<R> {
     fn apply(&mut self, input: Input, now: Now) {
         let replica = &mut self.replica;
         match input {
-            // The next comparison with the peer makes up for it.
+            // Drop the frame; anti-entropy repairs the loss.
             Input::Frame(..) if self.refused.is_some() => {}
             Input::Frame(from, bytes) => _ = replica.handle_frame(from, &bytes, now),
             Input::Peer(PeerChange::Members { alive, known }) => {

@@ -237,7 +237,7 @@ fn concurrent_puts_are_a_conflict_on_both_nodes_until_a_re_put_settles_it() {
         (text(&a, "api"), text(&b, "api")),
         (Some("from b".to_owned()), Some("from b".to_owned()))
     );
-    // To write the winner's own row again is not a no-op, because it resolves the conflict.
+    // Rewriting the winning value is not a no-op, because it resolves the conflict.
     assert!(
         !put(&mut a, "api", "from b", Expect::Any)
             .expect("a put")
@@ -275,7 +275,7 @@ fn a_row_from_a_clock_far_ahead_can_be_overwritten_and_does_not_drag_others_alon
     let ahead = Wall(NOW.0 + 3 * 3_600_000);
     a.put(Kind::COMPONENT, "api", row("v1"), Expect::Any, ahead)
         .expect("a put");
-    // The clock was corrected. What this node writes now must be seen as well.
+    // Writes made after the clock is corrected must also become visible.
     put(&mut a, "web", "v1", Expect::Any).expect("a put");
     sync(&a, &mut b);
     assert_eq!(

@@ -1,5 +1,5 @@
-//! The serving side of a repair. It keeps no state between two requests: each is answered from the
-//! current registry, so a peer that stops or floods costs no memory here.
+//! Responder side of anti-entropy. Stateless: each request is served from the current registry, so
+//! a stalled or flooding peer consumes no memory.
 
 use crate::crdt::registry::Registry;
 use crate::crdt::replica::frame::{Frame, add_row, context_out, pack};
@@ -28,7 +28,8 @@ pub(super) fn digests(registry: &Registry, session: u64, groups: &[u64], process
     }
 }
 
-/// Answers a request for rows with at most about `chunk` bytes of them. Also returns their number.
+/// Builds a response with up to about `chunk` bytes of the requested rows. Also returns the row
+/// count.
 pub(super) fn rows(
     registry: &Registry,
     session: u64,
@@ -42,7 +43,7 @@ pub(super) fn rows(
     let mut present = Vec::new();
     'ranges: for (first, last) in ranges {
         for (hash, key, register, digest) in registry.range(*first, *last) {
-            // Keys with the same hash stay together.
+            // Never split keys with the same hash across chunks.
             if rows.len() >= chunk && present.last() != Some(&hash) {
                 next = Some(hash);
                 break 'ranges;

@@ -1,14 +1,12 @@
-//! Drops tombstones. A tombstone is kept for nodes that still have the deleted row. It may go once
-//! our version vector covers every write in its clock, because an older copy is then recognised as
-//! old without it.
+//! Tombstone garbage collection. A tombstone can be dropped once the version vector covers every
+//! write in its clock, because stale copies of the row are then rejected without it.
 
 use crate::base::mutants::{self, Bug};
 use crate::crdt::replica::{Collect, Replica};
 use crate::crdt::row::Key;
 use crate::crdt::tree::TreeKey;
 
-/// The most keys that are dropped at a time, so that one commit stays short; the rest follow in the
-/// next round.
+/// Maximum tombstones collected per round, to keep the commit short.
 const BATCH_MAX: usize = 10_000;
 
 impl Replica {

@@ -1,7 +1,7 @@
-//! The messages between replicas and their encoding. The types here define the wire format.
+//! Wire format of the replication protocol.
 //!
-//! Every frame stands alone: it may be lost, duplicated or overtaken. Registers are sent as they
-//! are stored, so that kinds of a newer release pass through. Decides nothing.
+//! Frames are self-contained and may be lost, duplicated or reordered. Registers are sent in their
+//! stored encoding, so kinds from newer releases pass through.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -14,21 +14,21 @@ use crate::crdt::context::{VersionVector, WRITERS_MAX};
 use crate::crdt::row::{KEY_MAX, Key, REGISTER_MAX};
 use crate::crdt::tree::FAN;
 
-/// The most keys in a request for rows. 16,384 pairs of numbers take 256 KiB, and a node that
-/// shares most of 100,000 rows with another needs seven such requests.
+/// Maximum keys per row request. 16,384 (hash, digest) pairs take 256 KiB, and comparing 100,000
+/// mostly shared rows takes seven requests.
 pub(super) const ITEMS_MAX: usize = 16 * 1024;
 
-/// The most ranges in a request for rows: one for each bucket.
+/// Maximum ranges per row request: one per bucket.
 pub(super) const RANGES_MAX: usize = FAN * FAN;
 
-/// The longest frame in bytes: rows up to [`super::Options::chunk`] (1 MiB), one register of the
-/// maximum length, by which the last row may exceed the chunk, and 256 KiB for all other fields.
+/// Maximum frame size in bytes: [`super::Options::chunk`] (1 MiB) of rows, one maximum-size
+/// register by which the last row may overshoot, and 256 KiB for other fields.
 pub const FRAME_MAX: usize = (1 << 20) + REGISTER_MAX + KEY_MAX + (256 << 10);
 
-/// Room for the other fields of a frame with rows, in bytes.
+/// Bytes preallocated for a frame's fields other than rows.
 const OVERHEAD: usize = 64;
 
-/// Why bytes are not a valid frame: the sender is faulty or runs a newer release.
+/// A frame decoding error. The sender is faulty or runs a newer release.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BadFrame {
     #[error(transparent)]
@@ -41,8 +41,8 @@ pub enum BadFrame {
 /// One message. New variants may only be added at the end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Frame {
-    /// The sender's state in two hashes. A frame with `answer` is not answered. A busy sender is
-    /// fetching itself: it will soon be complete and is not worth fetching from now.
+    /// The sender's root hash and version vector digest. `answer` marks a response, which gets no
+    /// reply. `busy` means the sender is itself fetching and is not worth fetching from yet.
     Root {
         root: u64,
         context: u64,
@@ -58,9 +58,9 @@ pub(super) enum Frame {
     },
     /// Opens a fetch: the group sums of the requester, or nothing if it has no rows.
     Ask { session: u64, groups: Vec<u64> },
-    /// The answer: the number of rows, the version vector, which groups differ and the sums of
-    /// their buckets. The sums are left out if one side has no rows. `process` changes when the
-    /// node that answers is restarted.
+    /// Response to `Ask`: the row count, the version vector, a mask of differing groups and their
+    /// bucket sums. The sums are omitted if either side is empty. `process` changes when the
+    /// responder restarts.
     Digests {
         session: u64,
         rows: u64,
@@ -69,17 +69,17 @@ pub(super) enum Frame {
         buckets: Bytes,
         process: u64,
     },
-    /// Requests the rows in ranges of hashes, first and last included, in ascending order. `items`
-    /// is what the requester has there: pairs of key hash and digest, ascending.
+    /// Requests the rows in ascending, inclusive hash ranges. `items` lists the requester's (key
+    /// hash, digest) pairs in those ranges, sorted.
     Want {
         session: u64,
         seq: u32,
         ranges: Vec<(u64, u64)>,
         items: Bytes,
     },
-    /// The rows in the ranges that the requester lacks or has with other values, and the hashes
-    /// that only the requester has. With `next` the answer ends before that hash, and the requester
-    /// asks again for the rest.
+    /// Response to `Want`: the rows that are missing or different at the requester, and the hashes
+    /// that only the requester has. If `next` is set, the response is truncated and the requester
+    /// resumes at that hash.
     Rows {
         session: u64,
         seq: u32,
@@ -176,7 +176,7 @@ pub(super) fn add_row(rows: &mut Vec<u8>, key: &Key, register: &[u8]) {
     rows.extend_from_slice(register);
 }
 
-/// The rows of a list; ends after an error.
+/// Iterator over an encoded row list. Stops after the first error.
 pub(super) struct RowsIn<'a>(pub(super) &'a [u8]);
 
 impl<'a> Iterator for RowsIn<'a> {
@@ -220,10 +220,10 @@ pub(super) fn context_in(list: &[(u64, u64)]) -> VersionVector {
         .collect()
 }
 
-/// What a replica stores beside its rows.
+/// Replication metadata persisted alongside the rows.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct SyncState {
-    /// When this node was last proven equal to every known member; 0 is never.
+    /// The last time this node was verified in sync with every known member; 0 if never.
     pub synced: Wall,
     /// The version vector. Tombstones that it covers may be missing from the rows.
     pub context: VersionVector,
@@ -236,8 +236,8 @@ impl SyncState {
     }
 
     /// # Errors
-    /// If the bytes are invalid. Do not start without this state then: deleted rows could come
-    /// back.
+    /// The bytes are invalid. The node must not start in that case, as deleted rows could be
+    /// resurrected.
     pub fn decode(bytes: &[u8]) -> Result<Self, WireError> {
         // Two numbers of at most nine bytes for each writer, and the other fields.
         const LIMIT: usize = WRITERS_MAX * 18 + 64;

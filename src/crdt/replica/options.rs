@@ -1,69 +1,67 @@
-//! The parameters of replication, each with its reason.
+//! Replication tuning parameters and their rationale.
 
 use std::time::Duration;
 
 use crate::base::rng::Rng;
 
-/// When a tombstone may be dropped.
+/// Tombstone garbage collection policy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Collect {
-    /// When everything up to it has provably been seen here, so that no older copy can be merged
-    /// again.
+    /// Collect once the version vector covers the tombstone, so no older copy can be merged again.
     Proven,
-    /// By age alone, as in systems with a grace period. A node that was away for longer brings
-    /// deleted rows back. Only for measuring the benefit of the proof.
+    /// Collect after a fixed grace period. A node that is offline for longer resurrects deleted
+    /// rows. Only used as a baseline for measurements.
     ByAge,
 }
 
 /// The parameters of replication.
 #[derive(Debug, Clone)]
 pub struct Options {
-    /// The shortest time between two comparisons with a random peer. With [`Options::compare_max`]
-    /// each node sends one frame of about 25 bytes every 7.5 s and answers one: some 30 B/s on the
-    /// wire, of the 350 B/s that a node may use.
+    /// Minimum interval between anti-entropy rounds with a random peer. With
+    /// [`Options::compare_max`], each node sends one frame of about 25 bytes and one response every
+    /// 7.5 s: about 30 B/s of its 350 B/s budget.
     pub compare_min: Duration,
-    /// The longest time between two comparisons.
+    /// Maximum interval between anti-entropy rounds.
     pub compare_max: Duration,
-    /// The delay before another fetch from a peer that still differs; doubles each time. A tenth of
-    /// a second is about what a push, a commit and a relay take with a slow disk.
+    /// Initial backoff before refetching from a peer that still differs; doubles each time. 100 ms
+    /// covers a push, a commit and a relay hop on a slow disk.
     pub retry_min: Duration,
-    /// The longest delay while fetches bring changes: under constant writes there always are some.
+    /// Maximum backoff while fetches yield changes, as they always do under constant writes.
     pub retry_busy: Duration,
-    /// The longest delay while they bring nothing: a peer whose rows cannot be decoded here is
-    /// asked twice a minute.
+    /// Maximum backoff while fetches yield nothing, for example because the peer's rows cannot be
+    /// decoded.
     pub retry_max: Duration,
-    /// A fetch is aborted if nothing arrives for this long. A chunk takes tens of milliseconds, a
-    /// hanging disk some seconds.
+    /// Inactivity timeout of a fetch. A chunk takes tens of milliseconds, a disk stall a few
+    /// seconds.
     pub stall: Duration,
-    /// The most bytes of rows in an answer, the last row not counted. The requester commits once
-    /// for each answer; at a few milliseconds each, 30 MB in chunks of 1 MiB take a fraction of a
-    /// second.
+    /// Maximum bytes of rows per response, excluding the last row. The requester commits once per
+    /// response; at a few milliseconds each, 30 MB in 1 MiB chunks takes under a second.
     pub chunk: usize,
-    /// The most requests of a fetch that are in flight: enough to keep sender, network and disk
-    /// busy, with at most 4 MiB of rows under way.
+    /// Maximum in-flight requests per fetch. Keeps sender, network and disk busy with at most 4 MiB
+    /// of rows in flight.
     pub window: usize,
-    /// The most bytes of rows in a push, the last row not counted: small enough to share a
-    /// connection with probes.
+    /// Maximum bytes of rows per push, excluding the last row. Small enough to share a connection
+    /// with probes.
     pub push_frame: usize,
-    /// With up to this many members, the origin sends to all of them itself: one hop is fastest,
-    /// and 32 copies of a row cost little.
+    /// Largest cluster in which the origin pushes directly to every member: one hop is fastest, and
+    /// sending a row 32 times is cheap.
     pub flat: usize,
     /// The number of children of a relay in a larger cluster: 1,000 members in four hops, 73 in
     /// two.
     pub fan_out: usize,
-    /// The most bytes that may wait to be sent: eight full windows. The caller sends at once, so
-    /// only a burst or a stalled disk fills the queue.
+    /// Send queue capacity in bytes: eight full windows. The caller sends immediately, so only a
+    /// burst or a stalled disk fills it.
     pub queue: usize,
-    /// The time from the start of a node until it claims to know all its own writes. Before that,
-    /// its disk may have been restored from a backup, and only other nodes have its latest writes.
-    /// The node must also have compared its registry with every member; without that it waits for
-    /// a day. Tombstones that depend on these writes are kept until then.
+    /// Minimum uptime before the version vector covers this node's own writes. Its disk may have
+    /// been restored from a backup, leaving its latest writes only on peers. The node must also
+    /// have synced with every member, or else wait a day. Tombstones that depend on these writes
+    /// are kept until then.
     pub vouch_after: Duration,
     /// The minimum age of a tombstone when it is dropped. Not needed for safety: it ensures that a
     /// put within an hour of a delete replaces it everywhere, instead of conflicting on nodes that
     /// still have the tombstone.
     pub tombstone_age: Duration,
-    /// How often to look for tombstones to drop: one scan of all rows, a few milliseconds for
+    /// Tombstone GC interval. Each round scans all rows, which takes a few milliseconds per
     /// 100,000.
     pub collect_every: Duration,
     pub collect: Collect,
@@ -97,8 +95,8 @@ impl Options {
         self.compare_min + jitter(self.compare_max.saturating_sub(self.compare_min), rng)
     }
 
-    /// The delay before the next fetch from a peer, after `step` fetches that did not make the
-    /// copies equal.
+    /// Jittered backoff before the next fetch from a peer, after `step` fetches without
+    /// convergence.
     pub(super) fn retry(&self, step: u32, is_useful: bool, rng: &mut Rng) -> Duration {
         let longest = if is_useful {
             self.retry_busy
@@ -113,7 +111,7 @@ impl Options {
     }
 }
 
-/// A random time up to `most`.
+/// A random duration of up to `most`.
 pub(super) fn jitter(most: Duration, rng: &mut Rng) -> Duration {
     Duration::from_nanos(
         rng.below(

@@ -1,7 +1,7 @@
-//! The replication state of each peer: when to compare with it and when to fetch from it.
+//! Per-peer anti-entropy state and scheduling.
 //!
-//! Only one fetch runs at a time: the disk and the proof at its end allow no more, and most peers
-//! have the same rows to offer.
+//! Only one fetch runs at a time: disk throughput and the completeness check at its end allow no
+//! more, and most peers offer the same rows.
 
 use std::time::Duration;
 
@@ -11,25 +11,25 @@ use crate::crdt::replica::Replica;
 use crate::crdt::replica::frame::Frame;
 use crate::crdt::replica::pull::Pull;
 
-/// The most peers that are tracked: as many as in the largest simulated cluster, with room to
-/// spare.
+/// Maximum number of tracked peers; well above the largest simulated cluster.
 const PEERS_MAX: usize = 16 * 1024;
 
-/// If members are missing, the wait is longer by this factor: a day instead of an hour.
+/// Multiplier for `vouch_after` while some members have not been synced with: a day instead of an
+/// hour.
 const ABSENCE_FACTOR: u32 = 24;
 
-/// How far a peer's copy is from ours.
+/// Replication status relative to one peer.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Lag {
-    /// When the copies were last equal.
+    /// The last time both replicas were in sync.
     pub equal_at: Option<Mono>,
-    /// Whether they differed at the last comparison.
+    /// Whether the replicas differed in the last anti-entropy round.
     pub differs: bool,
     /// Whether rows are being fetched from this peer.
     pub is_fetching: bool,
-    /// How many frames wait to be sent to this peer.
+    /// Number of frames queued for this peer.
     pub queued: usize,
-    /// Whether everything that the peer had at some moment since our start is here.
+    /// Whether this node has fully caught up with the peer at least once since startup.
     pub is_heard: bool,
 }
 
@@ -38,14 +38,14 @@ pub(super) struct Peer {
     equal_at: Option<Mono>,
     equal_wall: Wall,
     differs: bool,
-    /// When to compare.
+    /// Time of the next root hash exchange.
     check: Option<Mono>,
-    /// When to fetch, and the generation in which the difference was found.
+    /// Time of the next fetch, and the generation in which the mismatch was found.
     pull: Option<(Mono, u64)>,
-    /// Fetches since the copies were last equal.
+    /// Number of fetches since the replicas were last in sync.
     step: u32,
     was_useful: bool,
-    /// Whether everything that the peer had at some moment since our start is here.
+    /// Whether this node has fully caught up with the peer at least once since startup.
     pub(super) is_heard: bool,
 }
 
@@ -54,7 +54,7 @@ impl Peer {
         (self.check, self.pull) = (None, None);
     }
 
-    /// When to compare or to fetch; no fetch starts while another one runs.
+    /// Deadline of the next hash exchange or fetch. Fetches are deferred while another is running.
     pub(super) fn due(&self, is_fetching: bool) -> Option<Mono> {
         let pull = self.pull.map(|(at, _)| at).filter(|_| !is_fetching);
         [self.check, pull].into_iter().flatten().min()
@@ -62,7 +62,7 @@ impl Peer {
 }
 
 impl Replica {
-    /// How far a peer's copy is from ours, as far as it is known.
+    /// The last known replication status of a peer.
     #[must_use]
     pub fn lag(&self, peer: NodeId) -> Lag {
         let state = self.peers.get(&peer);
@@ -75,7 +75,7 @@ impl Replica {
         }
     }
 
-    /// When this node was last proven equal to every known member.
+    /// The last time this node was verified in sync with every known member.
     pub(super) fn synced(&mut self) -> Wall {
         let equal = self
             .known
@@ -85,9 +85,9 @@ impl Replica {
         self.synced
     }
 
-    /// Claims that this node knows all its own writes, once that is certain. If its disk was
-    /// restored from an older state, other nodes have writes of this node that it lacks; they would
-    /// count as deleted if it claimed to know them.
+    /// Extends the version vector over this node's own writes, once that is safe. After a restore
+    /// from backup, peers may hold writes by this node that it lacks; covering those too early
+    /// would make them look deleted.
     pub(super) fn vouch(&mut self) {
         let is_heard = |peer: &NodeId| self.peers.get(peer).is_some_and(|peer| peer.is_heard);
         let (time, after) = (self.now.mono.since(self.began), self.options.vouch_after);
@@ -109,7 +109,7 @@ impl Replica {
         Some(self.peers.entry(peer).or_default())
     }
 
-    /// Schedules a comparison within this time.
+    /// Schedules an anti-entropy round with `peer` within the given time.
     pub(super) fn check_soon(&mut self, peer: NodeId, within: Duration) {
         let at = self.now.mono.after(within);
         if let Some(state) = self.peer(peer) {
@@ -173,7 +173,7 @@ impl Replica {
         }
     }
 
-    /// Runs the comparisons and the fetch that are due.
+    /// Runs the hash exchanges and the fetch that are due.
     pub(super) fn handle_peers(&mut self) {
         let now = self.now.mono;
         let checks: Vec<NodeId> = self
@@ -199,7 +199,7 @@ impl Replica {
             if seen == self.generation {
                 self.start_pull(id);
             } else {
-                // Another fetch may have brought everything since.
+                // Another fetch may have resolved the mismatch, so compare again first.
                 self.send_root(id, false);
             }
         }
@@ -220,7 +220,7 @@ impl Replica {
         self.send(peer, Frame::Ask { session, groups }.encode());
     }
 
-    /// Aborts the fetch; the rows that it brought are kept.
+    /// Aborts the fetch, keeping the rows received so far.
     pub(super) fn end_pull(&mut self) {
         let Some(pull) = self.pull.take() else { return };
         self.stats.stalled += 1;

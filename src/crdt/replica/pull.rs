@@ -1,9 +1,8 @@
-//! The requesting side of a repair: compares the hash trees of both registries to find the ranges
-//! that differ, then fetches their rows in parts, a few at a time.
+//! Requester side of anti-entropy: compares hash trees to find differing ranges, then fetches their
+//! rows in pipelined chunks.
 //!
-//! Holds the state of one fetch. The replica merges what arrives; this module decides what to
-//! request next, and at the end which of our values the peer knows to be overwritten. Sends nothing
-//! itself.
+//! Tracks one fetch: what to request next, and which local values the peer has seen overwritten.
+//! The replica does the merging and sending.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -17,7 +16,7 @@ use crate::crdt::replica::frame::{Frame, ITEMS_MAX, RANGES_MAX, pack, unpack};
 use crate::crdt::row::{Dot, Key, Register};
 use crate::crdt::tree::{FAN, bucket_range};
 
-/// How many rows of the peer a request should cover: about a megabyte of typical rows (300 bytes).
+/// Target number of remote rows per request: about 1 MB at a typical 300 bytes per row.
 const ROWS_PER_WANT: u128 = 3500;
 
 /// One fetch from one peer.
@@ -25,24 +24,24 @@ const ROWS_PER_WANT: u128 = 3500;
 pub(super) struct Pull {
     pub(super) peer: NodeId,
     pub(super) id: u64,
-    /// The process that answered first.
+    /// The peer's process id from its first response, used to detect a restart.
     pub(super) process: Option<u64>,
-    /// The fetch is aborted at this time unless something arrives.
+    /// Inactivity deadline, at which the fetch is aborted.
     pub(super) deadline: Mono,
-    /// What the peer had seen when it first answered; `None` until then.
+    /// The peer's version vector from its first response.
     pub(super) context: Option<VersionVector>,
     /// Whether every row that arrived could be merged, and no other peer sent one of these rows
     /// meanwhile. Only then may this node adopt the peer's version vector.
     pub(super) is_clean: bool,
-    /// Whether the fetch changed anything here.
+    /// Whether the fetch changed local state.
     pub(super) has_changed: bool,
     has_answer: bool,
-    /// How many rows the peer has.
+    /// The peer's row count.
     rows: u128,
     remaining: VecDeque<(u64, u64)>,
     in_flight: BTreeMap<u32, Vec<(u64, u64)>>,
     seq: u32,
-    /// Our values that the peer knows to be overwritten.
+    /// Local values that the peer has seen overwritten.
     overwritten: BTreeMap<Key, Vec<Dot>>,
 }
 
@@ -65,7 +64,8 @@ impl Pull {
         }
     }
 
-    /// Handles the peer's sums. Returns false if they had arrived before.
+    /// Computes the differing ranges from the peer's digests. Returns false for a duplicate
+    /// response.
     pub(super) fn compare(
         &mut self,
         registry: &Registry,
@@ -81,8 +81,8 @@ impl Pull {
         self.context = Some(context);
         self.rows = rows.into();
         if rows == 0 {
-            // There is nothing to fetch, but the peer may have seen all our rows deleted. Not so if
-            // it is a new node.
+            // Nothing to fetch, but unless the peer is new, it may have seen deletes for all local
+            // rows.
             if !is_new {
                 registry
                     .registers()
@@ -121,7 +121,8 @@ impl Pull {
             let estimate = |last: u64| ((u128::from(last - first) + 1) * self.rows) >> 64;
             let room = ROWS_PER_WANT - covered.min(ROWS_PER_WANT);
             if estimate(last) > room {
-                // As much of it as fits, but at least one bucket, so that the fetch makes progress.
+                // Request as much of the range as fits, but at least one bucket to guarantee
+                // progress.
                 let part = (room << 64) / self.rows.max(1);
                 let end = first
                     .saturating_add(u64::try_from(part).unwrap_or(u64::MAX))
@@ -171,15 +172,15 @@ impl Pull {
         Some(frame.encode())
     }
 
-    /// Records the answer to a request. The answer ends before the key hash `next`, or is complete
-    /// if that is `None`. Returns false if there is no such request or it was answered before.
+    /// Records a response, truncated before the key hash `next` if that is set. Returns false if it
+    /// is unsolicited or a duplicate.
     pub(super) fn answered(&mut self, seq: u32, next: Option<u64>) -> bool {
         let Some(ranges) = self.in_flight.remove(&seq) else {
             return false;
         };
         let Some(next) = next else { return true };
         if ranges.first().is_none_or(|(first, _)| next <= *first) {
-            // The answer brought nothing and asks for another request: that would never end.
+            // The response made no progress, so continuing would loop forever.
             self.is_clean = false;
             return true;
         }
@@ -189,8 +190,8 @@ impl Pull {
         true
     }
 
-    /// Compares our values of a key with those of the peer, and records which of ours the peer
-    /// knows to be overwritten.
+    /// Records the local values of a key that the peer's version vector covers but its register no
+    /// longer has.
     pub(super) fn note(&mut self, key: &Key, ours: Option<&Register>, theirs: Option<&Register>) {
         let (Some(ours), Some(context)) = (ours, &self.context) else {
             return;
@@ -213,9 +214,9 @@ impl Pull {
         }
     }
 
-    /// Handles a row that another peer sent during the fetch. If the peer has seen it, it may
-    /// also have seen it overwritten, in a part that was compared before: then this fetch proves
-    /// nothing.
+    /// Handles a row pushed during the fetch. If the fetched peer's version vector covers it, the
+    /// row may have been overwritten in a range that was already compared, so that vector must not
+    /// be adopted.
     pub(super) fn disturb(&mut self, register: &Register, known: &VersionVector) {
         if let Some(context) = &self.context {
             let mut dots = register.siblings().iter().map(|sibling| sibling.dot);
@@ -227,7 +228,7 @@ impl Pull {
         self.has_answer && self.remaining.is_empty() && self.in_flight.is_empty()
     }
 
-    /// Our overwritten values, once the fetch is complete.
+    /// The local values that the completed fetch showed to be overwritten.
     pub(super) fn into_gone(self) -> BTreeMap<Key, Vec<Dot>> {
         self.overwritten
     }

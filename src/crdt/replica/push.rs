@@ -1,8 +1,7 @@
-//! The tree along which new rows are sent. Every node computes it alone, from the origin and the
-//! members that it believes alive.
+//! The broadcast tree for new rows. Each node computes it locally from the origin and its view of
+//! the live members.
 //!
-//! Views may differ for a moment; the next comparison brings the rows to members that were left
-//! out. Knows nothing of rows.
+//! Views may briefly differ; anti-entropy repairs members that were missed.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
@@ -12,17 +11,17 @@ use bytes::Bytes;
 use crate::base::id::NodeId;
 use crate::base::time::Mono;
 
-/// How many pushes are remembered to recognise duplicates. At 1,000 changes a second a duplicate is
-/// recognised for 0.25 s; a later one is forwarded once more and changes nothing.
+/// Size of the push deduplication cache. Covers 0.25 s at 1,000 changes per second; a later
+/// duplicate is forwarded again, harmlessly.
 const RECENT_MAX: usize = 256;
 
-/// How many bytes of rows are kept for the children of a relay that may turn out to be gone.
+/// Bytes of rows buffered for resending to a dead relay's children.
 const RECENT_BYTES: usize = 4 << 20;
 
-/// How long a push is kept for them; after that a comparison has repaired them.
+/// Resend window for a dead relay's children; anti-entropy covers the rest.
 const RECENT_FOR: Duration = Duration::from_secs(5);
 
-/// The nodes to which `node` sends what `origin` wrote. `members` includes both.
+/// The children of `node` in the broadcast tree rooted at `origin`. `members` includes both.
 pub(super) fn children(
     origin: NodeId,
     node: NodeId,
@@ -39,7 +38,7 @@ pub(super) fn children(
             Vec::new()
         };
     }
-    // Positions are counted from the origin around the ring of ids, so that each origin uses other
+    // Positions on the ID ring are relative to the origin, so that each origin uses different
     // relays.
     let (Ok(start), Ok(own)) = (members.binary_search(&origin), members.binary_search(&node))
     else {
@@ -62,7 +61,7 @@ struct Push {
     rows: Bytes,
 }
 
-/// The pushes of the last seconds.
+/// Recent pushes, kept for deduplication and resending.
 #[derive(Debug, Default)]
 pub(super) struct Recent {
     pushes: VecDeque<Push>,

@@ -1,4 +1,4 @@
-//! Handles incoming frames, which may contain any bytes.
+//! Validates and handles incoming frames.
 
 use bytes::Bytes;
 
@@ -12,14 +12,14 @@ use crate::crdt::replica::{Replica, answer};
 use crate::crdt::row::{Key, Register};
 use crate::crdt::tree::TreeKey;
 
-/// The most relays that a push passes: 32 levels of two children are more than any cluster needs.
+/// Hop limit of a push. Enough for any cluster, even with a fan-out of two.
 const DEPTH_MAX: u8 = 32;
 
 /// The result of merging one row.
 enum RowOutcome {
     Changed,
     Unchanged,
-    /// It cannot be merged: we lack something that the sender has.
+    /// The row cannot be merged, so this replica is missing data that the sender has.
     Refused,
 }
 
@@ -87,7 +87,7 @@ impl Replica {
                 }
                 let chunk = self.options.chunk;
                 if self.out_bytes + chunk > self.options.queue {
-                    // The peer does not read what it requested; it will ask again.
+                    // The send queue is full. Drop the request; the peer will retry.
                     self.stats.dropped += 1;
                     return Ok(());
                 }
@@ -189,8 +189,8 @@ impl Replica {
             return Ok(());
         };
         if pull.process != Some(process) {
-            // The peer was restarted, perhaps with an older copy of its disk. What it had seen when
-            // the fetch began says nothing about the rows that it has now.
+            // The peer restarted, possibly from an older backup, so its version vector from the
+            // start of the fetch is no longer valid.
             self.end_pull();
             return Ok(());
         }
@@ -225,7 +225,7 @@ impl Replica {
         failed.map_or(Ok(()), Err)
     }
 
-    /// Requests what is left, or completes the fetch.
+    /// Requests the remaining ranges, or completes the fetch.
     fn continue_pull(&mut self) {
         let Some(pull) = &mut self.pull else { return };
         let (peer, mut wants) = (pull.peer, Vec::new());
@@ -241,9 +241,9 @@ impl Replica {
         }
     }
 
-    /// Completes a fetch that has brought everything. If no row was left out, what the peer had
-    /// seen when the fetch began is now reflected here as well: the peer's version vector is
-    /// adopted, and our values that it knew to be overwritten are dropped.
+    /// Completes a fetch. If it was clean, local state now includes everything the peer had at the
+    /// start, so adopts the peer's version vector and drops the local values that it had seen
+    /// overwritten.
     fn finish_pull(&mut self) {
         let Some(mut pull) = self.pull.take() else {
             return;
@@ -277,7 +277,7 @@ impl Replica {
         self.handle_peers();
     }
 
-    /// Decodes a row, or counts it as refused.
+    /// Decodes a row, or counts it as rejected.
     fn decode_row(&mut self, from: NodeId, key: &[u8], register: &[u8]) -> Option<(Key, Register)> {
         let key = Key::from_bytes(key)
             .map_err(|error| self.refuse(from, "a key", &error))
@@ -320,7 +320,7 @@ impl Replica {
         self.stats.last_refused = Some(format!("{what} of node {from}: {why}"));
     }
 
-    /// Adds a sender that is not known yet as a peer.
+    /// Registers an unknown sender as a peer.
     fn add_sender(&mut self, from: NodeId) {
         if from != self.node && !self.peers.contains_key(&from) {
             self.check_soon(from, self.options.compare_max);
@@ -329,7 +329,8 @@ impl Replica {
 }
 
 impl crate::crdt::registry::Registry {
-    /// Records that all own writes up to this timestamp are known; they are durable.
+    /// Advances this node's version vector entry. All its writes up to `at` must be present and
+    /// durable.
     pub(super) fn raise_own(&mut self, at: Hlc) {
         let node = self.node();
         self.adopt(&[(node, at)].into_iter().collect());

@@ -1,4 +1,4 @@
-//! Tests of replicas that exchange frames: sizes, order, invalid input, and who gets which copy.
+//! Replication protocol tests: traffic, ordering, invalid input and fan-out.
 
 use proptest::prelude::*;
 
@@ -57,7 +57,7 @@ fn rows(count: u64, len: usize) -> Vec<(Key, Register)> {
     (0..count).map(row).collect()
 }
 
-/// Replicas with a perfect network without latency.
+/// Replicas connected by a lossless, zero-latency network.
 struct Cluster {
     nodes: Vec<Replica>,
     now: Mono,
@@ -288,7 +288,7 @@ fn a_node_that_was_away_for_longer_than_deletes_are_kept_loses_its_old_rows_and_
     let mut cluster = Cluster::of(3);
     cluster.put(0, "old", Some("x"));
     cluster.put(2, "mine", Some("before"));
-    // Long enough for each node to claim that it knows all its own writes.
+    // Long enough for each node's version vector to cover its own writes.
     cluster.run_for(Duration::from_secs(2 * 3600));
     assert!(cluster.is_equal());
     cluster.cut.insert(NodeId(3));
@@ -322,7 +322,7 @@ fn a_node_with_a_restored_disk_deletes_nothing_on_the_others() {
     cluster.run_for(Duration::from_secs(1));
     cluster.put(0, "api", Some("v1"));
     cluster.run_for(Duration::from_secs(1));
-    // It restarts with the disk of yesterday, and writes before it has heard from any peer.
+    // Restart from an old backup, and write before contacting any peer.
     cluster.nodes[0] = replica(1, []);
     cluster.put(0, "web", Some("v1"));
     let all: BTreeSet<NodeId> = (1..=3).map(NodeId).collect();
@@ -430,9 +430,9 @@ fn a_row_that_cannot_be_read_is_counted_does_not_stop_the_rest_and_is_not_asked_
     );
 }
 
-/// Fetches from node 1, which has seen the writes of node 99 up to some time; optionally an old row
-/// of node 99 is pushed during the fetch. Process 1 of the peer opens the fetch, and `process` sends
-/// the rows. Returns what is then known of node 99.
+/// Fetches from node 1, whose version vector covers node 99, optionally with a stale push from node
+/// 99 in between. Peer process 1 sends the digests and `process` sends the rows. Returns the
+/// resulting version vector entry for node 99.
 fn seen_after_a_fetch(with_push: bool, process: u64) -> Hlc {
     let mut node = replica(3, []);
     let seen = Hlc::from_wall(Wall(WALL));
@@ -732,8 +732,7 @@ proptest! {
             }
             let mut bytes = frame.to_vec();
             if rng.below(8) == 0 {
-                // Only lengths and lists, not the contents of registers: a peer is trusted with
-                // those.
+                // Corrupt only lengths and lists; peers are trusted with register contents.
                 let place = rng.below(bytes.len().min(8) as u64) as usize;
                 bytes[place] ^= 1 << rng.below(8);
                 bytes.truncate(8);

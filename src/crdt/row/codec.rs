@@ -12,12 +12,12 @@ use crate::base::wire::{self, WireError};
 use crate::crdt::clock::Hlc;
 use crate::crdt::row::{Dot, ROW_MAX, Register, Row, SIBLINGS_MAX, Sibling};
 
-/// The longest encoded register in bytes: eight rows of maximum length, and 512 KiB for clocks, which is
-/// about 29,000 entries of one writer each.
+/// Maximum encoded register size in bytes: eight maximum-size rows plus 512 KiB for clocks (about
+/// 29,000 entries).
 pub const REGISTER_MAX: usize = SIBLINGS_MAX * ROW_MAX + (512 << 10);
 
-/// Why bytes are not a valid register: the node that sent or stored them is faulty or runs a newer
-/// release.
+/// A register codec error. Invalid bytes mean that the node that produced them is faulty or runs a
+/// newer release.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RowError {
     #[error(transparent)]
@@ -78,7 +78,7 @@ impl Register {
     }
 
     /// # Errors
-    /// Says what is wrong with the bytes. Never panics, whatever they are.
+    /// The bytes are malformed or violate a register invariant. Never panics.
     pub fn decode(bytes: &[u8]) -> Result<Self, RowError> {
         let siblings: Vec<WireSibling> = wire::decode::<_, REGISTER_MAX>(bytes)?;
         if siblings.is_empty() || siblings.len() > SIBLINGS_MAX {

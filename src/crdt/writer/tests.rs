@@ -1,4 +1,4 @@
-//! The order of commits, frames and answers, with a disk that takes or refuses what the test says.
+//! Tests the ordering of commits, frames and acknowledgements under injected disk failures.
 
 use super::*;
 use crate::base::rng::Rng;
@@ -47,7 +47,7 @@ fn value(writer: &Writer<&'static str>) -> Option<Bytes> {
     Some(register.winner()?.bytes.clone())
 }
 
-/// Carries out all outputs, and describes them.
+/// Executes all outputs and returns their descriptions.
 fn run(writer: &mut Writer<&'static str>, disk_works: bool, now: Now) -> Vec<String> {
     let mut done = Vec::new();
     while let Some(output) = writer.poll_output(now) {
@@ -70,7 +70,7 @@ fn run(writer: &mut Writer<&'static str>, disk_works: bool, now: Now) -> Vec<Str
     done
 }
 
-/// The frame with which a peer pushes a value.
+/// Builds a peer's push frame for a value.
 fn pushed(value: &'static str) -> Bytes {
     let mut peer = writer(PEER);
     put(&mut peer, value).expect("written");
