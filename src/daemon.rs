@@ -1,9 +1,7 @@
-//! Assembles the daemon: first the ports, then the data directory, then the other nodes, the runtime, the
-//! registry and the node, then everything that serves requests. Each module has one function `start`, and
-//! `Daemon::build` calls them in this order.
+//! Daemon startup and shutdown.
 //!
-//! The modules use each other in one direction: `clock`, `listeners`, `cluster`, `registry`, `node`,
-//! `api`, `servers`, `process`. A module uses only those before it.
+//! `Daemon::build` initializes, in dependency order: ports, data directory, cluster transport,
+//! runtime, registry, node agent, admin API and request servers.
 
 mod agent;
 mod api;
@@ -50,8 +48,8 @@ use lifecycle::listeners::Sockets;
 use lifecycle::shutdown::Shutdown;
 use servers::{Calls, Ports, Servers};
 
-/// How long the last calls may take when this process leaves the cluster, and when it stops. A query takes
-/// milliseconds, and a worker that waits for its next message would never be done.
+/// Grace period for remaining service mesh connections when leaving the cluster and when exiting.
+/// Queries take milliseconds, while a worker blocked on its next message would never finish.
 const LAST_CALLS: Duration = Duration::from_secs(2);
 
 /// A running daemon.
@@ -67,17 +65,17 @@ pub struct Daemon {
 }
 
 impl Daemon {
-    /// Builds and starts everything. When it returns, requests are answered.
+    /// Starts the daemon. It is serving requests when this returns.
     ///
     /// # Errors
-    /// Says what cannot be used, and the flag that changes it. Nothing is left running.
+    /// Names the unusable resource and the flag that configures it. Nothing is left running.
     pub(crate) async fn build(config: Config, sockets: &mut Sockets) -> Result<Self, DaemonError> {
         let mut config = if config.alone {
             lifecycle::standalone::prepare(config)?
         } else {
             config
         };
-        // Ports first: this finds the most common mistake before anything is changed.
+        // Bind ports first, to catch the most common misconfiguration before changing any state.
         let http = sockets.reserve(&config).await?;
         let peer_socket = sockets.udp(lifecycle::listeners::peers(&config)).await?;
 
@@ -92,7 +90,8 @@ impl Daemon {
             config.name = name.parse().unwrap_or(config.name);
             config.labels.extend(labels);
         }
-        // Before anything else is touched: the instances on this machine may be those of the original.
+        // Must come first: if this data directory is a copy, the instances on this machine may
+        // belong to the original node.
         let (cluster, joining, requests) = cluster::start(
             &config,
             &mut saved,
@@ -103,7 +102,8 @@ impl Daemon {
         .await?;
         let ports = Ports::open(&config, sockets).await?;
 
-        // After the data directory, whose lock also protects the socket of the admin API.
+        // Bind only after locking the data directory, because that lock also guards the admin
+        // socket.
         let admin_listener = sockets
             .tcp_if_set(lifecycle::listeners::admin_api(&config))
             .await?;
@@ -146,8 +146,8 @@ impl Daemon {
             shutdown.api.clone(),
         );
 
-        // Serving earlier would start what runs elsewhere. A node that was removed must never get there:
-        // it is stopped at once.
+        // Serving before the first plan would duplicate instances that run elsewhere. A removed
+        // node never gets a plan and is stopped immediately.
         tokio::select! {
             _ = &mut node.is_planned => {}
             _ = node.fatal.wait_for(Option::is_some) => {}
@@ -174,7 +174,7 @@ impl Daemon {
         })
     }
 
-    /// Waits until this node must not go on, and returns the reason. The caller then stops it.
+    /// Waits for a fatal condition and returns its reason. The caller must then stop the daemon.
     pub async fn failed(&self) -> String {
         let mut fatal = self.node.fatal.clone();
         match fatal.wait_for(Option::is_some).await {
@@ -183,8 +183,8 @@ impl Daemon {
         }
     }
 
-    /// Stops accepting connections, lets requests finish within the drain timeout, refuses the
-    /// rest, stops the instances or leaves them running, and closes the store.
+    /// Shuts down gracefully: stops accepting connections, drains requests up to the drain timeout,
+    /// stops or detaches the instances, and closes the store.
     pub async fn stop(mut self) {
         tracing::info!(
             timeout = ?self.config.drain_timeout,
@@ -206,7 +206,7 @@ impl Daemon {
         tracing::info!("stopped");
     }
 
-    /// Waits for requests that other nodes sent before they learned that this one leaves.
+    /// Drains requests that peers forwarded before learning of this node's shutdown.
     async fn finish_peer_requests(&self) {
         self.node.peer_requests.close();
         if tokio::time::timeout(self.config.drain_timeout, self.node.peer_requests.wait())
@@ -220,8 +220,8 @@ impl Daemon {
         }
     }
 
-    /// Ends everything except requests from outside: stops the instances or leaves them running,
-    /// leaves the cluster, closes the store.
+    /// Shuts down everything except the external servers: stops or detaches the instances, leaves
+    /// the cluster and closes the store.
     async fn end(&mut self, instances: OnShutdown) {
         self.node.services.sessions.close().await;
         self.send(Message::Drain).await;
@@ -230,7 +230,7 @@ impl Daemon {
         let only_strict = instances != OnShutdown::Stop;
         self.send(Message::StopAll { done, only_strict }).await;
         let _ = stopped.await;
-        // Only now, because instances may call others until they have stopped.
+        // Deferred until now, because instances may use the service mesh until they stop.
         self.node.services.forwarder.refuse_peers();
         self.calls.stop_accepting();
         if self.has_peers() {
@@ -243,7 +243,7 @@ impl Daemon {
         self.node.services.runtime.detach();
         self.shutdown.tasks.cancel();
         self.end_api().await;
-        // Peers are told before the process ends, so that they need not detect it.
+        // Leave gracefully, so peers need not wait for failure detection.
         self.send(Message::Leave).await;
         let _ = (&mut self.node.task).await;
         self.shutdown.jobs.cancel();
@@ -252,14 +252,14 @@ impl Daemon {
         let _ = tokio::time::timeout(LAST_CALLS, on_disk(move || logs.flush())).await;
     }
 
-    /// Changes what this node reports about itself.
+    /// Updates this node's published info.
     async fn update_info(&self, change: impl FnOnce(&mut NodeInfo) + Send + 'static) {
         let message = Message::UpdateInfo(InfoChange(Box::new(change)));
         self.send(message).await;
     }
 
     async fn send(&self, message: Message) {
-        // The node task only ends with the last message.
+        // The node task runs until it receives `Message::Leave`.
         let _ = self.node.services.messages.send(message).await;
     }
 

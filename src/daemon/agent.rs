@@ -1,4 +1,4 @@
-//! The node task, and everything that carries out what the node decides.
+//! The node agent: the node task and the workers that execute its decisions.
 
 pub(crate) mod admission;
 pub(crate) mod blobs;

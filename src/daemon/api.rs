@@ -60,17 +60,18 @@ mod tokens;
 mod volume_moves;
 mod volumes;
 
-/// What handlers can reach: these fields, and those of [`Services`].
+/// Shared handler state. Dereferences to [`Services`].
 #[derive(Debug)]
 struct ApiContext {
     services: Arc<Services>,
     node: NodeId,
     name: NodeName,
-    /// These three give away the cluster. The last one is that of a container engine, if it is set.
+    /// Access to this path, `socket` or `engine` (the container engine's socket, if set)
+    /// compromises the cluster.
     data_dir: PathBuf,
     socket: PathBuf,
     engine: Option<PathBuf>,
-    /// Where a backup is written before it is sent. Only one is made at a time.
+    /// Staging file for backups. The lock allows one backup at a time.
     backup_file: tokio::sync::Mutex<PathBuf>,
     queues: Queues,
     monitor: Arc<Monitor>,
@@ -84,10 +85,10 @@ impl Deref for ApiContext {
     }
 }
 
-/// The handlers, for their servers.
+/// The routers to be served.
 pub(crate) struct Routers {
     pub(crate) admin: Router,
-    /// For the TCP port of the admin API, unless that is on loopback.
+    /// TLS configuration of the admin API's TCP port; `None` on loopback.
     pub(crate) admin_tls: Option<Arc<rustls::ServerConfig>>,
 }
 
@@ -118,17 +119,16 @@ pub(crate) fn routers(
     }
 }
 
-/// The first argument of handlers.
+/// The shared state extractor that handlers take as their first argument.
 type Context = State<Arc<ApiContext>>;
 
-/// What most handlers return.
+/// The result type of most handlers.
 type Answer<T> = Result<Json<T>, ApiError>;
 
-/// Lines of a log, or events, that wait for a slow client. At 16 KiB for the longest line this is
-/// 4 MiB at most.
+/// Number of log lines or events buffered for a slow client: at most 4 MiB, at 16 KiB per line.
 const STREAM_QUEUE: usize = 256;
 
-/// The OpenAPI document, without the paths, which come with the handlers.
+/// The base OpenAPI document. Paths are added when handlers are registered.
 #[derive(OpenApi)]
 #[openapi(
     info(
@@ -142,7 +142,7 @@ const STREAM_QUEUE: usize = 256;
 )]
 struct Document;
 
-/// Every path with its handlers.
+/// Builds the route table.
 fn routes() -> OpenApiRouter<Arc<ApiContext>> {
     OpenApiRouter::with_openapi(Document::openapi())
         .routes(routes!(components::list_components))
@@ -219,7 +219,7 @@ fn routes() -> OpenApiRouter<Arc<ApiContext>> {
         .routes(routes!(get_version))
         .routes(routes!(get_openapi))
         .layer(middleware::from_fn(deadline))
-        // These may wait for a job or a start, which takes as long as it takes.
+        // These may wait indefinitely for a job or a start, so they are exempt from the deadline.
         .routes(routes!(
             components::get_component,
             components::put_component,
@@ -279,7 +279,7 @@ async fn get_version(State(context): Context, _: Query<()>) -> Json<VersionView>
     })
 }
 
-/// This document.
+/// This OpenAPI document.
 #[utoipa::path(get, path = "/v1/openapi.json", responses((status = 200, body = Object)))]
 async fn get_openapi(_: Query<()>) -> impl IntoResponse {
     const KIND: HeaderValue = HeaderValue::from_static("application/json");
@@ -290,13 +290,14 @@ async fn get_openapi(_: Query<()>) -> impl IntoResponse {
 }
 
 impl ApiContext {
-    /// The instances of one component, or of all, on this node.
+    /// Local instance statuses, optionally filtered by component.
     async fn statuses(&self, component: Option<ComponentName>) -> Result<Vec<Status>, ApiError> {
         let statuses = Status::query(&self.messages, component).await;
         statuses.ok_or_else(stopping)
     }
 
-    /// A list that says for how long this node has been cut off from nodes that may have written.
+    /// Builds a list response, annotated with how long this node has been partitioned from
+    /// potential writers.
     fn list<T>(&self, items: Vec<T>) -> Json<List<T>> {
         let members = self.cluster.members.load();
         let now = self.clock.mono();
@@ -359,7 +360,7 @@ mod tests {
 
     use super::*;
 
-    /// The document of the handlers, and what utoipa cannot know or says at too great length.
+    /// Generates the OpenAPI document, adding what utoipa cannot infer and deduplicating schemas.
     fn document() -> Value {
         let mut document = serde_json::to_value(routes().into_openapi()).expect("JSON");
         let refusal = json!({
@@ -401,7 +402,7 @@ mod tests {
         value.as_object_mut().expect("an object")
     }
 
-    /// A field without a value is left out and never null.
+    /// Removes `null` from schemas, since absent fields are omitted instead.
     fn never_null(value: &mut Value) {
         match value {
             Value::Array(values) => values.iter_mut().for_each(never_null),

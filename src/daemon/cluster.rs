@@ -1,5 +1,5 @@
-//! The other nodes, as the rest of the daemon sees and reaches them. The node task updates what is
-//! known of them.
+//! The daemon's view of cluster membership, and its access to peers. The node task keeps the view
+//! up to date.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -29,45 +29,44 @@ mod start;
 pub(crate) use discovery::Discovery;
 pub(crate) use start::{Joining, start};
 
-/// The note in the store with the addresses of peers to look for after a restart.
+/// Metadata key for the peer addresses to dial after a restart.
 pub(crate) const PEERS: &str = "peers";
 
-/// The note in the store with the address of this node.
+/// Metadata key for this node's address.
 pub(crate) const ADDRESS: &str = "address";
 
-/// The note in the store with the nodes that belong to the cluster.
+/// Metadata key for the known cluster nodes.
 pub(crate) const KNOWN: &str = "known";
 
-/// The note in the store with [`Members::names`].
+/// Metadata key for [`Members::names`].
 pub(crate) const NAMES: &str = "names";
 
-/// The reason with which the daemon ends if an operator removed this node, whether it learns that
-/// from its own registry or from another node.
+/// Exit reason after an operator removed this node, whether detected in the local registry or
+/// reported by a peer.
 pub(crate) const REMOVED: &str = "this node was removed from the cluster with `maelctl node rm`; to use the \
                        machine again, start with an empty data directory";
 
-/// How many addresses of peers are saved at most.
+/// Maximum number of persisted peer addresses.
 const PEERS_MAX: usize = 4096;
 
 /// The members of the cluster as this node sees them.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Members {
     pub(crate) all: Vec<Member>,
-    /// What each node reported about itself when it connected.
+    /// The information each peer sent in its handshake.
     pub(crate) peers: BTreeMap<NodeId, PeerInfo>,
-    /// Since when so many nodes are lost at once that this may be the smaller side of a network
+    /// Start time of a mass node loss, which may mean that this node is on the minority side of a
     /// partition.
     pub(crate) frozen: Option<Mono>,
-    /// Since when no peer is alive, although there were some.
+    /// Time at which the last live peer was lost.
     pub(crate) alone: Option<Mono>,
-    /// The nodes of the cluster: every node that was ever seen, also before the last restart, and
-    /// has neither left nor been removed.
+    /// Every node ever seen, across restarts, that has neither left nor been removed.
     pub(crate) known: KnownNodes,
-    /// The names of these nodes.
+    /// Names of the known nodes.
     pub(crate) names: BTreeMap<NodeId, String>,
 }
 
-/// Access to the other nodes, for the rest of the daemon.
+/// The handle through which the rest of the daemon reaches peers.
 #[derive(Debug, Clone)]
 pub(crate) struct Cluster {
     pub(crate) me: NodeId,
@@ -78,7 +77,7 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
-    /// Where a member can be reached.
+    /// Returns a member's address.
     pub(crate) fn address(&self, node: NodeId) -> Option<SocketAddr> {
         let members = self.members.load();
         let mut all = members.all.iter();
@@ -120,14 +119,14 @@ impl Cluster {
         member.state.is_live().then_some(member.peer)
     }
 
-    /// The members that can be asked.
+    /// Returns the members that are considered live.
     pub(crate) fn live_peers(&self) -> Vec<Peer> {
         let members = self.members.load();
         let live = members.all.iter().filter(|member| member.state.is_live());
         live.map(|member| member.peer).collect()
     }
 
-    /// Sends a frame of the registry. Returns false if that is not possible now.
+    /// Sends a registry replication frame. Returns false if it cannot be sent right now.
     pub(crate) fn push(&self, to: NodeId, frame: Bytes) -> bool {
         let address = self.address(to);
         address.is_some_and(|address| self.transport.push(to, address, frame).is_ok())

@@ -1,8 +1,8 @@
-//! The settings of the daemon. [`Config`] is their only description: each field is a flag, a
-//! variable and a key of the file, and its comment is the help text.
+//! Daemon configuration. [`Config`] is the single source of truth: each field is a flag, an
+//! environment variable and a file key, and its doc comment is the help text.
 //!
-//! A flag overrides the variable, which overrides the file, which overrides the default. An error
-//! names the flag, variable or key, its value, and what is allowed.
+//! Precedence is flag, variable, file, default. Errors name the flag, variable or key, its value
+//! and the allowed values.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -51,21 +51,22 @@ pub enum OnShutdown {
     Leave,
 }
 
-/// An address, or `none`. Has a name because for clap an `Option` is a flag without a default.
+/// An address, or `none`. Aliased because clap treats a literal `Option` as a flag without a
+/// default.
 type AddressOrNone = Option<SocketAddr>;
 type PortOrNone = Option<u16>;
 
-/// Has a name because for clap a `Vec` is a flag that is given several times.
+/// Aliased because clap treats a literal `Vec` as a repeatable flag.
 type Roots = Vec<CertificateDer<'static>>;
 
-/// The certificate authority at which a node orders.
+/// Configuration of the ACME certificate authority.
 #[derive(Debug, Clone)]
 pub struct Acme {
-    /// The URL of its directory.
+    /// ACME directory URL.
     pub directory: String,
-    /// What is trusted for that URL, if not the root certificates of the system.
+    /// Trust roots for the directory URL. `None` uses the system roots.
     pub roots: Option<Roots>,
-    /// The port at which it asks for its challenges.
+    /// Port on which the CA validates HTTP-01 challenges.
     pub challenge_port: u16,
 }
 
@@ -152,7 +153,7 @@ pub struct Config {
     #[arg(hide_env_values = true)]
     token: Option<AnyToken>,
     /// File with the join token
-    // It is not read if `token` is set.
+    // Ignored if `token` is set.
     #[arg(long, env = "MAEL_TOKEN_FILE", value_name = "FILE")]
     #[arg(default_value_if("token", ArgPredicate::IsPresent, None), value_parser = read_token)]
     token_file: Option<AnyToken>,
@@ -231,7 +232,7 @@ impl Config {
         Some((self.https?.ip(), self.redirect_port?).into())
     }
 
-    /// `None` if this node orders no certificates.
+    /// Returns the ACME configuration, or `None` if ACME is disabled on this node.
     pub fn acme(&self) -> Option<Acme> {
         (self.https.is_some() && self.acme_ca != "none" && !self.alone).then(|| Acme {
             directory: self.acme_ca.clone(),
@@ -240,7 +241,7 @@ impl Config {
         })
     }
 
-    /// The settings for a node that knows no other one, with this data directory.
+    /// Derives the configuration for an isolated node that uses `data_dir`.
     #[must_use]
     pub fn cut_off(self, data_dir: PathBuf) -> Self {
         Self {
@@ -255,7 +256,7 @@ impl Config {
         }
     }
 
-    /// Whether programs that name no user run as other users than this node.
+    /// Whether components without an explicit user run under a different user than the daemon.
     pub fn has_users(&self) -> bool {
         self.run_as == RunAs::Auto && crate::supervisor::user::may_change()
     }
@@ -266,8 +267,8 @@ impl Config {
     }
 }
 
-/// The flags and variables of [`Config`] as texts. They are parsed together with the file, so that
-/// an error can say where a value is from.
+/// Unparsed flags and environment variables of [`Config`]. They are parsed together with the file,
+/// so that errors can name a value's origin.
 #[derive(Debug)]
 pub struct RawConfig(ArgMatches);
 
@@ -285,7 +286,7 @@ impl Args for RawConfig {
 
 impl FromArgMatches for RawConfig {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, Error> {
-        // For `conflicts_with`, a variable would count as a flag, even an empty one.
+        // clap's `conflicts_with` would treat an environment variable as a flag, even an empty one.
         let is_flag = |key| matches.value_source(key) == Some(ValueSource::CommandLine);
         if is_flag("token") && is_flag("token_file") {
             let problem = "--token cannot be used with --token-file";
@@ -301,10 +302,10 @@ impl FromArgMatches for RawConfig {
 }
 
 impl RawConfig {
-    /// Adds what the file says, and parses all values.
+    /// Merges in the configuration file and parses all values.
     ///
     /// # Errors
-    /// The file cannot be read or has an unknown key, or a value cannot be used.
+    /// The file is unreadable or has an unknown key, or a value is invalid.
     pub fn resolve(&self, file: Option<&Path>) -> Result<Config, Error> {
         let file = file.unwrap_or_else(|| Path::new("/dev/null"));
         let settings = Config::augment_args(Command::default());
@@ -326,7 +327,7 @@ impl RawConfig {
                     .collect(),
                 None => vec![text],
             };
-            // An empty text unsets what has no default.
+            // An empty string unsets an option that has no default.
             let has_default = !arg.get_default_values().is_empty();
             parts.retain(|part| has_default || !part.is_empty());
             arg.env(None::<&str>).default_values(parts)
@@ -337,7 +338,7 @@ impl RawConfig {
             .map_err(|error| self.blame(error, file))
     }
 
-    /// Lets an error of clap, which names the flag, name the origin of the value, and no secret.
+    /// Rewrites a clap error to name the value's origin instead of the flag, and redacts secrets.
     fn blame(&self, mut error: Error, file: &Path) -> Error {
         let mut settings = Config::augment_args(Command::default());
         settings.build();
@@ -451,7 +452,7 @@ pub fn host_port(text: &str) -> Result<String, Refusal> {
 }
 
 fn memory(text: &str) -> Result<u64, Refusal> {
-    // The unit was forgotten if it is less than a mebibyte.
+    // Less than 1 MiB suggests a missing unit.
     match units::parse_bytes(text)? {
         bytes if bytes >= 1 << 20 => Ok(bytes),
         _ => Err(Refusal::new(
@@ -462,7 +463,7 @@ fn memory(text: &str) -> Result<u64, Refusal> {
 }
 
 fn log_retention(text: &str) -> Result<Duration, Refusal> {
-    // The unit was forgotten if it is less than a minute.
+    // Less than a minute suggests a missing unit.
     match units::parse_duration(text)? {
         age if age >= Duration::from_secs(60) => Ok(age),
         _ => Err(Refusal::new("is too short", "1m or more, such as 30d")),
@@ -480,7 +481,7 @@ fn log_max_size(text: &str) -> Result<u64, Refusal> {
 /// Parses `KEY=VALUE`.
 ///
 /// # Errors
-/// It has another form, or other characters.
+/// The input is malformed or contains invalid characters.
 pub(crate) fn label(text: &str) -> Result<(String, String), Refusal> {
     let pair = text.split_once('=');
     let (key, value) = pair
@@ -492,7 +493,7 @@ pub(crate) fn label(text: &str) -> Result<(String, String), Refusal> {
     Ok((key.to_owned(), value.to_owned()))
 }
 
-/// The id of a group that is given by its name or its id.
+/// Resolves a group name or numeric ID to a GID.
 fn group(text: &str) -> Result<u32, Refusal> {
     let groups = std::fs::read_to_string("/etc/group").unwrap_or_default();
     group_number(text, &groups).ok_or_else(|| {
@@ -521,7 +522,8 @@ fn read_token(path: &str) -> Result<AnyToken, Refusal> {
         .map_err(|error| refuse(error.to_string()))
 }
 
-/// The variable with the address of Docker: `DOCKER_HOST`, as for other programs, if ours is unset.
+/// Selects the variable for the Docker address: `MAEL_DOCKER_HOST`, falling back to the standard
+/// `DOCKER_HOST`.
 fn docker_variable() -> &'static str {
     let is_set = |name| std::env::var_os(name).is_some();
     if is_set("DOCKER_HOST") && !is_set("MAEL_DOCKER_HOST") {
@@ -562,7 +564,7 @@ mod tests {
     use super::*;
     use crate::transport::token::{Secret, Token};
 
-    /// The settings that follow from flags and the text of a file.
+    /// Resolves a configuration from flags and file contents.
     fn resolve(flags: &[&str], file: &str) -> Result<Config, Error> {
         let dir = tempfile::tempdir()?;
         let path = dir.path().join("m.toml");

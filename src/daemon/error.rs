@@ -1,4 +1,4 @@
-//! Why a daemon could not start, or could not stop cleanly.
+//! Daemon startup and shutdown errors.
 
 use std::net::SocketAddr;
 
@@ -6,10 +6,10 @@ use crate::daemon::cluster::identity::IdentityError;
 use crate::registry::store::StoreError;
 use crate::runtime::RuntimeError;
 
-/// The daemon could not start, or could not stop cleanly.
+/// A daemon startup or shutdown error.
 #[derive(Debug, thiserror::Error)]
 pub enum DaemonError {
-    /// An address is in use, or this process may not open it.
+    /// The address is in use, or permission to bind it was denied.
     #[error("cannot listen on {address} ({what}): {source}; choose another address with {flag}")]
     Listen {
         what: &'static str,
@@ -20,7 +20,7 @@ pub enum DaemonError {
     /// The data directory cannot be used.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// The settings do not fit the cluster in the data directory.
+    /// The configuration conflicts with the cluster identity in the data directory.
     #[error(transparent)]
     Identity(#[from] IdentityError),
     /// The transport to peers cannot be set up.
@@ -38,9 +38,9 @@ pub enum DaemonError {
          original, and the other node is gone for good, remove {note}", note = .note.display()
     )]
     Copied {
-        /// The address of the node that refused this one.
+        /// Address of the peer that rejected this node.
         by: String,
-        /// The file because of which it stays refused.
+        /// Marker file; startup fails until it is deleted.
         note: std::path::PathBuf,
     },
     /// The node has missed a rotation of the secret.
@@ -50,10 +50,10 @@ pub enum DaemonError {
          at its data, use --alone"
     )]
     SecretEnded {
-        /// The address of the node that refused this one.
+        /// Address of the peer that rejected this node.
         by: SocketAddr,
     },
-    /// A node that looks at data must not run beside the original.
+    /// An `--alone` node must not run on the same host as the original.
     #[error(
         "--alone: containers of this cluster run on this machine ({0}). A second node would write to \
          the same volumes; look at the data on another machine"
@@ -74,7 +74,7 @@ pub enum DaemonError {
 }
 
 impl DaemonError {
-    /// For `map_err`: `doing` continues "cannot".
+    /// Adapter for `map_err`. `doing` completes the message "cannot ...".
     pub(crate) fn io(doing: impl Into<String>) -> impl Fn(std::io::Error) -> Self {
         let doing = doing.into();
         move |source| Self::Io {

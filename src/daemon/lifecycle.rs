@@ -1,4 +1,4 @@
-//! The process of a daemon: started, checked, signalled and replaced.
+//! Daemon process lifecycle: startup, preflight checks, signals and reload.
 
 pub(crate) mod backup;
 pub(crate) mod check;

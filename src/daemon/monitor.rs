@@ -1,6 +1,6 @@
-//! Monitoring: collects the numbers of this node each second, and finds the problems of the cluster.
+//! Monitoring: samples this node's metrics every second and detects cluster problems.
 //!
-//! Each node keeps only what it has measured. Whoever shows the cluster asks all nodes for a [`Sample`] or for
+//! Each node stores only its own metrics. Cluster-wide views query all nodes for a [`Sample`] or
 //! their history.
 
 pub(crate) mod audit;
@@ -45,10 +45,10 @@ use summaries::Summaries;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How often the disk is measured, and the problems are saved if they have changed.
+/// Interval for measuring disk usage and persisting changed problems.
 const DISK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// So many minutes wait for a disk that hangs. Later ones are dropped.
+/// Number of per-minute blocks buffered while the disk hangs. Further blocks are dropped.
 const MINUTES_WAITING: usize = 16;
 
 #[derive(Debug)]
@@ -66,14 +66,14 @@ pub(crate) struct Monitor {
     recorder: Mutex<Recorder>,
     summaries: Mutex<Summaries>,
     local: Mutex<LocalProblems>,
-    /// The file system of the data directory, as it was last measured.
+    /// Last measured usage of the data directory's file system.
     disk: Mutex<Option<Usage>>,
     files: Arc<Files>,
     minutes: mpsc::Sender<Block>,
     cores: u32,
 }
 
-/// The state of one node at one moment.
+/// A snapshot of one node's metrics.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Sample {
     version: String,
@@ -82,7 +82,7 @@ pub(crate) struct Sample {
     memory: Option<Usage>,
     disk: Option<Usage>,
     recent: Vec<(ComponentName, Sums)>,
-    /// By the id of each instance: its memory in bytes, and the share of its permits that is in use.
+    /// Memory in bytes and permit utilization, keyed by instance id.
     instances: BTreeMap<String, (u64, f64)>,
     queues: Vec<(String, QueueSummary)>,
 }
@@ -173,7 +173,7 @@ async fn store(monitor: Arc<Monitor>, mut minutes: mpsc::Receiver<Block>) {
 }
 
 impl Monitor {
-    /// Empties all meters into the recorder, and tells the other nodes of the problems that show here.
+    /// Drains all meters into the recorder and publishes locally detected problems.
     async fn measure(&self) -> Vec<Status> {
         let statuses = Status::query(&self.messages, None)
             .await
@@ -278,7 +278,7 @@ impl Monitor {
         queues.collect()
     }
 
-    /// The steps of a range in which anything ran on this node.
+    /// This node's non-empty steps in a range.
     pub(crate) async fn own_history(&self, range: Range) -> Vec<(Wall, Step)> {
         let (files, asked) = (Arc::clone(&self.files), range.clone());
         let mut steps = on_disk(move || files.steps(&asked))

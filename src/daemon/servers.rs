@@ -1,6 +1,6 @@
-//! The servers that clients reach: requests and connections to components, and calls of the Invoke API.
-//! All of them begin when the node can serve, and end in the same way at a stop or an upgrade. The admin API is not among
-//! them, because it begins earlier and ends later. Calls between components end later too.
+//! Client-facing servers: HTTP and TCP ingress, and the Invoke API. They start once the node can
+//! serve, and drain the same way on stop and upgrade. The admin API is separate, because it starts
+//! earlier and stops later. The service mesh also stops later.
 
 pub(crate) mod join;
 mod lambda;
@@ -35,7 +35,7 @@ use crate::proxy::ingress::{Port, Tls};
 use crate::proxy::{self, Forwarder};
 pub(crate) use mesh::Calls;
 
-/// The sockets of the servers. Connections wait there until [`start`].
+/// The servers' listening sockets. Connections queue until [`start`].
 pub(crate) struct Ports {
     http: Vec<(Port, TcpListener)>,
     tls: Option<Arc<Tls>>,
@@ -46,7 +46,7 @@ pub(crate) struct Ports {
 
 impl Ports {
     /// # Errors
-    /// An address is in use, or this process may not open it.
+    /// An address is in use, or permission to bind it was denied.
     pub(crate) async fn open(config: &Config, sockets: &mut Sockets) -> Result<Self, DaemonError> {
         let http = sockets.tcp(listeners::http(config)).await?;
         let redirects = config
@@ -133,15 +133,16 @@ pub(crate) fn start(
     (Servers(vec![http.server, invoke_api, metrics]), calls)
 }
 
-/// Buffered bodies may take a quarter of what is free at the start, because the registry is on the same disk.
+/// Caps buffered bodies at a quarter of the disk space free at startup, because the registry shares
+/// the disk.
 fn buffer_max(config: &Config) -> u64 {
     let free = rustix::fs::statvfs(&config.data_dir)
         .map_or(0, |disk| disk.f_bavail.saturating_mul(disk.f_frsize));
     Options::default().buffer_max.min(free / 4)
 }
 
-/// Accepts connections while there is room. `serve` gets each with its client's address, and with its place
-/// in the room.
+/// Accept loop, limited by a semaphore. `serve` receives each connection with its client address
+/// and permit.
 async fn accept(
     socket: &TcpListener,
     room: &Arc<Semaphore>,
@@ -164,10 +165,10 @@ async fn accept(
     }
 }
 
-/// Passes a connection on to a port of a component, until it ends.
+/// Proxies a connection to a component's port until it closes.
 ///
 /// # Errors
-/// No instance has accepted it.
+/// No instance accepted the connection.
 async fn pass_on(
     forwarder: &Forwarder,
     client: &mut TcpStream,
@@ -179,7 +180,8 @@ async fn pass_on(
     let callee = tokio::select! {
         biased;
         callee = connected => callee?,
-        // The client has given up. One that has only closed its half may still wait for an answer.
+        // The client aborted. A half-close does not count, as the client may still expect a
+        // response.
         _ = client.ready(Interest::ERROR) => return Ok(()),
     };
     if callee.join(&mut *client).await.is_ok() {
@@ -188,7 +190,7 @@ async fn pass_on(
     Ok(())
 }
 
-/// The running servers. Each method calls that of [`Server`] for all of them.
+/// The running servers. Each method delegates to every [`Server`].
 #[derive(Debug)]
 pub(crate) struct Servers(Vec<Server>);
 

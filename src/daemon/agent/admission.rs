@@ -1,8 +1,7 @@
-//! Connects the data plane to the node task: asks it for a permit with a message and waits for the
-//! reply.
+//! Slow path of admission: requests a permit from the node task and waits for the reply.
 //!
-//! A request that finds a free permit does not get here: [`crate::proxy::admission::Permit::acquire`]
-//! takes it without a message.
+//! On the fast path, [`crate::proxy::admission::Permit::acquire`] takes a free permit without a
+//! message.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -31,8 +30,8 @@ use crate::registry::catalog::Catalog;
 #[derive(Debug)]
 pub(crate) struct AdmissionHandle {
     messages: mpsc::Sender<Message>,
-    /// Set when a message found the node task's queue full. The node task then checks every
-    /// component with waiting events, because the message may have said that a permit is free.
+    /// Set when a message is dropped because the node task's queue is full. It may have been a
+    /// permit release, so the node task then rechecks every component with queued events.
     missed: Arc<AtomicBool>,
     clock: Clock,
     tickets: AtomicU64,
@@ -64,7 +63,7 @@ impl AdmissionHandle {
 
     /// An event may wait here only if this node runs an instance or could run one.
     fn check_can_run(&self, component: &Component) -> Result<(), Failure> {
-        // Its volume may have moved here since the event arrived.
+        // The component's volume may have moved to this node since the event arrived.
         let can_now = || {
             let live = self.catalog.live(&component.name);
             live.is_some_and(|(current, _)| self.view.can_wait(&current))
@@ -89,7 +88,7 @@ impl AdmissionHandle {
     }
 }
 
-/// A queued request for a permit. It leaves the queue when it is dropped before the answer.
+/// A queued permit request. Dropping it before the reply cancels it.
 struct QueuedRequest<'a> {
     core: &'a AdmissionHandle,
     component: &'a ComponentName,
@@ -105,7 +104,7 @@ impl Drop for QueuedRequest<'_> {
         }
         self.answer.close();
         match self.answer.try_recv() {
-            // The permit was granted at the same moment, so it must be given back.
+            // A grant raced with the cancellation, so release the permit.
             Ok(Ok(Some(endpoint))) => {
                 endpoint.release(self.core.now());
                 self.core.freed(self.component);

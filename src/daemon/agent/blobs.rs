@@ -1,8 +1,8 @@
-//! The blob store of the cluster, as one node takes part in it: the node fetches blobs that it lacks from
-//! the others, and gives them its own. `repair` keeps the copies complete.
+//! This node's part of the cluster blob store: fetches missing blobs from peers and serves local
+//! ones. `repair` maintains the replication factor.
 //!
-//! A blob travels on a stream of its own: its size as eight bytes, then its bytes. A node that does not have
-//! it closes the stream.
+//! Each blob uses its own stream: an 8-byte size, then the content. A node without the blob closes
+//! the stream.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
@@ -29,7 +29,7 @@ use crate::runtime::{Blobs, BoxFuture, OnProgress, Progress, RuntimeError};
 
 pub(crate) mod repair;
 
-/// How many bytes are written to the disk at once.
+/// Disk write size in bytes.
 const CHUNK: u64 = 1 << 20;
 
 /// Why a blob was not stored or replicated. Nodes are given by name.
@@ -64,14 +64,14 @@ pub(crate) enum TransferError {
     Io(#[from] std::io::Error),
 }
 
-/// It has no handle of the registry writer. Errors are sentences.
+/// The replicated blob store. Holds no registry writer handle. Errors are user-facing messages.
 #[derive(Debug)]
 pub(crate) struct ClusterBlobs {
     store: BlobStore,
     cluster: Cluster,
     catalog: Arc<Catalog>,
     view: Arc<ClusterView>,
-    /// A lock for each blob that is being fetched, so that it is fetched once.
+    /// Per-blob locks that deduplicate concurrent fetches.
     fetching: Mutex<BTreeMap<Digest, Weak<tokio::sync::Mutex<()>>>>,
 }
 
@@ -117,7 +117,7 @@ impl ClusterBlobs {
         Ok(done.ok_or(TransferError::Panicked)??)
     }
 
-    /// Those of these blobs that are here. They count as needed now.
+    /// Returns the subset of `digests` stored locally and refreshes their last-use time.
     pub(crate) async fn here(&self, mut digests: Vec<Digest>) -> Vec<Digest> {
         let found = self.on_disk(move |store| {
             digests.retain(|digest| store.touch(*digest, Clock::wall()));
@@ -126,14 +126,15 @@ impl ClusterBlobs {
         found.await.unwrap_or_default()
     }
 
-    /// Which of these blobs each live node has, this one included. A node that does not answer is left out.
+    /// Returns the subset of `digests` held by each live node, including this one. Omits nodes that
+    /// do not respond.
     pub(crate) async fn locate(&self, digests: &[Digest]) -> BTreeMap<NodeId, BTreeSet<Digest>> {
         // Ignoring a missing node is safe: it can only cause a redundant upload or replica.
         let request = FindBlobs(digests.to_vec());
         self.cluster.gather_all(&request).await.responses
     }
 
-    /// Makes sure that the disk has room for this many bytes. What nothing names may go for it.
+    /// Ensures `bytes` of free disk space, evicting unreferenced blobs if necessary.
     pub(crate) async fn make_room(&self, bytes: u64) -> Result<(), TransferError> {
         let check = || self.on_disk(move |store| store.check_room(bytes));
         if check().await.is_err() {
@@ -142,7 +143,7 @@ impl ClusterBlobs {
         check().await
     }
 
-    /// Stores a blob of this size. It is durable when this returns. `arrived` gets the size of each part.
+    /// Receives a blob and stores it durably. Calls `arrived` with the size of each chunk.
     pub(crate) async fn receive(
         &self,
         (digest, size): (Digest, u64),
@@ -171,7 +172,7 @@ impl ClusterBlobs {
         self.on_disk(move |store| store.keep(new, digest)).await
     }
 
-    /// Returns when all blobs of an artifact are here.
+    /// Fetches all of an artifact's blobs that are missing locally.
     async fn fetch_all(
         &self,
         artifact: Artifact,
@@ -231,7 +232,7 @@ impl ClusterBlobs {
         Err(problem)
     }
 
-    /// Sends a blob to the node that has asked for it.
+    /// Streams a blob to the requesting peer.
     pub(crate) async fn serve(&self, digest: Digest, mut stream: PeerStream) {
         let sent = async {
             let mut file = tokio::fs::File::open(self.store.path(digest)).await?;

@@ -1,7 +1,6 @@
-//! What the workers of schedules need from the rest of the daemon: the recorded runs in the registry,
-//! the state of other nodes, and their votes.
+//! Gives cron workers access to the run history in the registry, cluster membership and peer votes.
 //!
-//! Decides nothing: `schedule` does.
+//! The scheduling logic is in `schedule`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,10 +31,10 @@ use crate::source::cron::history::RunId;
 use crate::source::cron::worker::{Call, Facts, Input};
 use crate::source::event_sender::EventSender;
 
-/// How long an instance that is started ahead of a run may take to become ready.
+/// Readiness timeout for an instance prewarmed ahead of a run.
 pub(crate) const WARM: Duration = Duration::from_secs(60);
 
-/// The registry and the other nodes, as the workers of schedules see them.
+/// The cron workers' interface to the registry and to peers.
 #[derive(Debug)]
 pub(crate) struct CronStore {
     pub(crate) clock: Clock,
@@ -43,19 +42,19 @@ pub(crate) struct CronStore {
     pub(crate) registry_writer: RegistryWriter,
     pub(crate) cluster: Cluster,
     pub(crate) event_sender: EventSender,
-    /// Cancelled when the node begins to stop.
+    /// Cancelled when node shutdown begins.
     pub(crate) stop: CancellationToken,
 }
 
 impl CronStore {
-    /// Grants a planned time, if this node may and has not granted it before.
+    /// Grants a scheduled run, if this node is eligible to vote and has not granted it before.
     pub(crate) async fn grant(&self, claim: RunClaim) -> bool {
         let members = self.cluster.members.load();
         let may_grant = members.known.may_grant(claim.planned, Clock::wall());
         may_grant && self.registry_writer.grant(claim).await
     }
 
-    /// Replaces the recorded runs, unless they have changed.
+    /// Updates the run history by compare-and-swap.
     async fn record(&self, source: &SourceName, old: Ledger, new: Ledger) -> Input {
         let (sender, is_current) = oneshot::channel();
         let act = move |ledger: &mut Ledger| {
@@ -75,8 +74,8 @@ impl CronStore {
         }
     }
 
-    /// Starts an instance if none could take an event at once: here, or on the node to which the
-    /// next event would go.
+    /// Prewarms an instance on the node that would receive the next event, unless one is already
+    /// available.
     pub(crate) async fn warm(
         &self,
         component: &ComponentName,
@@ -90,7 +89,8 @@ impl CronStore {
             Destination::Node(node) | Destination::First(node) => {
                 let request = WarmUp(component.clone());
                 let call = async {
-                    // Two nodes that dial each other close one of the connections, and the request with it.
+                    // Retry once: on a simultaneous dial, one connection is closed along with its
+                    // request.
                     match self.cluster.call(node, &request).await {
                         Err(RpcError::Unreachable(_)) => self.cluster.call(node, &request).await,
                         result => result,
@@ -115,7 +115,7 @@ impl CronRecords for CronStore {
         let now = self.clock.now();
         Facts {
             now,
-            // After the time, so that no standstill can be between them.
+            // Read after `now`, so a stall between the two reads cannot go unnoticed.
             current_since: self.event_sender.current_since(),
             ledger: self.catalog.read().ledger(&source.name),
             members: members.collect(),

@@ -1,4 +1,4 @@
-//! Finds the job that has an event, on this node and on the others.
+//! Locates the job instance handling a given event, across the cluster.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -22,16 +22,16 @@ use crate::runtime::delivery::{self, EndSignal, JobState};
 use crate::source::delivery::{Deliveries, Found, SEARCH};
 use crate::source::event_sender::Answer;
 
-/// How many jobs of a node are asked at the same time. Each needs a connection, and answers within a
+/// Maximum concurrent queries to local jobs. Each uses a connection and completes within a
 /// millisecond.
 const ASKED_AT_ONCE: usize = 64;
 
-/// A job that has the event in question.
+/// The job instance that received the event.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct FoundJob {
     pub(crate) instance: InstanceId,
     pub(crate) state: JobState,
-    /// An operator has ended it.
+    /// Whether an operator terminated the job.
     #[serde(default)]
     pub(crate) is_stopped: bool,
 }
@@ -42,7 +42,7 @@ impl FoundJob {
     }
 }
 
-/// Asks jobs for their events.
+/// Looks up job instances by delivery id.
 #[derive(Debug)]
 pub(crate) struct JobSearch {
     pub(crate) clock: Clock,
@@ -51,7 +51,7 @@ pub(crate) struct JobSearch {
 }
 
 impl JobSearch {
-    /// Asks the jobs of this node.
+    /// Searches this node's jobs.
     pub(crate) async fn find_here(&self, call: &FindJob) -> Option<FoundJob> {
         let names: Vec<ComponentName> = match &call.component {
             Some(name) => vec![name.clone()],
@@ -81,7 +81,8 @@ impl JobSearch {
         answers.into_iter().flatten().next()
     }
 
-    /// Asks all nodes. Returns also whether one that may have the job did not answer.
+    /// Searches all nodes. The flag is true if the result is inconclusive, because a node that may
+    /// have the job did not respond.
     pub(crate) async fn find(&self, call: &FindJob) -> (Option<FoundJob>, bool) {
         let here = self.find_here(call).await;
         if here.is_some() {
@@ -89,7 +90,7 @@ impl JobSearch {
         }
         let (members, now) = (self.cluster.members.load_full(), self.clock.mono());
         let peers = BTreeSet::from_iter(members.all.iter().map(|member| member.peer.node));
-        // After our own start, others that we know may not have been met yet.
+        // Shortly after startup, some known nodes may not be connected yet.
         let mut is_unclear = now.since(Mono(0)) < SEARCH
             && members
                 .known
@@ -120,7 +121,7 @@ impl Deliveries for JobSearch {
                 (None, true) => Found::Unclear,
                 (None, false) => Found::Nowhere,
                 (Some(found), _) => match found.state {
-                    // A job that was stopped may have done its work all the same.
+                    // A terminated job may still have succeeded.
                     JobState::Ended(code, output) if code == 0 || !found.is_stopped => {
                         Found::Ended(Box::new(answer(found.instance, code, output)))
                     }
@@ -141,7 +142,7 @@ impl Deliveries for JobSearch {
     }
 }
 
-/// What the job would have answered to the sender of its event.
+/// Synthesizes a job's response from its exit code and output.
 fn answer(instance: InstanceId, code: i32, output: String) -> Answer {
     Answer {
         status: match code {

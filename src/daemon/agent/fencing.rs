@@ -1,11 +1,10 @@
-//! Guards of strict singletons: a process next to each instance, which kills the instance when its
-//! singleton lease has ended and the daemon has not extended it.
+//! Fencing watchdogs for strict singletons: one process per instance that kills it when its lease
+//! expires.
 //!
-//! A daemon that is killed leaves its instances running. An instance that must never run twice may
-//! then only run until the lease ends, because another node may start it afterwards. The daemon
-//! writes to the stdin of the guard how many milliseconds the lease still lasts. The end of that
-//! stream only says that the daemon is gone; it does not end the lease. A daemon that starts again
-//! stops such an instance itself.
+//! Instances survive a daemon crash, but a strict singleton must stop by lease expiry, after which
+//! another node may start it. The daemon writes the remaining lease time in milliseconds to the
+//! watchdog's stdin. EOF only means that the daemon is gone; the lease still runs to expiry. A
+//! restarted daemon stops such an instance itself.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead as _, BufReader, Read, Write as _};
@@ -28,10 +27,10 @@ use crate::runtime::logs::LogBook;
 use crate::runtime::process::{self, ProcessRuntime};
 use crate::runtime::{Owner, Runtime as _, RuntimeEvent};
 
-/// The command of `maelstromd` that runs a guard.
+/// The `maelstromd` subcommand that runs a fencing watchdog.
 pub const COMMAND: &str = "guard";
 
-/// The arguments of a guard, in their order.
+/// The watchdog's positional arguments, in order.
 #[derive(Debug, Clone)]
 pub struct GuardConfig {
     pub data_dir: PathBuf,
@@ -53,14 +52,13 @@ impl GuardConfig {
     }
 }
 
-/// How often a failed kill is repeated, and the pause before each attempt: Docker may be
-/// restarting.
+/// Attempt count and retry delay for the kill, in case Docker is restarting.
 const KILL_RETRY: (u32, Duration) = (600, Duration::from_millis(500));
 
-/// How many messages of the daemon can be queued. Only the last one counts.
+/// Capacity of the lease update channel. Only the latest update matters.
 const MESSAGES: usize = 4;
 
-/// How many runtime events can be queued. Nobody reads them.
+/// Capacity of the runtime event channel, which is never read.
 const EVENTS: usize = 1024;
 
 #[derive(Debug)]
@@ -73,7 +71,8 @@ pub(crate) struct Guards {
 #[derive(Debug, Default)]
 struct State {
     guards: BTreeMap<InstanceId, (Child, ChildStdin)>,
-    /// When the instance of each component must begin to stop, unless its lease is extended.
+    /// Per-component deadline at which the instance must begin to stop, unless its lease is
+    /// extended.
     until: BTreeMap<ComponentName, Mono>,
 }
 
@@ -86,7 +85,7 @@ impl Guards {
         })
     }
 
-    /// Starts a guard for an instance that is about to be started.
+    /// Spawns the watchdog for an instance that is about to start.
     pub(crate) fn begin(&self, id: &InstanceId) -> std::io::Result<()> {
         let GuardConfig {
             data_dir,
@@ -95,14 +94,14 @@ impl Guards {
             node,
             cluster,
         } = &self.post;
-        // The running program, even if its file was replaced by that of a later release.
+        // Refers to the running binary, even if an upgrade has replaced its file.
         let mut command = Command::new("/proc/self/exe");
         command
             .arg(COMMAND)
             .arg(data_dir)
             .args([runtime, docker_host]);
         command.args([node.to_string(), cluster.to_string(), id.to_string()]);
-        // A signal to the process group of the daemon must not end the guard.
+        // Use a separate process group, so signals to the daemon's group do not kill the watchdog.
         command
             .process_group(0)
             .stdin(Stdio::piped())
@@ -112,7 +111,7 @@ impl Guards {
         let Some(input) = child.stdin.take() else {
             return Err(std::io::Error::other("it has no stdin"));
         };
-        // The daemon must not block on a guard that does not read.
+        // The daemon must not block on a stuck watchdog.
         rustix::io::ioctl_fionbio(&input, true)?;
         let mut state = self.state.lock();
         let until = state
@@ -144,18 +143,18 @@ impl Guards {
         }
     }
 
-    /// Ends the guard of an instance that is gone.
+    /// Kills the watchdog of an instance that has exited.
     pub(crate) fn end(&self, id: &InstanceId) {
         if let Some((mut child, input)) = self.state.lock().guards.remove(id) {
             drop(input);
-            // The guard has already ended if it had to kill the instance.
+            // The watchdog has already exited if it fenced the instance.
             let _ = child.kill();
             let _ = child.wait();
         }
     }
 
-    /// Lets the guard do its work although the start of its instance has failed: the runtime did not
-    /// answer, and may still carry the start out.
+    /// Detaches the watchdog but leaves it armed, because an unresponsive runtime may still
+    /// complete a start that was reported as failed.
     pub(crate) fn leave(&self, id: &InstanceId) {
         if let Some((mut child, input)) = self.state.lock().guards.remove(id) {
             drop(input);
@@ -169,7 +168,7 @@ fn send_time_left(mut input: &ChildStdin, until: Mono, now: Mono) -> std::io::Re
     input.write_all(format!("{}\n", left.as_millis()).as_bytes())
 }
 
-/// Runs a guard: waits until the lease has ended, then kills the instance. Blocks the thread.
+/// Runs the watchdog: blocks until the lease expires, then kills the instance.
 ///
 /// # Errors
 /// The instance could not be killed.
@@ -226,8 +225,8 @@ async fn kill(post: &GuardConfig, id: &InstanceId) -> std::io::Result<()> {
             .map_err(std::io::Error::other)?;
         return opened.kill(id).await.map_err(std::io::Error::other);
     }
-    // An engine that hangs must not keep the instance alive. It is still asked, because only root sees
-    // all processes.
+    // Kill the processes directly, in case Docker hangs. Still call Docker afterwards, because only
+    // root sees all processes.
     let (owner, instance) = (post.owner(), id.clone());
     let killed = tokio::task::spawn_blocking(move || process::kill(&instance, &owner));
     killed.await?;

@@ -1,5 +1,5 @@
-//! Runs each global job once on this node, and again after its definition has changed. A run that fails is
-//! repeated. What has succeeded is noted in the data directory, so a restart of the daemon repeats nothing.
+//! Runs each global job once per definition on this node, retrying failures. Results are persisted
+//! in the data directory, so a daemon restart does not rerun them.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -18,13 +18,13 @@ use crate::model::Component;
 use crate::node::status::GlobalRun;
 use crate::placement::scheduler::needs;
 
-/// How often to look whether a job has to run.
+/// Poll interval for due jobs.
 const LOOK: Duration = Duration::from_millis(500);
 
-/// The pauses after runs that failed.
+/// Backoff after failed runs.
 const RETRY: Backoff = Backoff::new(Duration::from_secs(5), Duration::from_secs(600));
 
-/// Runs until `stop`. `file` has the runs that earlier daemons have made.
+/// Runs until `stop` is cancelled. `file` persists run results across restarts.
 pub(crate) async fn run(services: Arc<Services>, file: PathBuf, stop: CancellationToken) {
     let work = async {
         let path = file.clone();
@@ -66,7 +66,7 @@ pub(crate) async fn run(services: Arc<Services>, file: PathBuf, stop: Cancellati
 }
 
 impl Services {
-    /// Each with its fingerprint.
+    /// Returns all global jobs with their fingerprints.
     fn global_jobs(&self) -> Vec<(Arc<Component>, String)> {
         let definitions = self.catalog.read();
         let jobs = definitions.global_jobs().map(|job| &job.value);
@@ -80,7 +80,7 @@ impl Services {
         is_current && refusal.is_none() && !job.orders.is_stopped
     }
 
-    /// Writes the runs to the disk, and tells the other nodes of them.
+    /// Persists the run results and publishes them to peers.
     async fn publish_runs(&self, ran: &BTreeMap<ComponentName, GlobalRun>, file: PathBuf) {
         let bytes = serde_json::to_vec(ran).unwrap_or_default();
         let written = on_disk(move || atomic_file::write(&file, &bytes, Durability::Synced));

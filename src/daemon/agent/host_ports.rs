@@ -1,8 +1,9 @@
-//! Instances in the network of the node that listen on every address. Other machines could reach them
-//! past the node. So a port that the node has chosen is restricted to loopback, and the cluster is told of any other.
+//! Handles host-network instances that bind the wildcard address, letting other machines bypass the
+//! proxy. Node-assigned ports are restricted to loopback; other ports are reported to the cluster
+//! as exposed.
 //!
-//! Such a program also cannot start while the node listens on the same port for its callers, at the
-//! addresses of their names. So the node gives up that port for as long as the program runs.
+//! A wildcard bind also conflicts with service mesh listeners on the same port, so the node
+//! releases that port while the instance runs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -18,16 +19,16 @@ use crate::model::component::Kind;
 use crate::model::event_kind::EventKind;
 use crate::runtime::listening;
 
-/// The most components that a node names, which keeps its status small.
+/// Maximum number of exposed components reported, to keep the node status small.
 const NAMED_MAX: usize = 100;
 
 #[derive(Debug, Default)]
 pub(crate) struct HostPorts {
-    /// The components that need their port on every address.
+    /// Components that bind their port on the wildcard address.
     greedy: Mutex<BTreeSet<ComponentName>>,
-    /// The last address of each component that other machines could reach.
+    /// The last externally reachable address of each component.
     exposed: Mutex<BTreeMap<ComponentName, SocketAddr>>,
-    /// The instances to which the node leaves the port of their component.
+    /// Instances for which the node has released their component's port.
     pub(crate) yielded: watch::Sender<BTreeSet<InstanceId>>,
 }
 
@@ -38,7 +39,7 @@ impl HostPorts {
         }
     }
 
-    /// An instance has ended with these last lines.
+    /// Checks an exited instance's log tail for a port conflict.
     pub(crate) fn exited(&self, component: &Component, log: &[String]) {
         let says_so = |line: &String| {
             let line = line.to_ascii_lowercase();
@@ -54,7 +55,7 @@ impl HostPorts {
     }
 }
 
-/// Looks where an instance listens that has become ready, and tells the cluster what has changed.
+/// Inspects the listening sockets of a newly ready instance and publishes any change in exposure.
 pub(crate) async fn inspect(
     context: &WorkerContext,
     id: &InstanceId,
@@ -67,14 +68,14 @@ pub(crate) async fn inspect(
     if component.named_port().is_none() {
         context.runtime.restrict_port(id).await;
     }
-    // Of a container in the network of the node, only its main port is known.
+    // For a host-network container, only the main port is known.
     let main = || match component.kind {
         Kind::Service => listening::on_port(address.port()),
         Kind::Job | Kind::Function | Kind::Worker => Vec::new(),
     };
     let listening = context.runtime.listening(id).await.unwrap_or_else(main);
     if listening.is_empty() && component.kind == Kind::Service {
-        // It has ended meanwhile.
+        // The instance has already exited.
         return;
     }
     let open = listening.iter().filter(|at| at.ip().is_unspecified());
@@ -108,5 +109,5 @@ pub(crate) async fn inspect(
     let _ = context.messages.send(Message::UpdateInfo(change)).await;
 }
 
-/// What it means that a program listens on every address.
+/// Warning suffix for a process that binds the wildcard address.
 const ADVICE: &str = "so other machines reach it without the node; let it listen on 127.0.0.1";

@@ -1,6 +1,5 @@
-//! Carries out what the node task decides for one instance, in order, and reports the results.
-//! Each instance has its own task, because a start can take minutes and must not delay other
-//! instances.
+//! Executes the node task's commands for one instance, in order, and reports the results. Each
+//! instance has its own task, because a start can take minutes and must not delay others.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv6Addr, SocketAddr};
@@ -46,56 +45,53 @@ use crate::runtime::{
     Blobs as _, CheckError, InstanceSpec, OnProgress, Progress, Runtime, RuntimeError, probe,
 };
 
-/// How many commands can wait for one worker. The node task sends the next command only after the
-/// last was answered, except for a stop, so two would do.
+/// Command queue capacity per worker. Except for a stop, the node task sends a command only after
+/// the previous one completed, so two would suffice.
 const COMMANDS: usize = 8;
 
-/// How many of an instance's last log lines are reported when it fails: enough for the end of a
-/// stack trace.
+/// Number of trailing log lines reported with a failure; enough for the end of a stack trace.
 pub(crate) const LAST_LINES: usize = 20;
 
-/// How long they may take: milliseconds, unless the disk hangs. The failure must be reported then too.
+/// Timeout for reading the log tail, so a hung disk cannot block the failure report.
 const LAST_LINES_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The maximum length of each of these lines in characters. Together they must fit into what one
-/// node sends to another (64 KiB).
+/// Maximum characters per reported log line. The whole tail must fit in a 64 KiB peer message.
 const LAST_LENGTH: usize = 500;
 
-/// The time to stop for an instance that never became ready, or whose component is gone: it handles
-/// no event.
+/// Stop grace period for an instance that never became ready or whose component is gone, and so has
+/// no events in flight.
 const SHORT_GRACE: Duration = Duration::from_secs(2);
 
-/// The pause between attempts to stop an instance that is being created, and their number. It
-/// cannot be stopped before the call that creates it has returned, which takes a minute at most.
+/// Retry delay for stopping an instance that is still being created. With `CLEAR_TRIES`, outlasts
+/// the create call, which takes at most a minute.
 const CLEAR_RETRY: Duration = Duration::from_millis(250);
 const CLEAR_TRIES: u32 = 300;
 
-/// The pauses after failed stops: a container engine that restarts is back within seconds.
+/// Backoff after failed stops. A restarting container engine is back within seconds.
 const STOP_RETRY: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(60));
 
-/// How long a worker must run to count as ready. Most that cannot work end within a few seconds, after
-/// they have loaded their code and tried to reach what they need.
+/// Uptime after which a worker counts as ready. Most broken workers exit within seconds, once they
+/// have loaded their code and tried their dependencies.
 const STEADY_AFTER: Duration = Duration::from_secs(5);
 
-/// How often the ports of an instance that does not answer are checked.
+/// Poll interval for the listening ports of an instance that is not responding.
 const PORT_CHECK: Duration = Duration::from_millis(500);
 
-/// After this time without an answer, requests go to another port on which the instance listens, if
-/// that is the only one.
+/// Delay before falling back to a different port, if it is the only one the instance listens on.
 const OTHER_PORT_AFTER: Duration = Duration::from_secs(3);
 
-/// After this time the owner is told of a port that nobody can reach. Some programs open that of a
-/// debugger first.
+/// Delay before warning the user about an unreachable port. Some processes open a debugger port
+/// first.
 const TOLD_AFTER: Duration = Duration::from_secs(10);
 
-/// The pauses between health checks of an image while it starts.
+/// Backoff between health checks during startup.
 const HEALTH_CHECK: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
 
-/// The pauses between looks whether an instance accepts connections.
+/// Backoff between checks that an instance is accepting connections.
 const ACCEPT_CHECK: Backoff = Backoff::new(Duration::from_millis(1), Duration::from_millis(100));
 
-/// Time for the last check of an instance whose start timeout has passed, and as much again to find
-/// out where it listens.
+/// Timeout for the final readiness probe after the start timeout, and again for the port diagnosis
+/// that follows.
 const LAST_CHECK: Duration = Duration::from_secs(2);
 
 /// A command to the worker of an instance.
@@ -111,7 +107,7 @@ pub(crate) enum WorkerCommand {
     },
     Freeze,
     Thaw,
-    /// With the definition that says how to stop, if it still exists.
+    /// Stops the instance, using the stop settings of its definition if that still exists.
     Stop(Option<Arc<Component>>),
 }
 
@@ -134,7 +130,7 @@ enum HealthError {
     Setting(#[from] SettingError),
 }
 
-/// What all instance workers share.
+/// Dependencies shared by all instance workers.
 #[derive(Debug)]
 pub(crate) struct WorkerContext {
     pub(crate) runtime: Arc<dyn Runtime>,
@@ -154,7 +150,8 @@ pub(crate) struct WorkerContext {
 }
 
 impl WorkerContext {
-    /// Reports a fact to the node task. Waits if its queue is full, because no fact may be lost.
+    /// Sends an input to the node task. Waits if the queue is full, because inputs must not be
+    /// dropped.
     pub(crate) async fn report(&self, id: &InstanceId, fact: Fact) {
         // The channel is only closed when the daemon stops.
         let _ = self
@@ -184,7 +181,7 @@ impl WorkerContext {
             worker_context
                 .report(&id, Fact::Checked(id.clone(), result))
                 .await;
-            // Afterwards: a container engine that hangs must not delay the result.
+            // Sample usage last, so a hung container engine cannot delay the health result.
             if let Some(usage) = worker_context.runtime.usage(&id).await {
                 let fact = Fact::Used(id.clone(), usage);
                 worker_context.report(&id, fact).await;
@@ -192,7 +189,7 @@ impl WorkerContext {
         });
     }
 
-    /// Runs the command that checks an instance, if its component has one.
+    /// Runs the component's health check command, if it has one.
     async fn run_check(
         &self,
         id: &InstanceId,
@@ -221,7 +218,7 @@ impl WorkerContext {
         moves.iter().all(is_open)
     }
 
-    /// Fills the new volumes of a component with what a release has brought for them.
+    /// Seeds a component's new volumes from the archives uploaded with a release.
     async fn fill_volumes(
         &self,
         component: &Component,
@@ -251,8 +248,8 @@ impl WorkerContext {
         Some(definitions.component(name)?.value.kind)
     }
 
-    /// What a health check of an instance asks for now: the definition that it was started with may
-    /// have got other health settings since, and its component a route.
+    /// Builds the health probe target from current state, since health settings and routes may have
+    /// changed after the instance started.
     fn subject(&self, component: &Component, address: SocketAddr) -> Subject {
         let definitions = self.catalog.read();
         let current = definitions.component(&component.name);
@@ -267,7 +264,7 @@ impl WorkerContext {
         }
     }
 
-    /// Tells the cluster of volumes that belong to a component, so that it stays with its data.
+    /// Records a component's volumes in the registry, so placement keeps it with its data.
     pub(crate) async fn declare_volumes(
         &self,
         name: &ComponentName,
@@ -302,7 +299,7 @@ impl WorkerContext {
         self.host_ports.forget(id);
     }
 
-    /// Answers `done` when all these workers have carried out their commands.
+    /// Signals `done` once all given workers have finished their commands.
     pub(crate) fn finish(
         &self,
         workers: impl IntoIterator<Item = InstanceWorker>,
@@ -318,7 +315,7 @@ impl WorkerContext {
         });
     }
 
-    /// The last log lines of an instance, to be reported with its failure. None if the disk hangs.
+    /// Reads an instance's log tail for a failure report. Empty if the disk hangs.
     pub(crate) async fn last_lines(&self, id: &InstanceId) -> Vec<String> {
         let (logs, id) = (Arc::clone(&self.logs), id.clone());
         let read = on_disk(move || logs.last_lines(&id, LAST_LINES));
@@ -333,8 +330,7 @@ impl WorkerContext {
     }
 }
 
-/// Handle to the task of one instance. When it is dropped, the task carries out the commands that
-/// it has and ends.
+/// Handle to an instance's task. On drop, the task finishes its queued commands and exits.
 #[derive(Debug)]
 pub(crate) struct InstanceWorker {
     commands: mpsc::Sender<WorkerCommand>,
@@ -365,13 +361,13 @@ impl InstanceWorker {
         }
     }
 
-    /// Ends the wait for readiness. The instance is stopped without a report.
+    /// Cancels the wait for readiness. The instance is stopped without a report.
     pub(crate) fn abandon(&self) {
         self.abandoned.cancel();
     }
 }
 
-/// The advice for a program that listens on another port than the expected one.
+/// Formats the hint for a process that listens on an unexpected port.
 fn other_port(found: SocketAddr, expected: SocketAddr) -> String {
     let (found, expected) = (found.port(), expected.port());
     format!(
@@ -393,7 +389,7 @@ impl Work {
                     component,
                     fingerprint,
                 } => self.start(component, fingerprint).await,
-                // It was running when this daemon started, and may have its event.
+                // An adopted job may already have its event.
                 WorkerCommand::Watch { component, address } if component.kind == Kind::Job => {
                     if probe::waits_for_event(address).await {
                         self.report(Fact::Ready(self.id.clone())).await;
@@ -429,7 +425,7 @@ impl Work {
                         Some(component) => (&*component.stop.signal, component.stop_grace()),
                         None => ("SIGTERM", SHORT_GRACE),
                     };
-                    // Many servers end when all their connections are closed.
+                    // Many servers exit only once all their connections are closed.
                     let _no_idle_connections = self.worker_context.forwarder.pool().pause(&self.id);
                     let is_worker =
                         (component.as_ref()).is_some_and(|one| one.kind == Kind::Worker);
@@ -441,7 +437,7 @@ impl Work {
 
     async fn start(&self, component: Arc<Component>, fingerprint: String) {
         if !self.worker_context.may_mount(&component) {
-            // The node task is about to learn of the move, and decides anew.
+            // The node task will reconcile when it sees the volume move.
             return self.report(Fact::Stopped(self.id.clone(), Ok(()))).await;
         }
         // These settings are at least as new as the fingerprint. If they are newer, the next
@@ -466,7 +462,7 @@ impl Work {
             .with_login(Arc::clone(&component));
         let spec = InstanceSpec::new(self.id.clone(), with_login, fingerprint, cfg);
         self.worker_context.host_ports.starts(&self.id);
-        // In its own task, so that the node task gets an answer even if the runtime panics.
+        // Spawned, so the node task gets a result even if the runtime panics.
         let (context, progress) = (Arc::clone(&self.worker_context), self.progress());
         let mut starting = telemetry::spawn("start", async move {
             context.volume_guard.check(&spec.component).await?;
@@ -476,10 +472,10 @@ impl Work {
         let started = tokio::select! {
             biased;
             () = self.abandoned.cancelled() => {
-                // A runtime whose caller goes away begins no further step, and removes what it has
+                // On cancellation, the runtime starts no further step and cleans up what it
                 // created.
                 starting.abort();
-                // The current step still runs to its end. Only then is there something to stop.
+                // Let the current start step finish; until then there is nothing to stop.
                 let _ = (&mut starting).await;
                 return self.clear(SHORT_GRACE, false).await;
             }
@@ -492,7 +488,7 @@ impl Work {
                     .worker_context
                     .declare_volumes(&component.name, error.undeclared);
                 let fact = match declared.await {
-                    // Nothing was started. What may start now, and where, is decided anew.
+                    // Nothing was started. Placement is recomputed with the declared volumes.
                     Ok(()) => Fact::Stopped(self.id.clone(), Ok(())),
                     Err(error) => Fact::NoRuntime(self.id.clone(), Phase::Start, error.to_string()),
                 };
@@ -520,7 +516,7 @@ impl Work {
             started.handle,
         ))
         .await;
-        // Before the instance becomes ready, so that the claim is durable before the first request.
+        // Claim before reporting readiness, so that the claim is durable before the first request.
         let context = &self.worker_context;
         let claim = context
             .volume_guard
@@ -543,10 +539,10 @@ impl Work {
                     host_ports::inspect(&context, &id, &component, address).await;
                 });
             }
-            // The node task answers with a command to stop the instance.
+            // The node task responds with a stop command.
             Some(Err(error)) => self.start_failed(Phase::Ready, error.to_string()).await,
             None => {
-                // What needs no port may have begun to work.
+                // A process that needs no port may already be doing work.
                 let may_work = component.kind == Kind::Worker || component.as_worker().is_some();
                 let grace = may_work.then(|| component.stop_grace());
                 self.clear(grace.unwrap_or(SHORT_GRACE), may_work).await;
@@ -554,8 +550,8 @@ impl Work {
         }
     }
 
-    /// Gives up after `limit` and one last check. The error says why the instance is not ready, and
-    /// what its owner can do.
+    /// Waits for readiness, for up to `limit` plus one final probe. The error gives the cause and a
+    /// suggested fix.
     async fn until_ready(
         &self,
         component: &Arc<Component>,
@@ -570,10 +566,10 @@ impl Work {
         let seen = loop {
             let subject = || self.worker_context.subject(component, address);
             let tell = |error: &probe::ProbeError| {
-                // Of a port that nobody opens, `found_elsewhere` knows more.
+                // `found_elsewhere` gives a better diagnosis for a closed port.
                 if component.health.path.is_some() {
                     let fact = Fact::Obstacle(self.id.clone(), error.to_string());
-                    // It is only shown to users, so a lost report does no harm.
+                    // The report is informational, so dropping it is harmless.
                     let message = Message::Fact(self.id.component(), fact);
                     let _ = self.worker_context.messages.try_send(message);
                 }
@@ -610,7 +606,7 @@ impl Work {
                 Ok(Advice::Wait) | Err(_) => error.into(),
             });
         }
-        // Jobs and functions have our supervisor in front of them, which accepts at once.
+        // Jobs and functions run behind the supervisor, which accepts connections immediately.
         let is_server = component.kind == Kind::Service && component.health.path.is_none();
         if is_server && self.has_other_ready(component) {
             self.until_accepting(address, &left).await?;
@@ -627,8 +623,8 @@ impl Work {
         Ok(())
     }
 
-    /// The checks of an instance that has opened its port: the command of its definition, or else what its
-    /// image or its kind of server offers.
+    /// Runs the readiness checks that follow an open port: the definition's health command, or else
+    /// protocol-specific and image-defined checks.
     async fn last_checks(
         &self,
         component: &Arc<Component>,
@@ -649,7 +645,7 @@ impl Work {
         Ok(context.runtime.check(&self.id).await.unwrap_or(Ok(()))?)
     }
 
-    /// Waits until a worker has run for a while, or until the command that checks it succeeds.
+    /// Waits for a worker's health command to succeed or, without one, for a minimum uptime.
     async fn until_steady(
         &self,
         component: &Arc<Component>,
@@ -672,7 +668,7 @@ impl Work {
         Ok(())
     }
 
-    /// Waits until the definition says that the instance is a worker.
+    /// Waits until the component's kind changes to worker.
     async fn until_worker(&self, component: &Component) {
         loop {
             tokio::time::sleep(PORT_CHECK).await;
@@ -682,11 +678,12 @@ impl Work {
         }
     }
 
-    /// Whether a service that did not become ready in time is a worker, which needs no port. If nothing
-    /// shows a server, its definition is changed.
+    /// Whether a service that missed its start timeout is really a worker. If nothing suggests a
+    /// server, reclassifies it in the definition.
     async fn is_worker(&self, component: &Component) -> bool {
         let context = &self.worker_context;
-        // If its sockets cannot be seen, it may be a server that is slow or has another port.
+        // If the instance's sockets cannot be inspected, it may be a slow server or listen on
+        // another port.
         if component.kind != Kind::Service
             || context.runtime.listening(&self.id).await != Some(Vec::new())
         {
@@ -696,7 +693,7 @@ impl Work {
             let edit = components::take_for_worker(component.name.clone());
             match context.edit(edit).await {
                 Ok(()) => break,
-                // The program may be in the middle of its work, so it is not ended for that.
+                // Retry transient errors instead of killing a process that may be mid-task.
                 Err(EditError::Disk(_) | EditError::Busy) => {}
                 Err(_) => return false,
             }
@@ -713,8 +710,8 @@ impl Work {
         instances.any(|instance| instance.state == InstanceState::Ready)
     }
 
-    /// Waits until the instance accepts connections. Servers with worker processes, such as gunicorn,
-    /// open their port before they load the application, and the system holds connections until then.
+    /// Waits until the instance accepts connections. Prefork servers such as gunicorn listen before
+    /// loading the application, leaving connections in the backlog.
     async fn until_accepting(
         &self,
         address: SocketAddr,
@@ -730,9 +727,9 @@ impl Work {
             let runtime = &self.worker_context.runtime;
             match runtime.queued(&self.id, address.port()).await {
                 Some(0) => return Ok(()),
-                // The runtime cannot see its sockets.
+                // The runtime cannot inspect the instance's sockets.
                 None if !is_held => return Ok(()),
-                // It is ending: that is reported elsewhere.
+                // The instance is exiting, which is reported elsewhere.
                 None => {}
                 Some(_) => is_held = true,
             }
@@ -742,7 +739,7 @@ impl Work {
         }
     }
 
-    /// Returns another address once it is certain that the instance listens there.
+    /// Resolves once the instance is confirmed to listen on a different address, and returns it.
     async fn found_elsewhere(&self, component: &Component, address: SocketAddr) -> SocketAddr {
         let (mut waited, mut is_told) = (Duration::ZERO, component.kind != Kind::Service);
         let mut is_refused = false;
@@ -758,7 +755,7 @@ impl Work {
             }
             match self.advise(component, address).await {
                 Advice::Use(found) if found.port() == address.port() => return found,
-                // A program may open the port of a debugger or of its metrics first.
+                // The process may open a debugger or metrics port first.
                 Advice::Use(found)
                     if waited >= OTHER_PORT_AFTER && probe::speaks_http(found).await =>
                 {
@@ -774,7 +771,7 @@ impl Work {
                     is_told = true;
                     self.report(Fact::Obstacle(self.id.clone(), text)).await;
                 }
-                // It does not speak HTTP, as a database does not.
+                // The port does not speak HTTP; it may be a database.
                 Advice::Use(found) if waited >= TOLD_AFTER && !is_told => {
                     is_told = true;
                     let text = other_port(found, address);
@@ -789,8 +786,8 @@ impl Work {
         }
     }
 
-    /// Whether a program listens on all IPv6 addresses without also accepting IPv4, as most such
-    /// programs do.
+    /// Whether the process listens on the IPv6 wildcard address without the usual dual-stack IPv4
+    /// support.
     async fn is_only_on_ipv6(&self, component: &Component, address: SocketAddr) -> bool {
         let [any, local] =
             [Ipv6Addr::UNSPECIFIED, Ipv6Addr::LOCALHOST].map(|ip| (ip, address.port()).into());
@@ -807,7 +804,7 @@ impl Work {
 
     async fn advise(&self, component: &Component, address: SocketAddr) -> Advice {
         if component.kind == Kind::Function {
-            // Its supervisor only listens after the function has asked for an event.
+            // The supervisor only listens once the function has polled for an event.
             return Advice::Tell(
                 "it runs, but has asked for no event: start it with a Lambda runtime client, or \
                  leave out kind: function"
@@ -817,7 +814,7 @@ impl Work {
         let listening = self.worker_context.runtime.listening(&self.id).await;
         let listening = listening.unwrap_or_default();
         let is_container = matches!(component.workload, Workload::Image(_));
-        // If the variable PORT is given as well, either may be meant.
+        // If `PORT` is also set, the intended port is ambiguous.
         let is_chosen = component.port.is_some() && !component.env.contains_key(PORT_VARIABLE);
         advise(address, &listening, is_chosen, is_container)
     }
@@ -837,9 +834,8 @@ impl Work {
         tracing::warn!(instance = %self.id, "cannot remove an instance");
     }
 
-    /// Repeats the stop until the instance is gone: Docker may not answer for a while, and a
-    /// running instance holds memory, ports and possibly a singleton lease. A daemon that is
-    /// stopping tries only once.
+    /// Retries the stop until it succeeds: Docker may be unresponsive, and the instance holds
+    /// memory, ports and possibly a singleton lease. Tries only once during daemon shutdown.
     async fn stop_until_gone(&self, signal: &str, grace: Duration, is_worker: bool) {
         for failures in 1.. {
             let result = self.stop(signal, grace, is_worker).await;
@@ -870,8 +866,8 @@ impl Work {
         .await;
     }
 
-    /// Stops the instance. Of a worker, only the first process gets the signal: the processes of a pool,
-    /// such as Celery's, would end in the middle of a task.
+    /// Stops the instance. For a worker, signals only the main process, since pool children (as in
+    /// Celery) would exit mid-task.
     async fn stop(
         &self,
         signal: &str,
@@ -890,8 +886,8 @@ impl Work {
         self.worker_context.report(&self.id, fact).await;
     }
 
-    /// Reports to the node task when the phase of the start changes. The bytes of a pull are only
-    /// for the log.
+    /// Returns a callback that reports start phase changes to the node task. Byte-level pull
+    /// progress is not forwarded.
     fn progress(&self) -> OnProgress {
         let (id, worker_context) = (self.id.clone(), Arc::clone(&self.worker_context));
         let pulling = AtomicBool::new(false);

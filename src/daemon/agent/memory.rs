@@ -1,4 +1,4 @@
-//! The memory of this machine, within the limits of the control groups that the daemon is in.
+//! Host memory statistics, capped by the daemon's cgroup limits.
 
 use std::path::Path;
 
@@ -6,7 +6,8 @@ use procfs::{Current as _, FromRead as _, Meminfo, ProcessCGroups};
 
 use crate::admin::api::NodeMemory;
 
-/// `reserved`: the bytes that instances have reserved. `None` if the system does not say.
+/// Reads the memory statistics, or `None` if unavailable. `reserved` is the bytes reserved by
+/// instances.
 pub(crate) fn memory(reserved: u64) -> Option<NodeMemory> {
     let machine = Meminfo::current().ok()?;
     // The daemon's own limit, as in a container or a systemd slice, also holds for its instances.
@@ -19,8 +20,8 @@ pub(crate) fn memory(reserved: u64) -> Option<NodeMemory> {
     })
 }
 
-/// The lowest memory limit of the control groups that this process is in, in bytes. `root` is where
-/// they are mounted, `own` the file that lists them.
+/// The lowest memory limit in this process's cgroup hierarchy, in bytes. `root` is the cgroup mount
+/// point and `own` the process's cgroup file.
 fn cgroup_limit(root: &Path, own: &str) -> Option<u64> {
     let own = ProcessCGroups::from_file(own).ok()?;
     let limits = own.into_iter().flat_map(|group| {

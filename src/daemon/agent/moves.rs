@@ -1,11 +1,11 @@
-//! Moves volumes between nodes. `source` is the side that has them and decides, `target` the side that
-//! gets them.
+//! Moves volumes between nodes. The `source` node coordinates and the `target` node receives.
 //!
-//! A move is one stream, which begins with a `VolumeOffer`. The target answers when it is prepared. Then the
-//! source sends the archive in frames, and an empty frame at its end. The target answers again when its
-//! copy is durable. An answer is a frame that is empty, or says why the move has failed.
+//! A move uses one stream, which starts with a `VolumeOffer`. The target acknowledges once
+//! prepared. The source then sends the archive in frames, terminated by an empty one, and the
+//! target acknowledges again once its copy is durable. A response frame is empty on success and
+//! otherwise holds an error message.
 //!
-//! `model::volume_move` decides who may use which copy.
+//! `model::volume_move` defines which copy may be used at each stage.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -34,26 +34,26 @@ pub(crate) mod target;
 /// The largest frame in bytes. Docker sends 32 KiB at a time.
 const FRAME_MAX: usize = 1 << 20;
 
-/// How long a copy may stand still: a busy disk needs seconds.
+/// Timeout for a transfer that makes no progress. A busy disk can stall for seconds.
 pub(crate) const STALL: Duration = Duration::from_secs(60);
 
-/// The longest step between the copies: a large image is pulled, instances stop, or a disk is flushed.
+/// Timeout for each non-transfer step: pulling images, stopping instances or flushing the disk.
 const STEP_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 
-/// How long a move waits for the end of another one, which may only be cleaning up.
+/// Timeout for acquiring the move lock, whose holder may just be cleaning up.
 const TURN_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How often a move looks at what it waits for.
+/// Poll interval for conditions that a move waits on.
 const LOOK: Duration = Duration::from_millis(100);
 
-/// What both sides need. It has no handle of the registry writer.
+/// State shared by the source and target sides. Holds no registry writer handle.
 #[derive(Debug)]
 pub(crate) struct Moves {
     catalog: Arc<Catalog>,
     view: Arc<ClusterView>,
-    /// `None` if this node runs programs.
+    /// `None` with the process runtime.
     pub(crate) copier: Option<Copier>,
-    /// A node takes part in one move at a time.
+    /// Lock that limits this node to one move at a time.
     pub(crate) turn: Arc<Mutex<()>>,
     /// The volumes that this node is moving away, and how many bytes it has sent.
     sending: watch::Sender<(BTreeSet<String>, u64)>,
@@ -77,8 +77,7 @@ impl Moves {
         })
     }
 
-    /// How many bytes were sent, if this node is moving a volume away. That lasts until the result is
-    /// durable.
+    /// Bytes sent so far, if this node is moving `volume` away. `Some` until the result is durable.
     pub(crate) fn sent(&self, volume: &str) -> Option<u64> {
         let (volumes, bytes) = &*self.sending.borrow();
         volumes.contains(volume).then_some(*bytes)
@@ -93,9 +92,9 @@ impl Moves {
         self.copier.as_ref().ok_or(MoveError::Unsupported)
     }
 
-    /// Creates a volume from an archive, unless the engine has that volume.
+    /// Creates a volume from an archive, unless it already exists.
     pub(super) async fn fill(&self, name: &str, archive: &Path) -> Result<(), MoveError> {
-        // The turn also keeps two instances that share the volume from filling it at once.
+        // The lock also prevents two instances from seeding a shared volume concurrently.
         let (_turn, copier) = (self.turn.lock().await, self.copier()?);
         copier.clear().await?;
         if copier.has(name).await? {
@@ -103,7 +102,7 @@ impl Moves {
         }
         let file = tokio::fs::File::open(archive).await?;
         let parts = ReaderStream::with_capacity(file, FRAME_MAX);
-        // An archive that ends early is damaged, and Docker says so.
+        // A read error truncates the archive, which Docker reports.
         let parts = parts.scan((), |(), part| std::future::ready(part.ok()));
         let filled = async {
             copier
@@ -115,7 +114,7 @@ impl Moves {
         Ok(filled?)
     }
 
-    /// Removes what a move has left in Docker. If that fails, the next move tries again.
+    /// Removes a move's temporary Docker resources. On failure, the next move retries.
     async fn clear(&self) {
         if let Some(copier) = &self.copier
             && let Err(error) = copier.clear().await
@@ -124,7 +123,7 @@ impl Moves {
         }
     }
 
-    /// Returns when a node is down or has left, which its stream would show much later.
+    /// Resolves when `node` is down or has left, well before its stream would fail.
     async fn gone(&self, node: NodeId) {
         while self.view.status().nodes.contains_key(&node) {
             tokio::time::sleep(LOOK).await;

@@ -1,4 +1,4 @@
-//! Opens the runtime, and reports to the node task what it finds out about instances.
+//! Opens the runtime and forwards its instance events to the node task.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,20 +21,20 @@ use crate::runtime::logs::{LogBook, Retention};
 use crate::runtime::process::ProcessRuntime;
 use crate::runtime::{Found, Owner, Runtime, RuntimeEvent};
 
-/// The pause between attempts to list the instances of a runtime that is reachable again.
+/// Retry delay for listing instances after the runtime recovers.
 const ADOPT_RETRY: Duration = Duration::from_secs(2);
 
-/// How many runtime events can be queued. Each becomes one message to the node task.
+/// Capacity of the runtime event channel. Each event becomes one message to the node task.
 const RUNTIME_EVENTS: usize = 1024;
 
-/// The runtime, with what it finds of an earlier process.
+/// An opened runtime and the instances left by the previous daemon.
 pub(crate) struct OpenRuntime {
     pub(super) runtime: Arc<dyn Runtime>,
     pub(super) owner: Owner,
     pub(super) logs: Arc<LogBook>,
     pub(super) events: mpsc::Receiver<RuntimeEvent>,
     pub(super) found: Vec<Found>,
-    /// For how long a predecessor may still send requests to these instances.
+    /// Time for which the previous daemon may still send requests to these instances.
     pub(super) shared_for: Duration,
 }
 
@@ -105,8 +105,8 @@ async fn connect(
     })
 }
 
-/// The facts about instances that an earlier process has started. Until `used_until` a predecessor
-/// may also send them requests.
+/// Builds the adoption inputs for instances of the previous daemon, which may still send them
+/// requests until `used_until`.
 pub(crate) fn adopted(found: Vec<Found>, used_until: Mono) -> Vec<(InstanceId, Fact)> {
     let fact = |found: Found| Fact::Found {
         id: found.id,
@@ -160,7 +160,7 @@ pub(crate) async fn follow_runtime(
     }
 }
 
-/// Tells the cluster whether this node can start instances.
+/// Publishes whether this node's runtime is unavailable.
 async fn set_lost(worker_context: &WorkerContext, is_lost: bool) {
     let change = InfoChange(Box::new(move |info| info.is_runtime_lost = is_lost));
     // The channel is only closed when the daemon stops.
@@ -172,8 +172,7 @@ async fn set_lost(worker_context: &WorkerContext, is_lost: bool) {
 
 /// Retries until the runtime lists its instances.
 async fn adopt_again(worker_context: Arc<WorkerContext>) {
-    // The number of attempts is limited: if the runtime is lost and comes back again, this task is
-    // started again.
+    // Retries are bounded because this task is respawned whenever the runtime reconnects.
     for _ in 0..30 {
         match sessions::adopt(&worker_context.runtime).await {
             Ok(found) => {

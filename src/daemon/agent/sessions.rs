@@ -1,7 +1,7 @@
-//! The sessions of `maelctl exec` in the instances of this node: finds or starts the instance, keeps it
-//! awake, and copies bytes between the client and the supervisor of the command.
+//! Serves `maelctl exec` sessions on this node: finds or starts the instance, keeps it from idling,
+//! and relays bytes between the client and the command's supervisor.
 //!
-//! Knows nothing of how the client has reached this node.
+//! Independent of the client's transport.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -32,16 +32,17 @@ use crate::registry::catalog::{Catalog, SettingError};
 use crate::runtime::exec::Pipes;
 use crate::runtime::{ExecError, Found, InstanceSpec, Runtime, RuntimeError};
 
-/// How often a session looks at its instance. A rollout waits so much longer for it.
+/// Poll interval for the instance's state. Bounds how long a session delays a rollout.
 const CHECK: Duration = Duration::from_millis(100);
 
-/// How long a frozen instance may take to thaw. It takes milliseconds.
+/// Timeout for a thaw, which normally takes milliseconds.
 const THAW_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long a supervisor may take to end its command: the 2 s after SIGHUP, and time to kill it.
+/// Timeout for a supervisor to terminate its command: the 2 s grace after SIGHUP, plus time to kill
+/// it.
 const END_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// How long the stop of the daemon waits for sessions to end. The next daemon removes what is left.
+/// Timeout for sessions to close on shutdown. The next daemon cleans up the rest.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Why a session did not start.
@@ -77,7 +78,7 @@ enum SessionError {
     Exec(#[from] ExecError),
 }
 
-/// Serves sessions.
+/// Manages this node's exec sessions.
 #[derive(Debug)]
 pub(crate) struct Sessions {
     runtime: Arc<dyn Runtime>,
@@ -86,12 +87,12 @@ pub(crate) struct Sessions {
     messages: mpsc::Sender<Message>,
     event_log: Arc<EventLog>,
     volume_guard: Arc<VolumeGuard>,
-    /// Cancelled when the daemon stops or gives way to a successor.
+    /// Cancelled on daemon shutdown or handover.
     closed: CancellationToken,
     tasks: TaskTracker,
 }
 
-/// A command that runs.
+/// A running exec command.
 struct Running {
     instance: InstanceId,
     supervisor: Pipes,
@@ -120,15 +121,15 @@ impl Sessions {
         })
     }
 
-    /// Serves a session to its end. It has a task of its own, so it cleans up also if the caller is
+    /// Runs a session to completion in its own task, so cleanup happens even if the caller is
     /// cancelled.
     pub(crate) async fn serve(self: &Arc<Self>, request: ExecRequest, client: Pipes) {
         let session = Arc::clone(self).run(request, client);
-        // A panic has been logged.
+        // Any panic has already been logged.
         let _ = telemetry::spawn("exec", self.tasks.track_future(session)).await;
     }
 
-    /// Ends all sessions, and refuses new ones.
+    /// Terminates all sessions and rejects new ones.
     pub(crate) async fn close(&self) {
         self.closed.cancel();
         self.tasks.close();
@@ -141,7 +142,8 @@ impl Sessions {
         let started = tokio::select! {
             biased;
             () = self.closed.cancelled() => Err(SessionError::Stopping),
-            // A client is silent until the start, unless it leaves.
+            // Clients send nothing before the command starts, so a completed read means a
+            // disconnect.
             _ = client.receive.read_u8() => Err(SessionError::Disconnected),
             () = sleep(START_TIMEOUT) => Err(SessionError::TimedOut),
             started = self.start(&request, temporary.as_ref()) => started,
@@ -159,7 +161,7 @@ impl Sessions {
         if let Some(id) = temporary {
             remove(&*self.runtime, &id).await;
         }
-        // The client waits for this, so nothing is left when `maelctl` ends.
+        // The client waits for EOF, so cleanup is complete when `maelctl` exits.
         let _ = client.send.shutdown().await;
     }
 
@@ -174,7 +176,7 @@ impl Sessions {
             self.volume_guard.check(&spec.component).await?;
             let started = self.runtime.start(&spec, Arc::new(|_| {})).await;
             let started = started.map_err(|error| explain(error, &request.component))?;
-            // Again: a move that begins after this sees the container, and copies nothing.
+            // Recheck to close the race: any later move sees the container and does not copy.
             self.check_volumes(&request.component)?;
             (spec, started.address, None)
         } else {
@@ -197,7 +199,7 @@ impl Sessions {
         })
     }
 
-    /// Refuses a temporary instance whose volumes are being moved, or have moved away.
+    /// Rejects a temporary instance whose volumes are moving or have moved away.
     fn check_volumes(&self, name: &ComponentName) -> Result<(), SessionError> {
         let (component, _) = self
             .catalog
@@ -224,7 +226,7 @@ impl Sessions {
         ))
     }
 
-    /// Waits like an event, so that an instance is started or thawed. Returns that instance.
+    /// Goes through admission like an event to start or thaw an instance, and returns its id.
     async fn wake(
         &self,
         name: &ComponentName,
@@ -253,8 +255,9 @@ impl Sessions {
         }
     }
 
-    /// Waits until an instance runs and is not frozen. Returns its address, and a permit if it may become
-    /// idle. The permit is that of a WebSocket, so that events get all others.
+    /// Waits until an instance is running and not frozen. Returns its address, plus a permit if it
+    /// could otherwise idle. The permit counts as a long-lived connection, so it uses no request
+    /// concurrency.
     async fn enter(&self, id: &InstanceId) -> Result<(SocketAddr, Option<Permit>), SessionError> {
         let name = id.component();
         loop {
@@ -294,8 +297,8 @@ impl Sessions {
         instances.find(|instance| instance.id == *id)
     }
 
-    /// Holds a permit whenever the instance is ready. An instance that is replaced or ordered to stop does
-    /// not wait for the session. Never returns.
+    /// Holds a permit while the instance is ready, releasing it on drain so the session does not
+    /// block a replacement or operator stop. Never returns.
     async fn keep_awake(&self, id: &InstanceId, mut permit: Option<Permit>) {
         loop {
             sleep(CHECK).await;
@@ -307,7 +310,7 @@ impl Sessions {
     }
 }
 
-/// For the event log. Arguments are left out, because they may contain passwords.
+/// Describes the command for the event log. Omits arguments, which may contain passwords.
 fn describe(exec: &Exec) -> String {
     let program = exec.command.first().map_or("a shell", String::as_str);
     let place = if exec.new { "a temporary" } else { "this" };
@@ -321,7 +324,7 @@ fn explain(error: RuntimeError, component: &ComponentName) -> SessionError {
     SessionError::UndeclaredVolumes(component.clone())
 }
 
-/// Waits for the first frame of a supervisor, and puts it back. Anything else says why none runs.
+/// Peeks at the supervisor's `Started` frame. Any other output is treated as a startup error.
 async fn until_started(mut supervisor: Pipes) -> Result<Pipes, SessionError> {
     let (started, mut first) = (Frame::Started.encode(), Vec::new());
     let mut read = async |count: usize, into: &mut Vec<u8>| {
@@ -338,15 +341,15 @@ async fn until_started(mut supervisor: Pipes) -> Result<Pipes, SessionError> {
     Ok(supervisor)
 }
 
-/// Tells a client why its command does not run.
+/// Sends a failure frame to the client.
 pub(crate) async fn refuse(client: &mut Pipes, component: &ComponentName, reason: &str) {
     let frame = Frame::Failed(format!("cannot run the command in {component}: {reason}"));
-    // It fails if the client is gone.
+    // The write fails if the client has disconnected.
     let _ = client.send.write_all(&frame.encode()).await;
 }
 
-/// Copies both directions until `far` ends. If the client ends first, or is silent for `silence`, or at
-/// `stop`, it closes the way to `far`, which then has some seconds to end.
+/// Copies in both directions until `far` closes. On client EOF, the idle timeout `silence`, or
+/// `stop`, half-closes `far` and gives it a few seconds to exit.
 pub(crate) async fn relay(
     client: &mut Pipes,
     far: &mut Pipes,
@@ -366,7 +369,7 @@ pub(crate) async fn relay(
     };
     let down = async {
         if (tokio::io::copy(&mut far.receive, &mut client.send).await).is_err() {
-            // The client is gone, and `far` still gets its time to end.
+            // The client disconnected; discard output while `far` shuts down.
             let _ = tokio::io::copy(&mut far.receive, &mut tokio::io::sink()).await;
         }
     };
@@ -379,13 +382,13 @@ pub(crate) async fn relay(
 /// Removes a temporary instance.
 async fn remove(runtime: &dyn Runtime, id: &InstanceId) {
     if let Err(error) = runtime.stop(id, "SIGKILL", Duration::ZERO).await {
-        // A start that was cancelled removes it, and so does the next `adopt`.
+        // The instance is also cleaned up by a cancelled start or by the next `adopt`.
         tracing::info!(instance = %id, %error, "a temporary instance is removed later");
     }
 }
 
-/// The instances that the runtime finds, without temporary ones: their sessions have ended, so they are
-/// removed.
+/// Returns the runtime's existing instances. Temporary ones are removed instead, as their sessions
+/// have ended.
 pub(crate) async fn adopt(runtime: &Arc<dyn Runtime>) -> Result<Vec<Found>, RuntimeError> {
     let mut found = runtime.adopt().await?;
     for left in found.extract_if(.., |found| found.is_temporary()) {

@@ -18,24 +18,25 @@ use crate::observe::events::Subject;
 use crate::proxy::ingress::log_sink::LogSink;
 use crate::runtime::logs::{LogBook, LogKind};
 
-/// The logs, as event sources use them.
+/// The log sink used by event sources.
 #[derive(Debug)]
 pub(crate) struct SourceLogs {
     logs: Arc<LogBook>,
     event_log: Arc<EventLog>,
     node: NodeName,
     clock: Clock,
-    /// The reasons of the failures in this period, each with its ID; and when the period began.
+    /// Error IDs by failure reason in the current window, and the window's start.
     failures: Mutex<(BTreeMap<String, String>, Mono)>,
-    /// When each limit was last told.
+    /// The last time each limit violation was logged.
     limits: Mutex<BTreeMap<&'static str, Mono>>,
 }
 
-/// Requests that fail for the same reason within this time have one line. So many reasons are logged in it.
+/// Deduplication window for request failures with the same reason. At most `FAILURES_MAX` reasons
+/// are logged per window.
 const FAILURE_PERIOD: Duration = Duration::from_secs(10);
 const FAILURES_MAX: usize = 100;
 
-/// Each limit is told once in this time, so that an attack does not fill the event log.
+/// Minimum interval between log entries for each limit, so an attack cannot flood the event log.
 const LIMIT_PERIOD: Duration = Duration::from_secs(60);
 
 impl SourceLogs {
@@ -106,12 +107,12 @@ impl LogSink for SourceLogs {
     }
 }
 
-/// How the line begins that says that a run has ended. Its duration follows.
+/// Prefix of a run's completion log line. The duration follows it.
 pub(crate) fn end_of_run(id: &str) -> String {
     format!("run {id} ended after ")
 }
 
-/// How long a run took, if this is the line about its end.
+/// Parses the duration from a run's completion log line.
 pub(crate) fn duration_of_run(id: &str, line: &str) -> Option<Duration> {
     parse_duration(line.strip_prefix(&end_of_run(id))?).ok()
 }

@@ -1,7 +1,7 @@
-//! The source workers of this node: one task for each partition that the node works.
+//! Runs one source worker task per partition that this node owns.
 //!
-//! Decides nothing: the node says which partitions it works. [`SourceWorkers`] belongs to the node
-//! task, so nothing here waits.
+//! The node state machine decides the assignment. [`SourceWorkers`] is owned by the node task and
+//! must never block it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
@@ -26,27 +26,26 @@ use crate::registry::rows::sources;
 use crate::registry::writer::RegistryWriter;
 use crate::source::worker::{Partition, Reporter, SourceWorker};
 
-/// How many reports of source workers can wait. Each worker has two at most under way.
+/// Capacity of the report channel. Each worker has at most two reports in flight.
 const REPORTS: usize = 256;
 
-/// How long a partition is kept after its finished source was removed: until the other nodes know of the
-/// removal. One of them may want the partition, even if this node does not know that yet, and would do the same
-/// work again. News of the registry reach all nodes within some ten milliseconds, and a partition that is released
-/// even sooner.
+/// Time to hold a partition after removing its finished source, so the removal replicates first.
+/// Otherwise a peer could acquire the partition and repeat the work: registry changes take tens of
+/// milliseconds to propagate, and a partition release is faster.
 const REMOVAL_TIME: Duration = Duration::from_secs(1);
 
 /// A report of a source worker.
 #[derive(Debug)]
 pub(crate) enum Report {
-    /// How many partitions its source should have.
+    /// The desired partition count of the source.
     PartitionCount(SourceName, u32),
-    /// It has ended.
+    /// The worker for this partition has exited.
     Ended(SourceName, u32),
 }
 
-/// A partition that this node works.
+/// A partition that this node owns.
 struct RunningPartition {
-    /// The index of its source worker: the kind of a source can change.
+    /// The source worker index, stored because a source's kind can change.
     kind: usize,
     stop: CancellationToken,
     source: watch::Sender<Arc<Source>>,
@@ -101,13 +100,13 @@ impl SourceWorkers {
     pub(crate) async fn next_report(&mut self) -> Report {
         match self.reports.1.recv().await {
             Some(report) => report,
-            // Not reached: there is a sender here.
+            // Unreachable, because `self` holds a sender.
             None => std::future::pending().await,
         }
     }
 
-    /// Reads the event sources from the catalog, tells the workers what has changed, and returns the
-    /// sources that should be worked.
+    /// Reloads the event sources from the catalog, notifies running workers of changes, and returns
+    /// the sources that should run.
     pub(crate) fn update_sources(&mut self) -> BTreeSet<SourceName> {
         let definitions = self.catalog.read();
         let sources = definitions.sources.values().filter_map(|entry| {
@@ -135,14 +134,14 @@ impl SourceWorkers {
                         is_new
                     });
                 }
-                // The worker for the former kind must end first.
+                // The worker for the previous source kind must exit first.
                 _ => drop(wanted.remove(name)),
             }
         }
         wanted
     }
 
-    /// Reports whether this node works no partition.
+    /// Publishes whether this node owns no partitions.
     pub(crate) fn set_idle(&self, is_idle: bool) {
         self.idle
             .send_if_modified(|idle| std::mem::replace(idle, is_idle) != is_idle);
@@ -156,7 +155,7 @@ impl SourceWorkers {
         self.partition_counts.insert(name, count);
     }
 
-    /// Tells the worker of a partition to stop. [`Report::Ended`] follows.
+    /// Signals a partition's worker to stop. [`Report::Ended`] follows.
     pub(crate) fn stop(&self, name: SourceName, partition: u32) {
         tracing::info!(source = %name, partition, "no longer handling a partition of an event source");
         if let Some(running) = self.running.get(&(name, partition)) {
@@ -164,14 +163,14 @@ impl SourceWorkers {
         }
     }
 
-    /// Tells all workers to stop.
+    /// Signals all workers to stop.
     pub(crate) fn stop_all(&self) {
         self.running
             .values()
             .for_each(|running| running.stop.cancel());
     }
 
-    /// Forgets the worker of a partition that has ended.
+    /// Removes the entry of a worker that has exited.
     pub(crate) fn remove(&mut self, name: SourceName, partition: u32) {
         self.running.remove(&(name, partition));
     }
@@ -233,8 +232,8 @@ impl SourceWorkers {
     }
 }
 
-/// Removes a source that has nothing left to do, even if it was disabled in the meantime. A source
-/// that was changed or written again is kept.
+/// Removes a completed source, even if it has since been disabled. A source that was modified or
+/// rewritten is kept.
 async fn remove(registry_writer: &RegistryWriter, catalog: &Catalog, done: &Source) {
     loop {
         let is_it = |source: &Source| {
@@ -261,8 +260,8 @@ async fn remove(registry_writer: &RegistryWriter, catalog: &Catalog, done: &Sour
     }
 }
 
-/// Reports how many partitions a worker wants, until the worker has ended, also by a panic, or has
-/// not ended within [`HANDOVER`] after it was told to stop.
+/// Forwards a worker's desired partition count until it exits, panics, or fails to stop within
+/// [`HANDOVER`] of cancellation.
 async fn supervise(
     mut work: JoinHandle<()>,
     name: &SourceName,
@@ -301,7 +300,7 @@ async fn supervise(
     }
 }
 
-/// Lets a daemon that stops wait for its source workers.
+/// Handle for awaiting source worker shutdown.
 #[derive(Debug)]
 pub(crate) struct Leaving {
     is_idle: watch::Receiver<bool>,
@@ -309,9 +308,8 @@ pub(crate) struct Leaving {
 }
 
 impl Leaving {
-    /// Waits until this node holds no partition any more and the background work of its partitions
-    /// has ended, but at most for `limit`. Partitions are given back once the node has published
-    /// that it takes no new work.
+    /// Waits up to `limit` for all partitions to be released and their background work to finish.
+    /// Partitions are released once the node has published that it is draining.
     pub(crate) async fn wait(&mut self, limit: Duration) {
         let left = async {
             let _ = self.is_idle.wait_for(|idle| *idle).await;

@@ -64,7 +64,7 @@ use crate::source::worker::SourceWorker;
 /// GiB, about what Debian with Docker needs.
 const MEMORY_SHARE: (u64, u64) = (4, 5);
 
-/// What the running node offers to its own tasks, to the admin API and to the servers.
+/// Shared handles used by the node's tasks, the admin API and the servers.
 #[derive(Debug)]
 pub(crate) struct Services {
     pub(crate) me: Peer,
@@ -90,11 +90,11 @@ pub(crate) struct Services {
     pub(crate) cron_store: Arc<CronStore>,
     pub(crate) queue_statuses: Arc<QueueStatuses>,
     pub(crate) host_ports: Arc<HostPorts>,
-    /// Why this node cannot open the port of an event source `tcp`.
+    /// Bind errors of `tcp` event sources on this node.
     pub(crate) tcp_problems: Mutex<BTreeMap<SourceName, String>>,
     /// The last error of each controller.
     pub(crate) controller_errors: Arc<Mutex<BTreeMap<String, ControllerErrorView>>>,
-    /// Deploys that run a job share this lock, and an upgrade takes it alone.
+    /// Held shared by deploys that run a job, and exclusively by a daemon upgrade.
     pub(crate) deploys: Arc<RwLock<()>>,
     /// Cancelled when shutdown or an upgrade begins.
     pub(crate) stopping: CancellationToken,
@@ -105,9 +105,9 @@ pub(crate) struct Services {
 pub(crate) struct Running {
     pub(crate) services: Arc<Services>,
     pub(crate) task: JoinHandle<()>,
-    /// Answered when the first plan is made.
+    /// Resolves once the first placement plan is computed.
     pub(crate) is_planned: oneshot::Receiver<()>,
-    /// Has the reason if the daemon must not go on.
+    /// Set to the reason when a fatal error requires shutdown.
     pub(crate) fatal: watch::Receiver<Option<String>>,
     /// The requests that other nodes have forwarded.
     pub(crate) peer_requests: TaskTracker,
@@ -137,7 +137,7 @@ pub(crate) fn start(
     let adopted = runtime_events::adopted(runtime.found, shared_until);
     node.adopt(adopted, clock.now());
 
-    // The way of an event.
+    // The request path.
     let (me, view) = (joining.me, Arc::clone(node.view()));
     let (messages, inbox) = mpsc::channel(MESSAGES);
     let missed = Arc::new(AtomicBool::new(false));
@@ -234,7 +234,7 @@ pub(crate) fn start(
     services.run(config, node, joining, inbox, workers, shutdown)
 }
 
-/// How news reach the node task, beside those of other nodes and of the catalog.
+/// The node task's input channels, other than those for peers and the catalog.
 struct Inbox {
     messages: mpsc::Receiver<Message>,
     missed: Arc<AtomicBool>,

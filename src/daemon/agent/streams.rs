@@ -1,7 +1,5 @@
-//! Streams between nodes: opens them for the proxy, and passes those of other nodes to it. A stream
-//! without a forwarded event begins with a [`StreamRequest`].
-//!
-//! Knows nothing of what the streams contain.
+//! Peer-to-peer data streams: opens outgoing ones for the proxy and dispatches incoming ones. A
+//! stream that is not a forwarded event starts with a [`StreamRequest`].
 
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
@@ -23,8 +21,8 @@ use crate::runtime::logs::LogBook;
 
 use tokio_util::task::TaskTracker;
 
-/// The timeout for a stream to another node, including its connection: two round trips if that is
-/// new, and one lost packet. After that another node is tried.
+/// Timeout for opening a peer stream before trying another node. Covers a two-round-trip handshake
+/// and one lost packet.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Opens streams to other nodes.
@@ -53,8 +51,8 @@ impl Peers for Streams {
     }
 }
 
-/// What is needed to serve other nodes. It has no handle of the registry writer, so that a request
-/// that does not end cannot keep the writer from ending.
+/// Dependencies for serving peer streams. Holds no registry writer handle, so a hung request cannot
+/// block the writer's shutdown.
 #[derive(Debug)]
 pub(crate) struct Server {
     pub(crate) blobs: Arc<ClusterBlobs>,
@@ -66,11 +64,11 @@ pub(crate) struct Server {
     pub(crate) sessions: Arc<Sessions>,
 }
 
-/// Serves the requests of other nodes until the transport ends. `requests` tracks those under way.
+/// Serves peer requests until the transport closes. `requests` tracks those in flight.
 pub(crate) async fn serve(cluster: Cluster, server: Arc<Server>, requests: TaskTracker) {
     while let Some((_, stream)) = cluster.transport.accept_data().await {
         let server = Arc::clone(&server);
-        // Boxed, because it is large and would be copied several times on its way to a task.
+        // Boxed to avoid copying the large future several times while spawning it.
         let request = Box::pin(async move {
             let abandoned = stream.abandoned();
             let (receive, send) = stream.into_halves();

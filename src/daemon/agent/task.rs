@@ -1,8 +1,7 @@
-//! The node task: drives the [`Node`], which decides everything that concerns more than one request.
+//! The node task: the event loop that drives the [`Node`] state machine.
 //!
-//! It passes messages, packets and changes of the registry to the node, and carries out the outputs
-//! in order. It never waits for an output: what takes time has a task of its own, which reports the
-//! result as a message.
+//! Feeds it messages, packets and registry changes, and executes its outputs in order. It never
+//! blocks on an output: slow work runs in a separate task that reports back by message.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
@@ -45,28 +44,27 @@ mod peers;
 
 use metadata::Notes;
 
-/// How many messages can wait for the node task. Each takes some microseconds, so this is tens of
-/// milliseconds of work, and four times the default queue of a component.
+/// Capacity of the node task's inbox. At a few microseconds per message this is tens of
+/// milliseconds of work, and four times a component's default queue.
 pub(crate) const MESSAGES: usize = 16_384;
 
-/// How many messages are handled in one turn at most, so that a packet of another node never waits
-/// for more than some milliseconds of work.
+/// Maximum messages per tick, so peer packets are never delayed by more than a few milliseconds.
 const BATCH_MAX: usize = 256;
 
-/// How often known peers are saved and round-trip times are passed to membership.
+/// Interval for persisting known peers and passing RTTs to membership.
 const MAINTENANCE: Duration = Duration::from_secs(1);
 
-/// Changes of event sources within this time are handled together. An update costs a step for each
-/// source, and only a source that was just written waits for it.
+/// Debounce window for event source changes. An update is linear in the number of sources, and the
+/// delay only affects the changed ones.
 const SOURCE_BATCH_TIME: Duration = Duration::from_millis(20);
 
-/// The pause before news are offered again to a registry writer whose queue was full.
+/// Retry delay when the registry writer's queue is full.
 const REGISTRY_RETRY: Duration = Duration::from_millis(10);
 
 /// A message to the node task.
 #[derive(Debug)]
 pub(crate) enum Message {
-    /// A fact about a component on this node.
+    /// An input for a component's activation.
     Fact(ComponentName, Fact),
     /// An event waits for a permit.
     Wait {
@@ -74,43 +72,42 @@ pub(crate) enum Message {
         waiter: Waiter,
         reply: Reply,
     },
-    /// The answer of another node to the request with this number.
+    /// A peer's response to the request with this id.
     Answer(u64, Option<Answer>),
-    /// These are stored for the next start.
+    /// These known nodes have been persisted.
     KnownSaved(KnownNodes),
-    /// Instances that an earlier process has started, or the runtime before it was lost.
+    /// Adopts instances found after a daemon restart or a runtime outage.
     Adopt(Vec<(InstanceId, Fact)>),
-    /// Changes what this node reports about itself.
+    /// Updates this node's published info.
     UpdateInfo(InfoChange),
-    /// Asks for the state of one component, or of all.
+    /// Queries the status of one or all components.
     Look {
         component: Option<ComponentName>,
         reply: oneshot::Sender<Vec<Status>>,
     },
-    /// Asks for the totals of the node.
+    /// Queries the node's totals.
     Total { reply: oneshot::Sender<Totals> },
-    /// Asks why a component runs where it runs.
+    /// Queries a component's placement explanation.
     Explain {
         component: ComponentName,
         reply: oneshot::Sender<Option<Plan>>,
     },
-    /// From now on the instances stay as they are: a successor takes them over.
+    /// Leaves instances untouched from now on, for handover to a successor daemon.
     KeepInstances,
-    /// Starts no instance any more, and refuses all events.
+    /// Stops starting instances and rejects all events.
     Drain,
-    /// Stops all instances, or only those that must not run without this daemon. Answered when the
-    /// last one is gone.
+    /// Stops all instances, or only strict singletons. Signals `done` once all have exited.
     StopAll {
         done: oneshot::Sender<()>,
         only_strict: bool,
     },
-    /// Leaves the cluster and ends the task. What the instance workers are doing is abandoned.
+    /// Leaves the cluster and exits the task, abandoning in-progress instance operations.
     Leave,
 }
 
 pub(crate) type Reply = oneshot::Sender<WaitResult>;
 
-/// A change of what this node reports about itself.
+/// An update to this node's published info.
 pub(crate) struct InfoChange(pub(crate) Box<dyn FnOnce(&mut NodeInfo) + Send>);
 
 impl fmt::Debug for InfoChange {
@@ -126,7 +123,7 @@ pub(crate) struct Status {
     pub(crate) instances: Vec<InstanceView>,
     pub(crate) waiting: u32,
     pub(crate) problem: Option<Problem>,
-    /// Whether the plan wants instances here, also while the node is drained.
+    /// Whether placement assigns instances to this node, even while it is draining.
     pub(crate) is_kept: bool,
 }
 
@@ -153,7 +150,7 @@ impl Status {
     }
 }
 
-/// The plan of a component.
+/// A component's placement plan.
 #[derive(Debug)]
 pub(crate) struct Plan {
     pub(crate) explanation: Explanation,
@@ -161,10 +158,10 @@ pub(crate) struct Plan {
     pub(crate) owner: Option<NodeId>,
 }
 
-/// Changes that the registry writer announces.
+/// Change notifications from the registry writer.
 #[derive(Debug)]
 pub(crate) struct RegistryNews {
-    /// Changes with each definition.
+    /// Bumped on every definition change.
     pub(crate) definitions: watch::Receiver<u64>,
     /// The nodes that were removed for good.
     pub(crate) removed: watch::Receiver<BTreeSet<NodeId>>,
@@ -173,7 +170,7 @@ pub(crate) struct RegistryNews {
     pub(crate) disk: watch::Receiver<bool>,
 }
 
-/// What the task needs from the rest of the daemon.
+/// The node task's dependencies.
 pub(crate) struct NodeContext {
     pub(crate) clock: Clock,
     pub(crate) data_dir: PathBuf,
@@ -190,13 +187,14 @@ pub(crate) struct NodeContext {
     pub(crate) guards: Arc<Guards>,
     pub(crate) source_workers: SourceWorkers,
     pub(crate) messages: mpsc::Receiver<Message>,
-    /// Set when a message found the queue full. The message may have said that a permit is free.
+    /// Set when a message, possibly a permit release, was dropped because the inbox was full.
     pub(crate) missed: Arc<AtomicBool>,
     /// Cancelled when this node stops.
     pub(crate) stop_serving: CancellationToken,
-    /// Receives the reason if the daemon must not go on.
+    /// Signals a fatal error that requires shutdown.
     pub(crate) fatal: watch::Sender<Option<String>>,
-    /// Whether this node only shows data, and works no event sources.
+    /// Whether the node is in standalone mode for inspecting data, in which it runs no event
+    /// sources.
     pub(crate) is_alone: bool,
 }
 
@@ -206,21 +204,21 @@ pub(crate) struct NodeTask {
     context: NodeContext,
     workers: BTreeMap<InstanceId, InstanceWorker>,
     replies: BTreeMap<Ticket, Reply>,
-    /// What each node reported about itself when it connected.
+    /// Handshake info of each peer.
     peers: BTreeMap<NodeId, PeerInfo>,
-    /// What the registry writer must still be told.
+    /// Peer changes not yet delivered to the registry writer.
     registry_changes: VecDeque<PeerChange>,
     notes: watch::Sender<Notes>,
     maintained: peers::Maintained,
     lockout: Lockout,
-    /// When to look for changed event sources.
+    /// Debounce deadline for reloading event sources.
     sources_due: Option<Mono>,
-    /// Answered when the first plan is made.
+    /// Signalled once the first placement plan is computed.
     planned: Option<oneshot::Sender<()>>,
 }
 
 impl NodeTask {
-    /// `planned` is answered when requests can be served.
+    /// `planned` is signalled once requests can be served.
     pub(crate) fn new(node: Node, context: NodeContext, planned: oneshot::Sender<()>) -> Self {
         let notes = Notes {
             known: node.known().clone(),
@@ -258,7 +256,7 @@ impl NodeTask {
         self.leave().await;
     }
 
-    /// Waits for something to do, and does it. Returns false at the end.
+    /// Runs one event loop iteration. Returns false on shutdown.
     async fn turn(&mut self, maintenance: &mut Interval) -> bool {
         self.settle();
         let context = &mut self.context;
@@ -288,8 +286,8 @@ impl NodeTask {
         true
     }
 
-    /// Handles a run of datagrams in one turn. That is cheaper, and acks that are already queued are
-    /// read before their probes time out.
+    /// Handles consecutive datagrams in one tick. This is cheaper, and ensures queued acks are
+    /// processed before their probes time out.
     fn receive_batch(&mut self, first: Incoming) {
         let is_datagram = |incoming: &Incoming| matches!(incoming, Incoming::Datagram { .. });
         let mut incoming = first;
@@ -302,14 +300,15 @@ impl NodeTask {
             };
             self.receive(std::mem::replace(&mut incoming, next));
             if !is_datagram(&incoming) {
-                // It may depend on membership changes that the datagrams brought.
+                // Apply membership changes from the preceding datagrams first, since this message
+                // may depend on them.
                 self.settle();
             }
         }
         self.receive(incoming);
     }
 
-    /// Handles a message and those that wait behind it. Returns false at the end.
+    /// Handles a batch of queued messages. Returns false on shutdown.
     fn handle_batch(&mut self, first: Option<Message>) -> bool {
         let mut is_going_on = first.is_some_and(|first| self.handle(first));
         for _ in 1..BATCH_MAX {
@@ -321,10 +320,10 @@ impl NodeTask {
         is_going_on
     }
 
-    /// Lets the node work, and carries out what it wants, until it wants nothing more.
+    /// Advances the state machine and executes its outputs until it is quiescent.
     fn settle(&mut self) {
         let now = self.context.clock.now();
-        // Before any message: a request that follows a change must meet the new definition.
+        // Apply definition changes before any message, for read-your-writes consistency.
         let changed = self.context.catalog.take_changed();
         if !changed.is_empty() {
             self.node.handle_changed(changed, now);
@@ -384,7 +383,7 @@ impl NodeTask {
             Message::KnownSaved(known) => self.node.handle_known_saved(known),
             Message::Adopt(found) => self.node.adopt(found, now),
             Message::UpdateInfo(InfoChange(change)) => self.node.update_info(change),
-            // The receiver may have gone, which does not matter here and below.
+            // Here and below, a dropped reply receiver is ignored.
             Message::Look { component, reply } => {
                 let instances = self.node.instances();
                 let _ = reply.send(match &component {
@@ -408,8 +407,8 @@ impl NodeTask {
         true
     }
 
-    /// Applies the mode that an operator has set for this node. A node that stops has said already
-    /// that it takes no new work.
+    /// Applies the operator-set node mode. Ignored during shutdown, when the node has already
+    /// announced that it is draining.
     fn set_mode(&mut self) {
         let modes = self.context.registry_news.modes.borrow_and_update();
         let me = self.node.view().me();
@@ -433,7 +432,7 @@ impl NodeTask {
         }
     }
 
-    /// Reports that a new node does not find the cluster that it was told to join.
+    /// Reports that a joining node cannot find its cluster.
     fn report_newcomer(&self) {
         let unreachable = self.context.discovery.probe.unreachable().join(", ");
         let remedy = if unreachable.is_empty() {

@@ -14,7 +14,7 @@ use crate::registry::rows::volume_claims;
 use crate::registry::writer::RegistryWriter;
 use crate::runtime::{Runtime, RuntimeError, VolumeState};
 
-/// Why a volume must not be mounted.
+/// The reason a volume must not be mounted.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum MountError {
     #[error(
@@ -49,7 +49,7 @@ impl From<MountError> for RuntimeError {
     }
 }
 
-/// Guards the volumes of this node.
+/// Performs pre-mount safety checks on this node's volumes.
 #[derive(Debug)]
 pub(crate) struct VolumeGuard {
     node: NodeId,
@@ -75,7 +75,7 @@ impl VolumeGuard {
 
     /// Checks the volumes of a component before an instance starts.
     pub(super) async fn check(&self, component: &Component) -> Result<(), MountError> {
-        // Replicas without a home start with an empty volume on every new node anyway.
+        // Replicas without a node binding start with an empty volume on every new node anyway.
         if component.home.is_some() || !component.kept_volumes().is_empty() {
             for volume in component.named_volumes() {
                 self.check_not_missing(&volume.source).await?;
@@ -149,7 +149,7 @@ impl VolumeGuard {
         }
     }
 
-    /// Claims those of these volumes that running instances write to. An adopted instance may have
+    /// Claims each given volume that a running instance writes to. An adopted instance may have
     /// been started by a daemon that crashed before the claim, or by an older version.
     ///
     /// Also marks accepted volumes, whose components may be scaled to zero for a long time.

@@ -1,6 +1,7 @@
-//! Who has sent a request to the admin API, and whether that caller may use its endpoint. Each node decides alone.
+//! Authentication and authorization for the admin API, evaluated locally on each node.
 //!
-//! [`endpoints`] has the role that each endpoint needs. [`definitions`] says what a definition may contain.
+//! [`endpoints`] maps endpoints to required roles. [`definitions`] restricts the contents of
+//! definitions.
 
 mod definitions;
 mod endpoints;
@@ -29,22 +30,23 @@ use endpoints::authorize;
 
 pub(super) use tls::server_config;
 
-/// How often the token of an open connection is checked again.
+/// Interval for revalidating the token of an open connection.
 const RECHECK: Duration = Duration::from_secs(1);
 
 tokio::task_local! {
     static CALLER: Caller;
 }
 
-/// What the sender of a request may do.
+/// The authenticated principal of a request.
 #[derive(Debug, Clone)]
 pub(super) struct Caller {
-    /// The name of its token and what that allows. `None` for a user of this machine, who may do everything.
+    /// The token's name and permissions. `None` for a trusted local user, who has full access.
     token: Option<(String, Arc<Grant>)>,
 }
 
 impl Caller {
-    /// The caller of the request that this task serves. A task that a handler spawns has none, and must not ask.
+    /// The caller of the current request. Task-local, so unavailable in tasks that a handler
+    /// spawns.
     pub(super) fn current() -> Result<Self, ApiError> {
         CALLER
             .try_with(Clone::clone)
@@ -65,7 +67,7 @@ impl Caller {
         self.token.as_ref().map_or(&[], |(_, grant)| &grant.only)
     }
 
-    /// Whether the name of a component, volume or project is one of its own.
+    /// Whether a component, volume or project name is within the caller's scope.
     pub(super) fn has(&self, name: &str) -> bool {
         let matches = |pattern: &String| {
             pattern
@@ -79,7 +81,7 @@ impl Caller {
         self.has("")
     }
 
-    /// `what` continues "may not".
+    /// Builds an authorization error. `what` completes the phrase "may not ...".
     fn refuse(&self, what: &str) -> ApiError {
         let name = self.token.as_ref().map_or("", |(name, _)| name);
         let only =
@@ -103,7 +105,8 @@ pub(super) fn hash(secret: &[u8; 32]) -> Vec<u8> {
     digest(&SHA256, secret).as_ref().to_vec()
 }
 
-/// Middleware that refuses what the caller may not do, and lets handlers and the event log know the caller.
+/// Middleware that authenticates and authorizes a request, and exposes the caller to handlers and
+/// the event log.
 pub(super) async fn check(
     State(context): Context,
     request: Request,
@@ -113,7 +116,7 @@ pub(super) async fn check(
     let remote =
         remote.ok_or_else(|| ApiError::new(Code::Internal, "the connection is unknown"))?;
     let (caller, author) = match identify(&context.catalog, remote.origin, request.headers()) {
-        // This may be a person who opens the page in a browser.
+        // Respond in plain text, as this may be a browser opening the dashboard.
         Err(ApiError {
             code,
             message,
@@ -151,7 +154,7 @@ pub(super) async fn check(
     Ok(CALLER.scope(caller, AUTHOR.scope(author, answer)).await)
 }
 
-/// The caller, and its name in the event log.
+/// Authenticates a request. Returns the caller and its name for the event log.
 fn identify(
     catalog: &Catalog,
     origin: Origin,
@@ -180,7 +183,7 @@ fn identify(
                 Err(refuse(message)
                     .hint("use sudo, a token, or the socket of the node as a member of its group"))
             }
-            // The mode of the socket has decided.
+            // Already authorized by socket file permissions or the uid check above.
             Origin::Socket(_) | Origin::Tcp { .. } => Ok((Caller { token: None }, from)),
         };
     };
@@ -208,7 +211,8 @@ fn identify(
     Ok((Caller { token }, format!("token {name} from {from}")))
 }
 
-/// Every program reads this file, so it is in the cache of the system.
+/// Resolves a uid for display. The blocking read is cheap because `/etc/passwd` stays in the page
+/// cache.
 fn user_name(user: Option<u32>) -> String {
     let Some(id) = user.map(|id| id.to_string()) else {
         return "an unknown user".to_owned();

@@ -1,4 +1,4 @@
-//! Alerts: listed, changed, removed and tested. No answer, error or log line has the URL of one.
+//! Handlers for alerts. Receiver URLs never appear in responses, errors or logs.
 
 use std::time::Duration;
 
@@ -31,7 +31,7 @@ pub(super) async fn list_alerts(State(context): Context, _: Query<()>) -> Answer
     Ok(context.list(views.collect()))
 }
 
-/// Creates or replaces an alert. If it is already as wanted, no precondition is checked.
+/// Creates or replaces an alert. Preconditions are skipped if nothing changes.
 #[utoipa::path(
     put,
     path = "/v1/alerts/{name}",
@@ -69,7 +69,7 @@ pub(super) async fn put_alert(
     Ok(change::answer(name.as_str(), context.edit(edit).await?))
 }
 
-/// Removes an alert, and returns what it was.
+/// Deletes an alert and returns it.
 #[utoipa::path(delete, path = "/v1/alerts/{name}", responses((status = 200, body = AlertView)))]
 pub(super) async fn delete_alert(
     State(context): Context,
@@ -81,7 +81,7 @@ pub(super) async fn delete_alert(
     view.map(Json)
 }
 
-/// Sends a test message from this node, and waits until the receiver has taken it.
+/// Sends a test notification from this node and waits for its delivery.
 #[utoipa::path(post, path = "/v1/alerts/{name}/test", responses((status = 200, body = AlertTested)))]
 pub(super) async fn test_alert(
     State(context): Context,
@@ -132,7 +132,7 @@ impl Definition {
     }
 }
 
-/// The row of an alert, and what it says.
+/// Returns an alert's row and its decrypted definition.
 fn find_alert(catalog: &Catalog, name: &AlertName) -> Result<(Entry<Row>, Definition), ApiError> {
     let entry = catalog.read().alerts.require(name).cloned();
     let entry = entry.map_err(change::refusal)?;

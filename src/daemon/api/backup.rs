@@ -1,4 +1,4 @@
-//! The backup of what the cluster knows, as a file.
+//! Handler for cluster state backups.
 
 use axum::body::Body;
 use axum::extract::State;
@@ -12,7 +12,7 @@ use crate::admin::server::Query;
 use crate::base::disk::on_disk;
 use crate::daemon::lifecycle::backup;
 
-/// What the cluster knows, with its secrets, as a file for `maelstromd restore`.
+/// Downloads a backup of the cluster state, including secrets, for `maelstromd restore`.
 #[utoipa::path(
     get,
     path = "/v1/backup",
@@ -35,7 +35,7 @@ pub(super) async fn get_backup(
     let written = on_disk(move || {
         let written = backup::write(&snapshot, &file);
         let opened = std::fs::File::open(&file);
-        // Its contents are there until they are sent.
+        // Unlink now; the open handle keeps the contents readable.
         let _ = std::fs::remove_file(&file);
         written.map(|()| opened)
     });

@@ -1,4 +1,4 @@
-//! Blobs: which of them the cluster lacks, and their upload.
+//! Handlers for finding missing blobs and uploading them.
 
 use axum::body::Body;
 use axum::extract::State;
@@ -15,8 +15,8 @@ use crate::daemon::agent::blobs::TransferError;
 use crate::daemon::agent::moves::STALL;
 use crate::model::blob::Digest;
 
-/// Answers with those of these blobs that no live node has, if this node has room for them. The others are
-/// kept for a day from now.
+/// Returns the blobs that no live node has, after checking that this node has space for them. The
+/// others are retained for another day.
 #[utoipa::path(
     post,
     path = "/v1/blobs/missing",
@@ -66,7 +66,7 @@ pub(super) async fn put_blob(
     let mut bytes = StreamReader::new(body.into_data_stream().map_err(std::io::Error::other));
     let stored = context.blobs.receive((digest, size), &mut bytes, |_| {});
     if let Err(why) = stored.await {
-        // A client that is still sending would see a reset, and not the reason.
+        // Drain the body, or a client that is still sending would see a reset instead of the error.
         let mut rest = vec![0; 1 << 16];
         while let Ok(Ok(1..)) = tokio::time::timeout(STALL, bytes.read(&mut rest)).await {}
         return Err(not_stored(&context, &why));

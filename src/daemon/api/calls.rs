@@ -1,5 +1,5 @@
-//! Calls that run a job: what has become of it, and its end by order of the caller. The connection on
-//! which the call came may be gone, and so may the process of the node that took it.
+//! Handlers to query and cancel the job started by an API call. They work even if the original
+//! connection or the daemon that accepted it is gone.
 
 use std::sync::Arc;
 
@@ -17,7 +17,7 @@ use crate::registry::rows::projects::Seen;
 use crate::registry::rows::releases::Side;
 use crate::runtime::delivery::{EndSignal, JobState};
 
-/// The id that the client has chosen for a call, if there is one.
+/// Parses the client-supplied call id, if any.
 pub(super) fn chosen_id(headers: &HeaderMap) -> Result<Option<CallId>, ApiError> {
     let Some(value) = headers.get(CALL) else {
         return Ok(None);
@@ -28,13 +28,12 @@ pub(super) fn chosen_id(headers: &HeaderMap) -> Result<Option<CallId>, ApiError>
         .map_err(|error| ApiError::invalid(format!("header {CALL}: {text:?} {error}")))
 }
 
-/// Identifies the job of a call that came with this id.
+/// The delivery id of the job started by this call.
 pub(super) fn delivery(id: &CallId) -> String {
     format!("call/{id}")
 }
 
-/// Shows what has become of the job of a call. The result is kept for 15 seconds, or until somebody
-/// has asked for it.
+/// Returns the status of a call's job. The result is retained for 15 seconds or until it is read.
 #[utoipa::path(get, path = "/v1/calls/{name}", responses((status = 200, body = CallView)))]
 pub(super) async fn get_call(
     State(context): Context,
@@ -44,8 +43,8 @@ pub(super) async fn get_call(
     context.job_of(&id, None).await
 }
 
-/// Ends the job of a call with SIGINT, and with SIGKILL after 10 seconds. If the call is a change of a
-/// component, it is the job that runs before the change.
+/// Terminates a call's job with SIGINT, then SIGKILL after 10 seconds. For a component update, this
+/// is its pre-deploy job.
 #[utoipa::path(delete, path = "/v1/calls/{name}", responses((status = 200, body = CallView)))]
 pub(super) async fn end_call(
     State(context): Context,

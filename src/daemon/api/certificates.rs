@@ -1,4 +1,4 @@
-//! Certificates: listed, put and removed. No answer, error or log line has a private key.
+//! Handlers for certificates. Private keys never appear in responses, errors or logs.
 
 use std::collections::BTreeSet;
 
@@ -26,7 +26,8 @@ pub(super) async fn list_certificates(
     Ok(context.list(certificate_views(&context)))
 }
 
-/// Stores a certificate of one's own for a host, or for `*.` and a domain. It is not renewed.
+/// Stores a user-provided certificate for a host or wildcard domain. It is not renewed
+/// automatically.
 #[utoipa::path(
     put,
     path = "/v1/certificates/{name}",
@@ -60,7 +61,8 @@ pub(super) async fn put_certificate(
     Ok(change::answer(&name, edited))
 }
 
-/// Removes a certificate, and returns what it was. If a source has the name, a new one is ordered at once.
+/// Deletes a certificate and returns it. If a source uses the name, a new one is ordered
+/// immediately.
 #[utoipa::path(delete, path = "/v1/certificates/{name}", responses((status = 200, body = CertificateView)))]
 pub(super) async fn delete_certificate(
     State(context): Context,

@@ -1,4 +1,4 @@
-//! Changes of the registry: made, written to the event log, and answered.
+//! Applies audited registry edits and converts their results to API responses.
 
 use super::ApiContext;
 use crate::admin::api::{ApiError, Change, Code, Expect, PutAnswer};
@@ -11,7 +11,7 @@ impl ApiContext {
         self.try_edit(edit).await.map_err(refusal)
     }
 
-    /// The same for a caller that tells the errors apart.
+    /// Like `edit`, but returns the underlying `EditError`.
     pub(super) async fn try_edit(&self, edit: Edit) -> Result<Edited, EditError> {
         self.audited_writer().edit(edit).await
     }
@@ -69,7 +69,7 @@ pub(super) fn refusal(error: EditError) -> ApiError {
     }
 }
 
-/// The same for the registry.
+/// Converts an API precondition to a registry precondition.
 pub(super) fn expected(expect: Expect) -> Result<crdt::Expect, ApiError> {
     Ok(match expect {
         Expect::Any => crdt::Expect::Any,
@@ -81,7 +81,7 @@ pub(super) fn expected(expect: Expect) -> Result<crdt::Expect, ApiError> {
     })
 }
 
-/// The answer to a change that was made.
+/// Builds the response for an applied edit.
 pub(super) fn answer(name: &str, edited: Edited) -> PutAnswer {
     let version = edited.version.map(|version| version.to_string());
     PutAnswer {
@@ -97,7 +97,7 @@ pub(super) fn answer(name: &str, edited: Edited) -> PutAnswer {
     }
 }
 
-/// The answer to a dry run that would replace `old` by `new`.
+/// Builds the response for a dry run that would replace `old` with `new`.
 pub(super) fn dry_run<T: PartialEq>(
     name: &str,
     new: &T,

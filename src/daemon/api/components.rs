@@ -1,4 +1,4 @@
-//! Components: listed, shown, changed and removed.
+//! Handlers for components.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -33,7 +33,7 @@ use crate::registry::workers;
 
 mod release;
 
-/// How long a put waits for the disk, to say which files a program cannot read.
+/// Timeout for the advisory check for files that the process cannot read.
 const NOTES_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(2);
 
 /// Lists the components by name.
@@ -100,7 +100,7 @@ pub(super) async fn put_component(
     put(&context, name, change, expect, query, &headers).await
 }
 
-/// Changes some values of a component and keeps the others (RFC 7396).
+/// Updates a component with a JSON merge patch (RFC 7396).
 #[utoipa::path(
     patch,
     path = "/v1/components/{name}",
@@ -124,8 +124,8 @@ pub(super) async fn patch_component(
     put(&context, name, change, expect, query, &headers).await
 }
 
-/// Removes the files of earlier versions that nodes have kept. The answer names the nodes that did
-/// not do it, because they did not answer.
+/// Purges the cached assets of earlier revisions on all nodes. Returns the nodes that did not
+/// respond.
 #[utoipa::path(
     post,
     path = "/v1/components/{name}/forget-files",
@@ -140,8 +140,8 @@ pub(super) async fn forget_files(
     Ok(context.list(context.cluster.names(&purged.missing)))
 }
 
-/// Stops a component: its instances end, and nothing starts one until it is started again. Its
-/// schedules and queues rest.
+/// Stops a component: terminates its instances and suspends its schedules and queues until it is
+/// resumed.
 #[utoipa::path(
     post,
     path = "/v1/components/{name}/stop",
@@ -155,7 +155,7 @@ pub(super) async fn stop_component(
     context.set_stopped(name, true).await
 }
 
-/// Ends the stop of a component, so that events and its minimum start instances again.
+/// Resumes a stopped component, so events and its minimum count start instances again.
 #[utoipa::path(
     delete,
     path = "/v1/components/{name}/stop",
@@ -184,7 +184,7 @@ pub(super) async fn delete_component(
 ) -> Answer<Removed> {
     let edit = components::remove(name.clone(), change::expected(expect)?);
     let edited = context.edit(edit).await?;
-    // Another component may get the same name.
+    // Purge the asset cache, since the name may be reused.
     context.cluster.gather_all(&PurgeAssets(name.clone())).await;
     Ok(Json(Removed {
         component: Some(name.to_string()),
@@ -193,23 +193,23 @@ pub(super) async fn delete_component(
     }))
 }
 
-/// What a component is to become.
+/// A requested change to a component.
 enum Wanted {
-    /// A new definition.
+    /// A full replacement definition.
     Whole(Value),
-    /// The definition in force with some other values.
+    /// A merge patch on the current definition.
     Merged(Value),
 }
 
-/// A definition that was checked.
+/// A validated definition.
 struct Checked {
     new: Component,
-    /// Whether its author has set `kind`.
+    /// Whether `kind` was set explicitly.
     says_kind: bool,
-    /// The home that it gets, if that is known before its first start.
+    /// The node binding, if known before the first start.
     home: Option<Home>,
     notes: Vec<String>,
-    /// The definition in force to which it is compared.
+    /// The current definition at validation time.
     old: Option<Arc<Entry<Component>>>,
 }
 
@@ -273,7 +273,7 @@ pub(super) fn require_job(job: &ComponentName, kind: Option<Kind>) -> Result<(),
 }
 
 impl Checked {
-    /// Expects that nobody else has changed the definition since.
+    /// The precondition that the definition is unchanged since validation.
     fn in_force(&self) -> Expect {
         match &self.old {
             Some(old) => Expect::Version(old.version.to_string()),
@@ -347,8 +347,8 @@ impl ApiContext {
         })
     }
 
-    /// The job that has to run before this definition takes effect. `None` if the change leads to no
-    /// new instances. Another label does not count, because that is how instances are restarted.
+    /// The pre-deploy job to run, or `None` if the change replaces no instances. Label changes are
+    /// ignored, because they are used to trigger restarts.
     fn job_before(&self, checked: &Checked) -> Result<Option<ComponentName>, ApiError> {
         let Checked { new, old, .. } = checked;
         let Some(job) = &new.before else {
@@ -364,7 +364,7 @@ impl ApiContext {
         Ok(Some(job.clone()))
     }
 
-    /// What may be unexpected about a definition.
+    /// Collects advisory messages about a definition.
     fn notes(&self, new: &Component, doc: &Value, is_dry_run: bool) -> Vec<String> {
         let mut notes = self.notes_on_change(new, doc, is_dry_run);
         if new.orders.is_stopped {
@@ -443,7 +443,7 @@ impl ApiContext {
         notes
     }
 
-    /// A component with its instances on this node, which `status` has, and on the others.
+    /// Builds a component's view from the local `status` and the peers' reports.
     fn component_view(
         &self,
         definitions: &Definitions,
@@ -520,8 +520,8 @@ impl ApiContext {
         }
     }
 
-    /// The siblings that are not in force. `show` removes the secrets of a definition; one that it
-    /// cannot read is left out, because its secrets are unknown.
+    /// Describes the losing siblings of a conflict. `show` redacts secrets; a definition that it
+    /// cannot parse is omitted, as it cannot be redacted.
     pub(super) fn conflict(
         &self,
         others: &[Sibling],
@@ -543,7 +543,7 @@ impl ApiContext {
         })
     }
 
-    /// A sibling that is not in force, as a sentence.
+    /// Describes when and where a losing sibling was written.
     pub(super) fn sibling(&self, other: &Sibling) -> String {
         let what = match other.row {
             Some(_) => "put",

@@ -1,4 +1,4 @@
-//! The event log, shown and followed.
+//! Handler for reading and following the event log.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -24,14 +24,14 @@ use crate::node::ClusterView;
 use crate::observe::events::{EventRecord, Filter};
 use crate::runtime::logs::Selection;
 
-/// Events that the view of a component has: what fits below it on a screen.
+/// Number of recent events in a component's view; chosen to fit on a screen.
 const OF_COMPONENT: usize = 8;
 
-/// How long the latest events wait for older ones from the disk. They are needed most when it hangs.
+/// Timeout for reading archived events, so a hung disk does not hide the recent ones.
 const DISK_WAIT: Duration = Duration::from_secs(2);
 
-/// Sends the events of the cluster, oldest first, one in a line. With a range of time, all nodes search
-/// their disks. An event of the kind `gap` says what is missing.
+/// Streams cluster events as JSON Lines, oldest first. With a time range, searches the archives of
+/// all nodes. Missing events are reported by an event of kind `gap`.
 #[utoipa::path(
     get,
     path = "/v1/events",
@@ -70,7 +70,7 @@ pub(super) async fn get_events(
             )),
         }
     }
-    // Several nodes have stored an entry, and several have written one about the same thing.
+    // Deduplicate: several nodes may store the same entry, or report the same occurrence.
     all.sort_by_key(|record| (record.entry.at, identity(record)));
     let mut sent = BTreeSet::new();
     all.retain(|record| sent.insert(key(record)));
@@ -92,7 +92,7 @@ pub(super) async fn get_events(
                 next = news.recv() => next,
             };
             let view = match next {
-                // An entry may have reached a disk while that was read.
+                // Skip live entries that were already sent from the archive.
                 Ok(record) if filter.takes(&record) && !sent.contains(&key(&record)) => {
                     view(&record, &shared)
                 }
@@ -112,14 +112,14 @@ pub(super) async fn get_events(
     Ok(lasting.lines(receiver))
 }
 
-/// The node that wrote an entry, its incarnation, and the number of the entry.
+/// An entry's origin node, incarnation and sequence number.
 type Identity = (NodeId, u64, u64);
 
 fn identity(record: &EventRecord) -> Identity {
     (record.node, record.incarnation, record.number)
 }
 
-/// Of the entries with the same key, one is shown.
+/// Deduplication key of an event.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Key {
     Shared(String),
@@ -132,7 +132,7 @@ fn key(record: &EventRecord) -> Key {
 }
 
 impl ApiContext {
-    /// The last events that concern a component.
+    /// The most recent events for a component.
     pub(super) fn events_of(&self, component: &ComponentName) -> Vec<EventView> {
         let filter = Filter {
             component: Some(component.to_string()),
@@ -145,15 +145,15 @@ impl ApiContext {
     }
 }
 
-/// The lines of stored entries, and lines that say what is missing. All nodes are asked for a range of
-/// time. Otherwise the disk of this node adds to the `known` entries in memory, if these are too few.
+/// Returns archived entries and gap notices. A time range queries all nodes; otherwise the local
+/// archive is read only if the `known` in-memory entries are too few.
 async fn stored_events(
     context: &ApiContext,
     filter: &Filter,
     tail: usize,
     known: usize,
 ) -> Vec<LogLine> {
-    // The disk is not searched by node.
+    // The archive search cannot filter by node.
     let most = if filter.nodes.is_empty() {
         tail
     } else {
@@ -180,7 +180,7 @@ async fn stored_events(
     own.await.map(|(lines, _)| lines).unwrap_or_default()
 }
 
-/// What events call a node that is given by its name or ID.
+/// Resolves a node name or ID to all identifiers that events may use for it.
 fn names_of(
     homes: &HomeFinder,
     view: &ClusterView,
@@ -191,7 +191,7 @@ fn names_of(
     if found.len() > 1 {
         return Err(ambiguous(name, found.iter().map(NodeId::to_string)));
     }
-    // A node that is gone has events as well.
+    // Departed nodes can still have events.
     let status = view.status();
     let names = found
         .iter()
@@ -199,7 +199,8 @@ fn names_of(
     Ok(names.chain([name.to_owned()]).collect())
 }
 
-/// `shared` are the names that several nodes have.
+/// Converts a record to its API view. Node names in `shared` are ambiguous and get their ID
+/// appended.
 fn view(record: &Arc<EventRecord>, shared: &BTreeSet<String>) -> EventView {
     let (what, subject) = record.entry.subject.parts();
     EventView {
@@ -218,7 +219,7 @@ fn view(record: &Arc<EventRecord>, shared: &BTreeSet<String>) -> EventView {
     }
 }
 
-/// Says that events are missing.
+/// Builds a marker for missing events.
 fn gap(at: String, node: String, text: String) -> EventView {
     EventView {
         at,

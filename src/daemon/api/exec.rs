@@ -25,7 +25,8 @@ use crate::proxy::components::Components as _;
 use crate::registry::catalog::Catalog;
 use crate::runtime::exec::Pipes;
 
-/// The most bytes of a request as JSON. It is one argument of the supervisor, and Linux allows 128 KiB.
+/// Maximum JSON size of an exec request. It is passed to the supervisor as one argument, which
+/// Linux limits to 128 KiB.
 const EXEC_MAX: usize = 100_000;
 
 /// Runs a command in an instance. The name is that of a component, or the ID of an instance. The request
@@ -64,7 +65,7 @@ pub(super) async fn exec(
     upgrade.serve(EXEC_PROTOCOL, serve).await
 }
 
-/// The node that runs the command, and what it is asked.
+/// Selects the node that runs the command and builds its request.
 fn place_session(
     context: &ApiContext,
     name: &str,
@@ -74,7 +75,7 @@ fn place_session(
     let name = &component.name;
     let found = best_instance(&context.view, name, wanted.as_ref());
     let (node, instance) = match (found, wanted) {
-        // Its node has the image, and the volumes of this very instance.
+        // Use the instance's node, which has the image and that instance's volumes.
         (Some((node, instance)), _) => {
             context.may_enter(&component, &instance)?;
             (node, Some(instance))
@@ -102,7 +103,7 @@ fn place_session(
     Ok((node, request))
 }
 
-/// The component that has this name, or else the instance that has this ID.
+/// Resolves a name to a component, falling back to an instance ID.
 fn component_or_instance(
     catalog: &Catalog,
     name: &str,
@@ -120,8 +121,8 @@ fn component_or_instance(
     })
 }
 
-/// The instance in which a command starts soonest and may stay longest, and its node. It is the same
-/// one each time, as long as nothing changes.
+/// Deterministically picks the best instance for a command, and its node: ready, then frozen,
+/// starting and draining.
 fn best_instance(
     view: &ClusterView,
     component: &ComponentName,
@@ -144,7 +145,7 @@ fn best_instance(
     Some((node, id.parse().ok()?))
 }
 
-/// The node that would start the first instance: the home of the component, if it has one.
+/// The node that would start the first instance; the bound node, if there is one.
 fn first_node(view: &ClusterView, component: &Component) -> Result<NodeId, ApiError> {
     let (placement, needs) = (view.placement(), scheduler::needs(component));
     let first = placement.first(&component.name, &needs, &[], |_| true);
@@ -169,7 +170,8 @@ async fn exec_on(cluster: &Cluster, node: NodeId, request: ExecRequest, mut clie
     };
     match opened {
         Ok(PeerStream { send, receive }) => {
-            // The other node notices a silent client sooner, once the command runs.
+            // Only a backstop: once the command runs, the remote node applies a shorter idle
+            // timeout.
             let (silence, never) = (START_TIMEOUT + SILENCE, CancellationToken::new());
             relay(&mut client, &mut Pipes { send, receive }, silence, &never).await;
         }

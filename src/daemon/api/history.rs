@@ -1,4 +1,4 @@
-//! The numbers of the last month, from the files of all nodes.
+//! Historical metrics of the last month, merged from all nodes.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,10 +15,10 @@ use crate::daemon::monitor::overview::{rates, short};
 use crate::daemon::rpc::monitor::GetHistory;
 use crate::observe::metrics::blocks::{HOUR_MS, MINUTE_MS, Range, Step};
 
-/// The most steps in one answer: two days by minutes.
+/// Maximum steps per response; covers two days at minute resolution.
 const STEPS_MAX: u64 = 3000;
 
-/// Shows the requests, errors and times of a component, or of all together, in steps of time.
+/// Returns a time series of requests, errors and latency for one component or the aggregate of all.
 #[utoipa::path(get, path = "/v1/history", params(HistoryQuery), responses((status = 200, body = History)))]
 pub(super) async fn get_history(
     State(context): Context,
@@ -34,7 +34,7 @@ pub(super) async fn get_history(
         sum.revisions.extend(&step.revisions);
     }
     let point = |(at, step): (Wall, Step)| {
-        // The last step is not over yet.
+        // The last step may be partial.
         let length = now
             .0
             .checked_sub(at.0)

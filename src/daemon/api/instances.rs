@@ -1,4 +1,4 @@
-//! The instances of all nodes.
+//! Handlers for listing and terminating instances across the cluster.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ use crate::daemon::rpc::client::Partial;
 use crate::daemon::rpc::instances::{GetCounters, ListInstances, StopInstance};
 use crate::node::status::Counters;
 
-/// Lists the instances of one component, or of all.
+/// Lists instances, optionally filtered by component.
 #[utoipa::path(
     get,
     path = "/v1/instances",
@@ -33,7 +33,7 @@ pub(super) async fn list_instances(
     Ok(context.partial_list(views, &missing))
 }
 
-/// Ends an instance. If it is a job, its event is not tried again.
+/// Terminates an instance. A job's event is not retried.
 #[utoipa::path(
     post,
     path = "/v1/instances/{name}/stop",

@@ -1,5 +1,4 @@
-//! An event that is sent by hand: it takes the way of every event, and the answer is passed on as it
-//! comes.
+//! Manual invocation: dispatches an event through the normal request path and streams the response.
 
 use std::time::Duration;
 
@@ -24,10 +23,10 @@ use crate::source::event_sender::Event;
 
 const LONGEST: Duration = Duration::from_millis(INVOKE_TIMEOUT_MAX as u64);
 
-/// Sends an event to a component and answers with the body of its answer.
+/// Sends an event to a component and returns its response body.
 ///
-/// The event has a header for each `maelstrom-header: NAME: VALUE` of the request, and the component's
-/// answer is described in the same way.
+/// Each `maelstrom-header: NAME: VALUE` request header becomes a header of the event. The
+/// component's response headers are wrapped the same way.
 #[utoipa::path(
     post,
     path = "/v1/invoke/{name}",
@@ -124,8 +123,8 @@ pub(super) async fn invoke(
     Ok(response)
 }
 
-/// The event of a function is the body alone, so a path or a header that someone sends would be lost.
-/// The headers of AWS's Invoke API are not part of the event.
+/// Rejects a path or header that would be silently dropped, since a function's event is only the
+/// body. AWS Invoke API headers are exempt.
 fn check_function_event(
     component: &ComponentName,
     path: &str,
@@ -145,7 +144,7 @@ fn check_function_event(
     Err(ApiError::invalid(message).hint(hint))
 }
 
-/// Splits the wait for an instance into the phases of its start.
+/// Breaks the wait for an instance down into startup phases.
 fn timing_of<B>(catalog: &Catalog, begun: Mono, response: &http::Response<B>) -> Timing {
     let Some(timing) = response.extensions().get::<crate::proxy::Timing>() else {
         return Timing::default();

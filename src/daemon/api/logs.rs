@@ -1,4 +1,4 @@
-//! The logs of components: the lines of all nodes as one. Each node selects among its own lines.
+//! Cluster-wide log queries. Each node filters its own lines and the results are merged.
 
 mod runs;
 
@@ -21,17 +21,16 @@ use crate::daemon::rpc::logs::{self, LogRequest, PeerLines};
 use crate::gossip::Peer;
 use crate::runtime::logs::{Follow, LogKind, Search, Selection, Stream};
 
-/// Lines if the request does not say how many: what fits on a large terminal.
+/// Default number of lines; fits a large terminal.
 const TAIL: u32 = 100;
 
-/// The longest `grep` in bytes. The time of a search grows with it.
+/// Maximum `grep` pattern length in bytes, which bounds the search cost.
 const GREP_MAX: usize = 1024;
 
-/// Between two looks for nodes that have come: an instance takes about as long to write its first
-/// line.
+/// Poll interval for newly joined nodes; about the time an instance takes to write its first line.
 const LOOK: Duration = Duration::from_millis(500);
 
-/// Sends the log of a component, oldest line first, one JSON object in a line.
+/// Streams a component's log as JSON Lines, oldest first.
 #[utoipa::path(
     get,
     path = "/v1/logs/{name}",
@@ -52,7 +51,7 @@ pub(super) async fn get_logs(
     send(&context, lasting, [component].into(), query).await
 }
 
-/// Sends the logs of several components, or of all, oldest line first, one JSON object in a line.
+/// Streams the logs of several or all components as JSON Lines, oldest first.
 #[utoipa::path(
     get,
     path = "/v1/logs",
@@ -110,7 +109,7 @@ async fn send(
     Ok(lasting.lines(receiver))
 }
 
-/// Whether any node has lines of a component, which may have been removed.
+/// Whether any node has logs for a (possibly removed) component.
 async fn has_lines(context: &ApiContext, name: &ComponentName) -> bool {
     let last = Selection {
         names: [name.clone()].into(),
@@ -166,22 +165,23 @@ pub(super) fn check_range(since: Option<Wall>, until: Option<Wall>) -> Result<()
     }
 }
 
-/// The other nodes with their names, and their new lines.
+/// Each peer with its name and live log stream.
 type PeerStreams = Vec<(Peer, String, PeerLines)>;
 
-/// What all nodes have found.
+/// The merged result of a cluster-wide log query.
 pub(super) struct Gathered {
-    /// What is missing, and why.
+    /// Notices about missing lines.
     pub(super) notes: Vec<LogLine>,
-    /// The last lines of all nodes, by time.
+    /// The log tails of all nodes, merged by timestamp.
     pub(super) lines: Vec<LogLine>,
-    /// The components of which a node has sent a line.
+    /// Components for which any node returned a line.
     seen: BTreeSet<String>,
-    /// The new lines, if they were asked for.
+    /// The live streams, in follow mode.
     rest: Option<(Following, Follow, PeerStreams)>,
 }
 
-/// Asks all nodes at once. With events, every line of every node is returned, because nodes have copies.
+/// Queries all nodes concurrently. Event results are not truncated, because they still contain
+/// duplicates.
 pub(super) async fn gather(context: &ApiContext, selection: Selection, follow: bool) -> Gathered {
     let there = named_peers(&context.cluster);
     let down = context.cluster.names(&context.cluster.down_nodes());
@@ -247,19 +247,19 @@ fn named_peers(cluster: &Cluster) -> Vec<(Peer, String)> {
     peers.map(|peer| (peer, cluster.name(peer.node))).collect()
 }
 
-/// Goes on with every line as it comes, from every node that is there.
+/// Follows the logs of all live nodes.
 struct Following {
     cluster: Cluster,
-    /// This one.
+    /// The local node's name.
     node: NodeName,
     ask: LogRequest,
-    /// Nodes whose lines come, or are asked for.
+    /// Nodes with an open or pending stream.
     active: BTreeSet<NodeId>,
-    /// When the last line of each was written.
+    /// Timestamp of each node's last line, for resuming.
     last: BTreeMap<NodeId, Wall>,
 }
 
-/// A node has no more lines: whether it had some, and the last moment.
+/// The outcome of a closed peer stream: whether it was established, and its last timestamp.
 struct Ended {
     node: NodeId,
     name: String,
@@ -267,7 +267,7 @@ struct Ended {
     last: Option<Wall>,
 }
 
-/// `None` for a line about the answer itself.
+/// A line's timestamp, or `None` for a notice about the response itself.
 fn written_at(line: &LogLine) -> Option<Wall> {
     Wall::parse(&line.at).filter(|_| !line.component.is_empty())
 }
@@ -318,8 +318,8 @@ impl Following {
         }
     }
 
-    /// Hands on the lines of a node, until it has no more. One that has come is asked for those
-    /// after the last that was seen of it.
+    /// Forwards a peer's lines until its stream ends. A new stream resumes after the last line seen
+    /// from that peer.
     fn attend(
         &self,
         peer: Peer,

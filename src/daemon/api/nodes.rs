@@ -1,4 +1,4 @@
-//! Nodes: their state, and their mode, which an operator sets.
+//! Handlers for node status, modes and labels.
 
 use axum::extract::State;
 
@@ -55,7 +55,7 @@ pub(super) async fn remove_node(
     Ok(Json(node))
 }
 
-/// Gives a node another name or other labels. They take precedence over its settings.
+/// Updates a node's name or labels, overriding its local configuration.
 #[utoipa::path(patch, path = "/v1/nodes/{name}", request_body = NodeChange, responses((status = 200, body = NodeView)))]
 pub(super) async fn change_node(
     State(context): Context,
@@ -90,7 +90,7 @@ pub(super) async fn change_node(
     Ok(Json(node))
 }
 
-/// Drains a node: it gets no new instances and gives away those it has.
+/// Drains a node: it gets no new instances and its existing ones are moved away.
 #[utoipa::path(
     post,
     path = "/v1/nodes/{name}/drain",
@@ -135,7 +135,7 @@ pub(super) async fn uncordon_node(
     set_mode(&context, &name, NodeMode::Active, query).await
 }
 
-/// All nodes, as they describe themselves and as this one sees them.
+/// Lists all nodes, combining their self-reported status with local observations.
 pub(super) async fn all_nodes(context: &ApiContext) -> Result<Vec<NodeView>, ApiError> {
     let view = context.cluster.members.load_full();
     let members = view.all.iter();
@@ -150,7 +150,7 @@ pub(super) async fn all_nodes(context: &ApiContext) -> Result<Vec<NodeView>, Api
         let said = views.remove(&member.peer.node);
         nodes.push(peer_view(context, member, said, &view, lags.next()));
     }
-    // Known from before the last start, and not found since.
+    // Nodes known before the restart but not seen since.
     let is_met = |node: &NodeId| view.all.iter().any(|member| member.peer.node == *node);
     let known = view.known.others.iter();
     for node in known.filter(|node| **node != context.node && !is_met(node)) {
@@ -161,7 +161,7 @@ pub(super) async fn all_nodes(context: &ApiContext) -> Result<Vec<NodeView>, Api
             ..silent(name.unwrap_or_else(|| node.to_string()))
         });
     }
-    // After a restore nobody knows the nodes that were lost, but components wait for their volumes.
+    // After a restore, lost nodes are no longer members but components are still bound to them.
     let homes = context.catalog.read().homes.by_node();
     for (node, name) in homes {
         let id = node.to_string();
@@ -177,7 +177,7 @@ pub(super) async fn all_nodes(context: &ApiContext) -> Result<Vec<NodeView>, Api
     Ok(nodes)
 }
 
-/// The node of this name or id, and the others.
+/// Looks up a node by name or ID, and also returns the remaining nodes.
 pub(super) async fn find_node(
     context: &ApiContext,
     name: &NodeName,
@@ -240,7 +240,7 @@ fn bound_components(catalog: &Catalog, view: &ClusterView, node: NodeId) -> Vec<
     bound.map(|one| one.name.to_string()).collect()
 }
 
-/// Another node, as it describes itself and as this one sees it.
+/// A peer's self-reported status, combined with local observations.
 fn peer_view(
     context: &ApiContext,
     member: &Member,
@@ -288,7 +288,7 @@ fn peer_view(
     }
 }
 
-/// Applies what operators have set, which the node itself may not know yet.
+/// Applies name and label overrides, which may not have reached that node yet.
 fn relabel(catalog: &Catalog, node: &mut NodeView) {
     let definitions = catalog.read();
     if let Some(change) = id(node)
@@ -305,7 +305,7 @@ fn is_runtime_lost(view: &ClusterView, node: NodeId) -> bool {
     info.is_some_and(|info| info.is_runtime_lost)
 }
 
-/// A node that does not describe itself.
+/// A placeholder view for a node that did not respond.
 fn silent(name: String) -> NodeView {
     NodeView {
         id: String::new(),
@@ -339,7 +339,7 @@ fn silent(name: String) -> NodeView {
     }
 }
 
-/// The refusal of a name that several nodes have.
+/// Builds the error for an ambiguous node name.
 pub(super) fn ambiguous(name: &str, ids: impl IntoIterator<Item = impl Into<String>>) -> ApiError {
     let ids: Vec<String> = ids.into_iter().map(Into::into).collect();
     let message = format!("{} nodes are named {name}: {}", ids.len(), ids.join(", "));

@@ -17,7 +17,7 @@ use crate::daemon::monitor::overview::recent_rates;
 use crate::daemon::rpc::monitor::GetSample;
 use crate::observe::metrics::Span;
 
-/// The pause between two messages, and between two samples of all nodes.
+/// Interval between updates, and between cluster-wide samples.
 const PAUSE: Duration = Duration::from_millis(250);
 
 /// Shows the state of the whole cluster. The rates are those of the last ten seconds.
@@ -28,7 +28,7 @@ pub(super) async fn get_overview(State(context): Context, _: Query<()>) -> Json<
     Json(context.monitor.overview(&samples.responses))
 }
 
-/// Shows the requests of all components in the last five minutes.
+/// Returns request metrics of all components for the last five minutes.
 #[utoipa::path(get, path = "/v1/rates", responses((status = 200, body = RecentRates)))]
 pub(super) async fn get_rates(State(context): Context, _: Query<()>) -> Json<RecentRates> {
     let request = GetSample(Span::FiveMinutes);
@@ -43,7 +43,7 @@ pub(super) async fn get_rates(State(context): Context, _: Query<()>) -> Json<Rec
 /// Sends the overview, and then its changes as merge patches (RFC 7396), up to four times a second.
 #[utoipa::path(get, path = "/v1/live", responses((status = 200, body = Overview, content_type = "text/event-stream")))]
 pub(super) async fn get_live(State(context): Context, lasting: Lasting, _: Query<()>) -> Response {
-    // A slow client gets fewer and larger patches.
+    // Backpressure: a slow client gets fewer, larger patches.
     let (sender, receiver) = mpsc::channel(1);
     telemetry::spawn("live overview", async move { send(&context, sender).await });
     lasting.events(receiver)
@@ -52,7 +52,7 @@ pub(super) async fn get_live(State(context): Context, lasting: Lasting, _: Query
 async fn send(context: &ApiContext, client: mpsc::Sender<Value>) {
     let request = GetSample(Span::TenSeconds);
     let samples = watch::Sender::new(Arc::new(context.cluster.gather_all(&request).await));
-    // A node that does not answer delays the numbers, but not the news of its death.
+    // Sample separately, so an unresponsive node delays metrics but not the report that it is down.
     let ask = async {
         loop {
             tokio::time::sleep(PAUSE).await;

@@ -1,4 +1,4 @@
-//! Why the instances of a component run where they run.
+//! Handler that explains a component's placement.
 
 use axum::extract::State;
 use tokio::sync::oneshot;

@@ -12,8 +12,8 @@ use crate::admin::server::{Name, Pending, Query, Upgrade};
 use crate::base::id::ComponentName;
 use crate::proxy::components::Components as _;
 
-/// Opens a connection to a port of a component, which is woken if it sleeps. The request needs the headers
-/// `Connection: upgrade` and `Upgrade: tcp`; then the connection carries the bytes of both sides unchanged.
+/// Opens a TCP tunnel to a component's port, starting or thawing an instance if needed. Requires
+/// the headers `Connection: upgrade` and `Upgrade: tcp`.
 #[utoipa::path(
     post,
     path = "/v1/components/{name}/connect",

@@ -46,7 +46,7 @@ pub(super) async fn list_projects(
     Ok(context.list(views.collect()))
 }
 
-/// Shows a project, and how far its latest release is.
+/// Returns a project and the progress of its latest release.
 #[utoipa::path(get, path = "/v1/projects/{name}", responses((status = 200, body = ProjectView)))]
 pub(super) async fn get_project(
     State(context): Context,
@@ -80,7 +80,7 @@ pub(super) async fn list_releases(
     Ok(context.list(views.collect()))
 }
 
-/// Shows what a project consists of now, without its secrets.
+/// Returns a project's current spec, without secrets.
 #[utoipa::path(get, path = "/v1/projects/{name}/spec", responses((status = 200, body = ProjectSpec)))]
 pub(super) async fn get_spec(
     State(context): Context,
@@ -118,7 +118,7 @@ pub(super) async fn get_spec(
     }))
 }
 
-/// Begins a release that brings a project into this state. If one component fails, all go back.
+/// Starts a release of the given spec. If any component fails, all are rolled back.
 #[utoipa::path(
     put,
     path = "/v1/projects/{name}",
@@ -176,7 +176,7 @@ pub(super) async fn undo_project(
     Ok(Json(plan))
 }
 
-/// Removes a project with all that it has put. Its volumes stay.
+/// Deletes a project and the resources it created. Its volumes are kept.
 #[utoipa::path(delete, path = "/v1/projects/{name}", responses((status = 200, body = ProjectView)))]
 pub(super) async fn delete_project(
     State(context): Context,
@@ -187,7 +187,7 @@ pub(super) async fn delete_project(
     context.may_release(&project.members, &Content::default())?;
     let view = context.project_view(&name, &project);
     if project.release.is_open() {
-        // So that its driver puts nothing back.
+        // Fail the release first, so its controller recreates nothing.
         let seen = Seen {
             name: Owner::Project(name.clone()),
             project: Arc::clone(&project),
@@ -439,7 +439,7 @@ impl ApiContext {
         }
     }
 
-    /// How a component of a project is, in a few words.
+    /// A short status string for a project's component.
     fn component_state(&self, of: &ProjectName, project: &Project, name: &ComponentName) -> String {
         let (release, definitions) = (&project.release, self.catalog.read());
         let target = definitions.releases.get(of, release.id, Side::Target);

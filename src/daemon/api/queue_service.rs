@@ -1,5 +1,4 @@
-//! Finds the queues of event sources at their service and asks about them. This node asks, with its
-//! own credentials.
+//! Looks up and inspects the queues of event sources, using this node's credentials.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -18,22 +17,22 @@ use crate::source::sqs::error::{Cause, SqsError};
 use crate::source::sqs::inspect::Queues;
 use crate::source::sqs::inspect::{self, FoundQueue, QueueAttributes};
 
-/// For all calls about one event source or queue that only look. The server's deadline for a request
-/// is three times as long, and what a request changes comes after this.
+/// Total timeout for the read-only calls about one source or queue. A third of the request
+/// deadline, which leaves time for mutations.
 const LOOK: Duration = Duration::from_secs(10);
 
-/// For looking at the queue of an event source that was just put: people wait for the answer, and it
-/// is about advice.
+/// Timeout for the advisory queue check when a source is written. Short, because the user is
+/// waiting.
 const ADVICE: Duration = Duration::from_secs(3);
 
-/// Queues that are looked at when an event source is put: the rest of a prefix is like the first
-/// ones.
+/// Maximum queues checked when a source is written. Others with the same prefix are assumed to be
+/// similar.
 const ADVISED: usize = 5;
 
-/// Queues of one event source that are shown: more than people read.
+/// Maximum queues listed per event source.
 const SHOWN: usize = 200;
 
-/// The longest name of a queue in bytes: the bound of SQS.
+/// The SQS limit on queue name length, in bytes.
 const NAME_MAX: usize = 80;
 
 /// A queue and its dead-letter queue, as the service describes them.
@@ -43,7 +42,7 @@ pub(super) struct Queue {
     pub(super) facts: QueueAttributes,
     dead: Option<Result<FoundQueue, SqsError>>,
     pub(super) dead_facts: Option<QueueAttributes>,
-    /// An event source sends messages to the dead-letter queue itself.
+    /// Whether an event source sends messages to the dead-letter queue directly.
     pub(super) is_buried_in: bool,
 }
 
@@ -145,7 +144,7 @@ pub(super) async fn queues_of(
         });
         Ok(views.collect::<Vec<_>>())
     };
-    // The service does not tell the age of waiting messages; the pollers know that of those they hold.
+    // The service does not report message age, so use that of the pollers' in-flight messages.
     let (looked, (pollers, missing)) = tokio::join!(
         tokio::time::timeout(LOOK, look),
         super::pollers::list(context, &source.name)
@@ -161,7 +160,7 @@ pub(super) async fn queues_of(
     (views, missing)
 }
 
-/// The queue of this name among those that event sources read.
+/// Finds a queue by name among those consumed by event sources.
 pub(super) async fn find_queue(
     catalog: &Catalog,
     queues: &Queues,
@@ -228,8 +227,8 @@ pub(super) async fn find_queue(
     })
 }
 
-/// What is probably a mistake about the queues of an event source, and what could not be looked
-/// at.
+/// Returns warnings about likely queue misconfiguration, and notices about checks that could not
+/// run.
 pub(super) async fn queue_advice(queues: &Queues, source: &Source) -> (Vec<String>, Vec<String>) {
     let Trigger::Sqs(sqs) = &source.trigger else {
         return (Vec::new(), Vec::new());
@@ -270,7 +269,7 @@ fn is_burying(sqs: &Sqs) -> bool {
     sqs.refused == Refused::DeadLetter
 }
 
-/// The name of a queue that is given by its name or URL.
+/// Extracts the queue name from a name or URL.
 fn last(queue: &str) -> &str {
     queue.rsplit('/').next().unwrap_or_default()
 }

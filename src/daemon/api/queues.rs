@@ -1,4 +1,4 @@
-//! The queues of event sources: listed, their messages shown, moved back and deleted.
+//! Handlers to list, peek, redrive and purge queues.
 
 use std::time::Duration;
 
@@ -18,10 +18,10 @@ use crate::source::sqs::error::SqsError;
 use crate::source::sqs::inspect::{self, attribute};
 use crate::source::sqs::maintenance;
 
-/// Messages that are shown if the request does not say how many: those of one receive.
+/// Default peek size: one receive batch.
 const PEEK: u32 = 10;
 
-/// For all receives of one request. The deadline of the server is twice as long.
+/// Total timeout for a request's receives; half the request deadline.
 const RECEIVE: Duration = Duration::from_secs(15);
 
 /// Lists the queues that event sources read, by name.
@@ -36,7 +36,7 @@ pub(super) async fn list_queues(State(context): Context, _: Query<()>) -> Answer
     Ok(context.partial_list(views, &missing.into_iter().flatten().collect()))
 }
 
-/// Shows messages of a queue and gives them back to it. Each time counts as a receive.
+/// Returns messages from a queue and releases them again. Increments their receive count.
 #[utoipa::path(
     post,
     path = "/v1/queues/{name}/peek",
@@ -74,8 +74,9 @@ pub(super) async fn peek_queue(
     }))
 }
 
-/// Moves dead letters back to their queue: all in the background if the queue service can do that,
-/// else one by one for some seconds. A broken connection may leave one message in both queues.
+/// Redrives dead letters to their source queue: asynchronously if the queue service supports it,
+/// otherwise one by one for a few seconds. A broken connection may leave one message in both
+/// queues.
 #[utoipa::path(
     post,
     path = "/v1/queues/{name}/redrive",
@@ -89,8 +90,8 @@ pub(super) async fn redrive_queue(
 ) -> Answer<Redriven> {
     let queue = find_queue(&context.catalog, &context.queues, name, source).await?;
     let (client, dead, home) = (&queue.client, queue.dead()?, &queue.found);
-    // The service can only move all messages, and it fails for those that the event source buried
-    // itself, because they do not say where they came from.
+    // The service's redrive only moves all messages, and fails for those dead-lettered directly by
+    // the event source, which lack a source queue attribute.
     let started = match &queue.facts.redrive {
         Some(redrive) if max.is_none() && !queue.is_buried_in => {
             let started = maintenance::start_move(client, dead, &redrive.target).await;

@@ -1,4 +1,4 @@
-//! Rollouts of components: how far they are, the history, and earlier definitions.
+//! Handlers for rollout status, revision history and rollback.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use crate::daemon::agent::cron_store::WARM;
 use crate::registry::rollout_view;
 use crate::registry::rows::{components, revisions};
 
-/// Shows how far the rollout of a component is.
+/// Returns a component's rollout progress.
 #[utoipa::path(
     get,
     path = "/v1/components/{name}/rollout",
@@ -63,7 +63,7 @@ pub(super) async fn list_revisions(
     Ok(context.list(views))
 }
 
-/// Puts an earlier definition of a component again.
+/// Rolls a component back to an earlier revision.
 #[utoipa::path(
     post,
     path = "/v1/components/{name}/undo",
@@ -75,7 +75,7 @@ pub(super) async fn undo_component(
     Name(name): Name<ComponentName>,
     Query(UndoQuery { to }): Query<UndoQuery>,
 ) -> Result<PutAnswer, ApiError> {
-    // The edit says what is wrong with a revision that cannot be read.
+    // An unreadable revision is reported by the edit below.
     let earlier = revisions::earlier(&context.catalog.read(), &name, to).ok();
     if let Some(earlier) =
         earlier.and_then(|(_, doc)| crate::model::Component::parse_stored(&name, &doc, &[]).ok())

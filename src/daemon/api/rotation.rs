@@ -15,17 +15,19 @@ use crate::registry::rows::settings::SettingRows;
 use crate::registry::rows::{Rows as _, certificates, keyring};
 use crate::transport::token::Secret;
 
-/// Even nodes that are there need a moment to get the new secret. A certificate of a node is valid for 30 days.
+/// Allowed grace periods: long enough for live nodes to receive the new secret, and at most a node
+/// certificate's 30-day lifetime.
 const GRACES: std::ops::RangeInclusive<Duration> =
     Duration::from_secs(5)..=Duration::from_hours(30 * 24);
 
-/// Shows how far the last rotation is.
+/// Returns the progress of the latest secret rotation.
 #[utoipa::path(get, path = "/v1/rotation", responses((status = 200, body = RotationView)))]
 pub(super) async fn get_rotation(State(context): Context, _: Query<()>) -> Answer<RotationView> {
     rotation_view(&context).await
 }
 
-/// Gives the cluster a new secret. The earlier one ends when all nodes have the new one, or after the grace time.
+/// Rotates the cluster secret. The old one expires once all nodes have the new one, or after the
+/// grace period.
 #[utoipa::path(post, path = "/v1/rotation", request_body = RotationSpec, responses((status = 200, body = RotationView)))]
 pub(super) async fn rotate(
     State(context): Context,

@@ -1,4 +1,4 @@
-//! Schedules: their planned times, their runs, and a run by hand.
+//! Handlers for schedules: upcoming times, run history and manual runs.
 
 use std::sync::Arc;
 
@@ -21,8 +21,7 @@ use crate::source::cron::runs::{MANUAL_WAIT, may_request_run};
 use crate::source::cron::times::ZONE_DATA;
 use crate::source::cron::{Runs, Times};
 
-/// Planned times that are shown with an event source: enough to see whether its weekday and time
-/// zone are what was meant.
+/// Number of upcoming times shown with a source; enough to verify its weekday and time zone.
 pub(super) const SHOWN: usize = 5;
 
 /// Lists the runs of a schedule, the newest first.
@@ -39,7 +38,7 @@ pub(super) async fn list_runs(
     Ok(context.list(views))
 }
 
-/// Lists the next planned times of a schedule.
+/// Lists a schedule's upcoming run times.
 #[utoipa::path(
     get,
     path = "/v1/sources/{name}/next",
@@ -66,7 +65,7 @@ pub(super) async fn next_runs(
     }))
 }
 
-/// Requests a run of a schedule now. The node that works the schedule starts it.
+/// Requests an immediate run. The node that owns the schedule starts it.
 #[utoipa::path(post, path = "/v1/sources/{name}/run", responses((status = 200, body = RunView)))]
 pub(super) async fn start_run(
     State(context): Context,
@@ -114,7 +113,7 @@ pub(super) async fn start_run(
     Ok(Json(open_run(&context.view, &name, &run)))
 }
 
-/// The planned times after a moment, each with the offset of its time zone.
+/// The next `count` scheduled times after `after`, with their time zone offsets.
 fn times(cron: &Cron, after: Wall, count: usize) -> Vec<String> {
     let Ok(times) = Times::new(cron) else {
         return Vec::new();
@@ -123,7 +122,7 @@ fn times(cron: &Cron, after: Wall, count: usize) -> Vec<String> {
     following.map(|at| times.local(at)).collect()
 }
 
-/// The next planned times of an event source; none if it is disabled or no schedule.
+/// A source's upcoming run times. Empty if it is disabled or not a schedule.
 pub(super) fn next_times(source: &Source, count: usize) -> Vec<String> {
     match (&source.trigger, source.enabled) {
         (Trigger::Cron(cron), true) => times(cron, Clock::wall(), count),
@@ -131,7 +130,7 @@ pub(super) fn next_times(source: &Source, count: usize) -> Vec<String> {
     }
 }
 
-/// Why the last run that ended did not succeed.
+/// The failure reason of the last finished run, if any.
 pub(super) fn problem(ledger: &Ledger) -> Option<String> {
     let last = ledger
         .ended()
@@ -140,7 +139,7 @@ pub(super) fn problem(ledger: &Ledger) -> Option<String> {
     Some(last.outcome.describe(last.id(), last.attempt))
 }
 
-/// What the answer to a put says of a schedule.
+/// Informational messages about a schedule for the put response.
 pub(super) fn notes(source: &Source) -> Vec<String> {
     if !source.enabled || !matches!(source.trigger, Trigger::Cron(_)) {
         return Vec::new();
@@ -151,7 +150,7 @@ pub(super) fn notes(source: &Source) -> Vec<String> {
     }
 }
 
-/// A schedule and what is known of its runs.
+/// Looks up a schedule and its run history.
 fn find_schedule(
     catalog: &Catalog,
     name: &SourceName,
@@ -169,7 +168,7 @@ fn find_schedule(
     Ok((source, cron, ledger))
 }
 
-/// The attempts that the ledger of a schedule has.
+/// The attempts in a schedule's run history.
 pub(super) fn run_views(
     catalog: &Catalog,
     view: &ClusterView,
@@ -183,7 +182,7 @@ pub(super) fn run_views(
         .collect())
 }
 
-/// The run that is under way, else the last one that ended, without its output.
+/// The current run, or else the last finished one, without its output.
 pub(super) fn last_run(view: &ClusterView, name: &SourceName, ledger: &Ledger) -> Option<RunView> {
     let mut open = ledger.open().iter();
     let last = match open.rfind(|run| run.held.is_some()) {

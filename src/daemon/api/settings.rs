@@ -1,5 +1,4 @@
-//! Settings: listed, shown, changed and removed. A secret is encrypted here before anything else sees
-//! it; nothing here decrypts one.
+//! Handlers for settings. Secrets are encrypted on arrival and never decrypted here.
 
 use axum::extract::State;
 use axum::response::IntoResponse;
@@ -17,11 +16,10 @@ use crate::registry::rows::settings::{self, Setting, SettingRows};
 use crate::registry::rows::{Definitions, Rows as _};
 use crate::registry::secrets;
 
-/// The longest value in bytes that a list shows: with a thousand settings a list stays at a
-/// megabyte.
+/// Maximum value size in list responses, in bytes. Keeps 1,000 settings to about 1 MB.
 const LISTED: usize = 1024;
 
-/// Lists the settings: those for all components, then those of each, by name.
+/// Lists the settings by name: global ones first, then per component.
 #[utoipa::path(get, path = "/v1/cfg", responses((status = 200, body = List<CfgView>)))]
 pub(super) async fn list_settings(State(context): Context, _: Query<()>) -> Answer<List<CfgView>> {
     let definitions = context.catalog.read();
@@ -64,7 +62,7 @@ pub(super) async fn get_setting(
     Ok((etag(&view.version), Json(view)))
 }
 
-/// Creates or replaces a setting. What is a secret stays one until it is removed.
+/// Creates or replaces a setting. A secret stays secret until it is removed.
 #[utoipa::path(
     put,
     path = "/v1/cfg/{name}",
@@ -123,7 +121,8 @@ pub(super) async fn delete_setting(
 }
 
 impl ApiContext {
-    /// The row that keeps a value, and a warning if it stays a secret.
+    /// Encodes a value as a row. Returns a warning if a plain value is stored as a secret because
+    /// the setting already is one.
     pub(super) fn setting_row(
         &self,
         key: &CfgKey,
@@ -153,7 +152,7 @@ impl ApiContext {
     }
 }
 
-/// The answer to a dry run.
+/// Builds the response for a dry run.
 fn check_setting(
     catalog: &Catalog,
     key: &CfgKey,
@@ -183,7 +182,7 @@ fn check_setting(
     })
 }
 
-/// A setting without the value and the size of a secret.
+/// Builds a setting's view, omitting the value and size of secrets.
 fn setting_view(
     context: &ApiContext,
     definitions: &Definitions,

@@ -1,4 +1,4 @@
-//! Event sources: listed, shown, changed and removed.
+//! Handlers for event sources.
 
 use axum::extract::State;
 use axum::response::IntoResponse;
@@ -160,7 +160,7 @@ pub(super) fn source<'a>(
     })
 }
 
-/// Says if a source has a path for a function, whose event is the body alone.
+/// Returns a warning if a source sets a path for a function, which only receives the body.
 fn path_lost(catalog: &Catalog, source: &Source) -> Option<String> {
     let path = match &source.trigger {
         Trigger::Cron(cron) => &cron.request.path,

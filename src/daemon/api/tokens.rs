@@ -1,4 +1,4 @@
-//! Tokens of the admin API: created, listed and revoked.
+//! Handlers to create, list and revoke admin API tokens.
 
 use std::time::Duration;
 
@@ -16,11 +16,11 @@ use crate::registry::rows::tokens::{self, Grant};
 use crate::transport::token::Secret;
 use crate::transport::trust::api_certificate;
 
-/// How long a token may be valid.
+/// Allowed token lifetimes.
 const LIVES: std::ops::RangeInclusive<Duration> =
     Duration::from_secs(1)..=Duration::from_hours(10 * 365 * 24);
 
-/// The most patterns of a token, and the most addresses in it.
+/// Maximum name patterns per token.
 const PATTERNS_MAX: usize = 64;
 const ADDRESSES_MAX: usize = 5;
 
@@ -38,7 +38,7 @@ pub(super) async fn list_tokens(State(context): Context, _: Query<()>) -> Answer
     ))
 }
 
-/// Creates a token. Only this answer has it.
+/// Creates a token. Its secret is returned only in this response.
 #[utoipa::path(post, path = "/v1/tokens/{name}", request_body = TokenSpec, responses((status = 200, body = TokenView)))]
 pub(super) async fn create_token(
     State(context): Context,
@@ -87,8 +87,8 @@ pub(super) async fn create_token(
     Ok(Json(view))
 }
 
-/// Revokes a token and those that were created with it, and cuts their open connections.
-/// A node that is cut off learns of it when it is back.
+/// Revokes a token and those created with it, and closes their open connections. A partitioned node
+/// applies the revocation when it reconnects.
 #[utoipa::path(delete, path = "/v1/tokens/{name}", responses((status = 200, body = TokenView)))]
 pub(super) async fn revoke_token(
     State(context): Context,

@@ -1,4 +1,5 @@
-//! Moves of volumes: begun and watched through any node, which asks the node that has the volume.
+//! Handlers for volume moves. Any node accepts requests and forwards them to the node that holds
+//! the volume.
 
 use axum::extract::State;
 
@@ -11,8 +12,9 @@ use crate::daemon::cluster::homes::HomeFinder;
 use crate::daemon::rpc::volume_moves::{GetMove, StartMove, movable, move_view};
 use crate::registry::catalog::Catalog;
 
-/// Begins to move a volume to another node, with the components that mount it and their other volumes.
-/// The move goes on after the answer. It is no error if the volume is on that node, or on its way there.
+/// Starts an asynchronous move of a volume to another node, along with the components that mount it
+/// and their other volumes. Idempotent: succeeds if the volume is already on or moving to that
+/// node.
 #[utoipa::path(
     post,
     path = "/v1/volumes/{name}/move",
@@ -45,7 +47,7 @@ pub(super) async fn get_move(
     _: Query<()>,
 ) -> Answer<MoveView> {
     let last = context.catalog.read().volume_moves.get(&name).cloned();
-    // Only the source knows how much it has sent.
+    // Only the source node tracks transfer progress.
     if let Some(last) = last
         && let Ok(Some(view)) = context
             .cluster

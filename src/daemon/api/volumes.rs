@@ -1,5 +1,5 @@
-//! The volumes of the cluster: listed with the components that they belong to, and removed. Nothing else
-//! removes a volume that has a name or belongs to a component.
+//! Volume API: lists the cluster's volumes with their components, and removes them. This is the
+//! only code that removes named or component-owned volumes.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -18,7 +18,7 @@ use crate::daemon::rpc::volumes::{FindConflict, ListVolumes, RemoveVolume};
 use crate::model::Component;
 use crate::registry::rows::{image_volumes, volume_claims};
 
-/// How long the removal of a volume waits for the last instances that had it, and the pause between two looks.
+/// Timeout and poll interval for a volume's last instances to exit before it is removed.
 const UNUSED_TIMEOUT: Duration = Duration::from_secs(10);
 const UNUSED_CHECK: Duration = Duration::from_millis(200);
 
@@ -32,7 +32,8 @@ pub(super) async fn list_volumes(
     Ok(context.partial_list(volumes, &missing))
 }
 
-/// Removes a volume with its data. No component may use it, unless it is the old copy that a move has left.
+/// Removes a volume and its data. The volume must be unused by any component, or be a stale copy
+/// left by a move.
 #[utoipa::path(
     delete,
     path = "/v1/volumes/{name}",
@@ -83,11 +84,12 @@ pub(super) async fn remove_volume(
         return Err(ApiError::new(Code::Conflict, message).hint(hint));
     }
     if volume.missing && !volume.recreated {
-        // The engine is left alone: the operator may have restored the volume in the meantime.
+        // Do not touch the container engine: the operator may have restored the volume in the
+        // meantime.
         forget_volume(&context, &volume, is_last && user.is_none()).await?;
         return Ok(Json(volume));
     }
-    // Otherwise the old copy would be all that is left, and nothing would say that it is old.
+    // Otherwise only the stale copy would remain, with nothing marking it as stale.
     if let Some(old) = copies.find(|other| other.stale && !volume.stale) {
         let message = format!("node {} has an old copy of volume {name}", old.node);
         let hint = format!("`maelctl volume rm {name} --on {}` first", old.node);
@@ -110,7 +112,7 @@ pub(super) async fn remove_volume(
         return Err(not_removed(&volume, &why).hint(hint));
     }
     until_unused(&context, &volume).await?;
-    // In a task of its own: a removal that outlasts the request must still be completed.
+    // Spawned so that the removal completes even if the request is cancelled.
     let removal = telemetry::spawn("remove volume", async move {
         let removed = delete_from_node(&context, &volume, is_last).await;
         removed.map(|()| Json(volume))
@@ -179,8 +181,8 @@ fn node_of(volume: &VolumeView) -> Result<NodeId, ApiError> {
 }
 
 impl ApiContext {
-    /// Describes the foreign containers that would keep a component from starting. Nodes that do not
-    /// answer are skipped, because every start repeats the check.
+    /// Describes the foreign containers that would keep a component from starting. Unresponsive
+    /// nodes are skipped, because every start repeats the check.
     pub(super) async fn volume_conflicts(&self, component: &Component) -> Vec<String> {
         let volumes = component.writable_volumes();
         if volumes.is_empty() {
@@ -220,8 +222,8 @@ async fn find_volume(
     Ok((volume, others, missing))
 }
 
-/// Waits until the node of a volume has no instance of a component that had the volume. An instance that is
-/// still starting has no container yet, and Docker would create the volume again for it.
+/// Waits until none of the volume's components has an instance on its node. A starting instance has
+/// no container yet, and Docker would recreate the volume for it.
 async fn until_unused(context: &ApiContext, volume: &VolumeView) -> Result<(), ApiError> {
     let deadline = context.clock.mono().after(UNUSED_TIMEOUT);
     let node = node_of(volume)?;
@@ -229,7 +231,7 @@ async fn until_unused(context: &ApiContext, volume: &VolumeView) -> Result<(), A
         let instances = context.cluster.call(node, &ListInstances(None)).await;
         let is_user = |one: &InstanceView| volume.components.contains(&one.component);
         let user = instances.map(|all| all.into_iter().find(is_user));
-        // A container is removed a moment after its instance has ended.
+        // Container removal lags slightly behind instance exit.
         let has_container = |one: &VolumeView| one.in_use && one.name == volume.name;
         match (user, context.clock.mono() >= deadline) {
             (Ok(Some(user)), true) => {
@@ -238,7 +240,7 @@ async fn until_unused(context: &ApiContext, volume: &VolumeView) -> Result<(), A
                 return Err(ApiError::new(Code::Conflict, message).hint(hint));
             }
             (Err(error), true) => return Err(removal_failed(volume, &error)),
-            // Docker refuses the removal, and names the container.
+            // Let Docker reject the removal: its error names the container.
             (Ok(None), true) => return Ok(()),
             (Ok(None), false) => {
                 let volumes = context.cluster.call(node, &ListVolumes).await;
@@ -252,8 +254,8 @@ async fn until_unused(context: &ApiContext, volume: &VolumeView) -> Result<(), A
     }
 }
 
-/// Removes a volume from its node, and what was bound to it there if no other node is known to have
-/// one with this name.
+/// Removes a volume from its node. Also removes its node bindings if no other node is known to have
+/// a volume of that name.
 async fn delete_from_node(
     context: &ApiContext,
     volume: &VolumeView,
@@ -265,7 +267,7 @@ async fn delete_from_node(
     forget_volume(context, volume, is_last).await
 }
 
-/// Releases the claim of a volume that is gone. With `unbind`, homes forget it too.
+/// Releases the claim of a deleted volume. With `unbind`, also drops it from node bindings.
 async fn forget_volume(
     context: &ApiContext,
     volume: &VolumeView,

@@ -1,8 +1,8 @@
-//! Remembers that the data directory of a node is a copy: that another process with its
-//! node ID was alive. Whoever has an ID and answers keeps it.
+//! Marks a data directory as a clone, after another live process was found with its node ID. The
+//! process that already responds under an ID keeps it.
 //!
-//! A copy that was refused has a note of it in its data directory, and does not start any more: it would
-//! take the place of the original while that one reboots. Knows nothing of what a node does.
+//! A rejected clone gets a marker file and no longer starts, because it would otherwise replace the
+//! original during a reboot.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -11,11 +11,11 @@ use super::join_token;
 use crate::daemon::DaemonError;
 use crate::registry::store::Store;
 
-/// The file in the data directory of a copy that was refused.
+/// Marker file in the data directory of a rejected clone.
 const NOTE: &str = "copied";
 
-/// Refuses to start in the data directory of a copy that was refused before. With `takes_new_id` it
-/// becomes that of a new node instead. Returns whether it did.
+/// Fails if the data directory is marked as a clone, unless `takes_new_id` is set. Returns whether
+/// the node must take a new ID.
 pub(crate) fn check_note(data_dir: &Path, takes_new_id: bool) -> Result<bool, DaemonError> {
     let path = data_dir.join(NOTE);
     let by = match std::fs::read_to_string(&path) {
@@ -27,7 +27,7 @@ pub(crate) fn check_note(data_dir: &Path, takes_new_id: bool) -> Result<bool, Da
         }
     };
     if !Store::exists(data_dir) {
-        // The ID is gone, and with it the conflict.
+        // Without a store there is no node ID, and so no conflict.
         let _ = remove_note(data_dir);
         return Ok(false);
     }
@@ -37,12 +37,12 @@ pub(crate) fn check_note(data_dir: &Path, takes_new_id: bool) -> Result<bool, Da
     Err(DaemonError::Copied { by, note: path })
 }
 
-/// Removes the note, once the data directory is that of a new node.
+/// Removes the marker file once the data directory belongs to a new node.
 pub(crate) fn remove_note(data_dir: &Path) -> std::io::Result<()> {
     std::fs::remove_file(data_dir.join(NOTE))
 }
 
-/// Records that this node was refused. `peers` are the nodes through which it can join as a new one.
+/// Marks this node as a rejected clone. `peers` are saved as seeds for rejoining under a new ID.
 pub(crate) fn note(data_dir: &Path, by: SocketAddr, peers: &[SocketAddr]) -> DaemonError {
     let path: PathBuf = data_dir.join(NOTE);
     let mut peers = peers.to_vec();

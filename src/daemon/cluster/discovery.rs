@@ -1,8 +1,7 @@
-//! Finds the other nodes: connects to the seeds and to the peers of the last run, again and again
-//! with growing pauses.
+//! Peer discovery: dials the seeds and the previous run's peers, with exponential backoff.
 //!
-//! Only opens connections. The transport reports which nodes they lead to, and membership does the
-//! rest.
+//! Only opens connections. The transport identifies the nodes, and membership takes over from
+//! there.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -22,20 +21,19 @@ use crate::transport::{DialError, Transport};
 
 use tokio::sync::watch;
 
-/// The timeout of one attempt: three handshakes whose packets are lost.
+/// Timeout per dial attempt, long enough for three lost handshakes.
 pub(super) const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The pause after the first failed attempt; each further one is twice as long.
+/// Initial backoff; doubles after each failure.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 
-/// The longest pause: a seed that comes back is found within a minute.
+/// Maximum backoff, so that a recovered seed is found within a minute.
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 
-/// How many seeds are tried in one round. Without a limit, a node that starts with a long list of
-/// dead peers would flood the network.
+/// Maximum dials per round, so that a long list of dead peers does not flood the network.
 const SEEDS_PER_ROUND: usize = 4;
 
-/// The addresses that are tried, and when each is due.
+/// Candidate peer addresses and their retry schedules.
 #[derive(Debug)]
 pub(crate) struct Discovery {
     /// Polled only until this node is a member of a cluster.
@@ -53,7 +51,7 @@ pub(crate) struct Discovery {
 struct Seed {
     next: Mono,
     pause: Duration,
-    /// The id of the node to which it last led, or 0.
+    /// ID of the node last reached through this seed, or 0.
     found: Arc<AtomicU64>,
 }
 
@@ -68,8 +66,8 @@ impl Default for Seed {
 }
 
 impl Discovery {
-    /// `given` are the seeds of the user, `last` the peers of the last run. `fatal` receives the
-    /// reason if the daemon must not go on.
+    /// `given` are the configured seeds, `last` the previous run's peers. `fatal` receives the
+    /// reason if the daemon must exit.
     pub(crate) fn new(
         given: Vec<String>,
         last: Vec<SocketAddr>,
@@ -100,12 +98,12 @@ impl Discovery {
         self.addresses.keys().copied()
     }
 
-    /// Starts the attempts that are due.
+    /// Starts the dial attempts that are due.
     ///
-    /// The user's seeds are tried even while other peers are alive: two halves of a cluster that
-    /// were started separately may only meet there. The addresses of known nodes are tried while no
-    /// peer is alive, and while a node is missing that membership does not list. Membership itself
-    /// contacts members that are down, but forgets them after a day.
+    /// Configured seeds are dialed even while peers are alive, because they may be the only link
+    /// between two separately started halves of a cluster. Known addresses are dialed while no peer
+    /// is alive, or while a known node is absent from membership. Membership probes down members
+    /// itself, but evicts them after a day.
     pub(crate) fn connect_due(
         &mut self,
         membership: &Membership,
@@ -149,8 +147,8 @@ impl Discovery {
             .filter(|(at, _, seed)| seed.next <= now && !is_alive(*at, seed));
         for (at, given, seed) in due.take(SEEDS_PER_ROUND) {
             let pause = if is_alone { seed.pause } else { PAUSE_MAX };
-            // A random delay of up to half the pause, so that nodes that start together do not
-            // connect at the same moment.
+            // Jitter of up to half the backoff, so that nodes started together do not dial in
+            // lockstep.
             let jitter = rng.below(u64::try_from(pause.as_nanos()).unwrap_or(u64::MAX) / 2 + 1);
             seed.next = now.after(DIAL_TIMEOUT + pause + Duration::from_nanos(jitter));
             seed.pause = (pause * 2).min(PAUSE_MAX);
@@ -175,7 +173,7 @@ impl Discovery {
     }
 }
 
-/// Connects to a seed, and returns the node to which it led.
+/// Dials a seed and returns the ID of the node it reached.
 async fn dial(
     text: &str,
     given: bool,
@@ -204,13 +202,12 @@ async fn dial(
     for address in found.into_iter().filter(|address| *address != me) {
         match transport.dial(address, DIAL_TIMEOUT).await {
             Ok(peer) => return Some(peer.hello.node),
-            // This node was removed. If it went on, it would run the jobs of the cluster a second
-            // time.
+            // This node was removed. Continuing would run the cluster's jobs twice.
             Err(DialError::BannedHere) => {
                 fatal.send_replace(Some(super::REMOVED.to_owned()));
                 return None;
             }
-            // All hosts may have the same list of seeds.
+            // Dialing ourselves is expected when all hosts share one seed list.
             Err(DialError::Myself) => {}
             Err(error) => log_failure(given, text, &error.to_string()),
         }

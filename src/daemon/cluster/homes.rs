@@ -13,7 +13,7 @@ use crate::node::ClusterView;
 use crate::node::home::{Apart, Places};
 use crate::registry::catalog::Catalog;
 
-/// Finds homes with what this node knows of the others.
+/// Resolves node bindings from the local cluster view.
 #[derive(Debug, Clone)]
 pub(crate) struct HomeFinder {
     pub(crate) view: Arc<ClusterView>,
@@ -28,8 +28,8 @@ impl HomeFinder {
         name.unwrap_or_else(|| node.to_string())
     }
 
-    /// The component with what stays of the definition in force, and the home that it gets if that is
-    /// known before its first start. `coming` are components that are about to be put with it.
+    /// Carries over binding state from the current definition, and computes the node binding if it
+    /// is known before the first start. `coming` are the components deployed along with it.
     pub(crate) fn bind(
         &self,
         catalog: &Catalog,
@@ -76,7 +76,7 @@ impl HomeFinder {
         Ok((new, home))
     }
 
-    /// Calls `find` with what is known of the nodes.
+    /// Calls `find` with a snapshot of the known nodes.
     pub(crate) fn with<T>(&self, find: impl FnOnce(Places<'_>) -> T) -> T {
         let members = self.cluster.members.load();
         find(Places {

@@ -17,17 +17,17 @@ use crate::transport::join::JoinError;
 use crate::transport::token::{Secret, Token};
 use crate::transport::trust::{Trust, TrustError};
 
-/// The note in the store with the secret of the cluster.
+/// Metadata key for the cluster secret.
 pub(crate) const SECRET: &str = "secret";
 
-/// A node that waits for the secret cannot answer, so to other empty nodes it looks like a host that is down.
+/// Hint for a failed join. A node still waiting for the secret cannot respond, so other new nodes
+/// see it as down.
 pub(super) const NEEDS_MEMBER: &str = "A join token needs a running member of its cluster: start one, and \
     open its UDP port. If no host has the data of that cluster any more, run `maelstromd restore` on one, \
     or create a new cluster: run `maelstromd token --new` once, put its output into the token file of \
     every host, and restart them with all hosts in --join";
 
-/// The settings ask for an identity that this node cannot have. Nothing was sent and nothing was
-/// changed.
+/// The configured identity cannot be used. Nothing was sent or changed.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
     /// The token is for another cluster.
@@ -36,10 +36,10 @@ pub enum IdentityError {
          token of cluster {own}, or an empty data directory to join cluster {other}"
     )]
     OtherCluster { own: ClusterId, other: ClusterId },
-    /// No node has given this one the secret.
+    /// The cluster secret could not be obtained from any node.
     #[error("cannot join the cluster: {0}")]
     Join(#[from] JoinError),
-    /// No seed has answered a join token.
+    /// No seed responded to the join request.
     #[error("cannot join the cluster: {0}. {NEEDS_MEMBER}")]
     NoMember(String),
     /// Seeds were given without a token at the first start.
@@ -62,12 +62,12 @@ pub enum IdentityError {
     /// The data directory cannot be used.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// The system provides no randomness.
+    /// The system random number generator is unavailable.
     #[error("cannot create a secret: {0}")]
     Random(String),
 }
 
-/// The secret with which this node has joined its cluster, or has founded it.
+/// Reads the secret with which this node joined or created its cluster.
 ///
 /// # Errors
 /// The store cannot be read.
@@ -79,10 +79,10 @@ pub(crate) fn stored(store: &mut Store) -> Result<Option<Secret>, IdentityError>
     store.note(SECRET)?.map(parse).transpose()
 }
 
-/// The certificates of a node that has these secrets.
+/// Derives a node's TLS certificates from the keyring.
 ///
 /// # Errors
-/// The system provides no randomness.
+/// The system random number generator is unavailable.
 pub(crate) fn trust(
     cluster: ClusterId,
     keyring: &Keyring,
@@ -107,10 +107,10 @@ pub(crate) fn is_unused(store: &mut Store, loaded: &Loaded) -> Result<bool, Stor
     Ok(is_empty && read::<Vec<SocketAddr>>(store, super::PEERS)?.is_empty())
 }
 
-/// The secret of this node's cluster. Joins the cluster of the token if that loses nothing.
+/// Resolves the cluster secret. Adopts the token's cluster if the data directory is unused.
 ///
 /// # Errors
-/// The token and the data directory belong to different clusters, or the disk fails.
+/// The token and the data directory belong to different clusters, or disk I/O fails.
 pub(crate) fn settle(
     store: &mut Store,
     loaded: &mut Loaded,
@@ -120,7 +120,7 @@ pub(crate) fn settle(
     let stored = stored(store)?;
     let is_unused = is_unused(store, loaded)?;
     let secret = match (stored, token) {
-        // A token among the settings may be older than the last `maelstromd join`.
+        // A configured token may predate the last `maelstromd join`.
         (Some(stored), Some(token)) if token.cluster == loaded.cluster => return Ok(stored),
         (Some(_), Some(token)) if !is_unused => {
             return Err(IdentityError::OtherCluster {
@@ -130,7 +130,8 @@ pub(crate) fn settle(
         }
         (_, Some(token)) => {
             if is_unused && !loaded.registers.is_empty() {
-                // They are encrypted with the old secret, and would overwrite the keys of the cluster.
+                // Drop the local TLS keys: they are encrypted with the old secret and would
+                // overwrite the cluster's keys.
                 let keys = Vec::from_iter(loaded.registers.drain(..).map(|(key, _)| key));
                 store.commit_with(&[], &keys, loaded.hlc, None)?;
             }
@@ -148,8 +149,8 @@ pub(crate) fn settle(
     Ok(secret)
 }
 
-/// A value that the last run stored about other nodes. One that cannot be read counts as empty: the
-/// seeds lead to the other nodes again.
+/// Reads peer metadata persisted by the previous run. Undecodable values are treated as empty,
+/// since peers can be rediscovered through the seeds.
 pub(crate) fn read<T: DeserializeOwned + Default>(
     store: &mut Store,
     name: &str,
@@ -158,11 +159,11 @@ pub(crate) fn read<T: DeserializeOwned + Default>(
     Ok(wire::decode::<T, { 1 << 20 }>(&note).unwrap_or_default())
 }
 
-/// The address at which peers reach this node: the advertised one, else the one that it listens on,
-/// else the one from which the system would reach the first seed or peer of the last run.
+/// Determines this node's peer address: the advertised address, else the listen address, else the
+/// source address of the route to the first seed or previous peer.
 ///
 /// # Errors
-/// The advertised name has no address that a peer could reach.
+/// The advertised name does not resolve to an address that peers could reach.
 pub(crate) fn address(
     listen: SocketAddr,
     advertise: Option<&str>,

@@ -1,6 +1,7 @@
-//! How a machine gets the secret of a cluster for a join token: at its first start, or by `maelstromd join`.
+//! Exchanges a join token for the cluster secret, at first startup or in `maelstromd join`.
 //!
-//! That command leaves the secret in a file, which the next start takes, because a daemon may have the store open.
+//! A daemon may hold the store open, so the command writes the secret to a file that the next
+//! startup consumes.
 
 use std::io;
 use std::os::unix::fs::DirBuilderExt as _;
@@ -19,18 +20,19 @@ use crate::registry::store::Store;
 use crate::transport::join::{AnyToken, JoinError, JoinToken};
 use crate::transport::token::{Secret, Token};
 
-/// The file in the data directory that `maelstromd join` leaves.
+/// File in the data directory written by `maelstromd join`.
 const JOINED: &str = "joined";
 
-/// How long the seeds are tried. A service manager then starts the node again, and a person sees the reason.
+/// Total time to retry the seeds. The node then exits with a visible error, and the service manager
+/// restarts it.
 const PATIENCE: Duration = Duration::from_secs(30);
 const PAUSES: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(3));
 
-/// How long a running node may take to replace its process, and how often that is checked.
+/// Timeout and poll interval for a running node to reload.
 const RELOAD_TIMEOUT: Duration = Duration::from_secs(120);
 const RELOAD_CHECK: Duration = Duration::from_millis(50);
 
-/// Asks the nodes at `more` and those in the token, until one answers.
+/// Redeems the token, trying the addresses in `more` and in the token until one responds.
 pub(super) async fn redeem(token: &JoinToken, more: &[String]) -> Result<Token, IdentityError> {
     let seeds = Vec::from_iter(more.iter().chain(&token.seeds).cloned());
     let mut problem = "the token has no address; add --join HOST:PORT".to_owned();
@@ -70,24 +72,24 @@ pub(super) async fn redeem(token: &JoinToken, more: &[String]) -> Result<Token, 
     })
 }
 
-/// What `maelstromd join` has left, if anything.
+/// Reads the token written by `maelstromd join`, if any.
 pub(super) fn joined(data_dir: &Path) -> Option<Token> {
     join_token::read(data_dir, JOINED).ok()
 }
 
-/// Removes that, when the store has it or must not take it. A new secret for `cluster` that came during the start stays
-/// for the reload.
+/// Deletes the file written by `maelstromd join` once it is stored or rejected. A new secret for
+/// `cluster` that arrived during startup is kept for the reload.
 pub(super) fn forget_joined(data_dir: &Path, cluster: ClusterId, taken: &Secret) {
     if joined(data_dir).is_none_or(|token| token.cluster != cluster || token.secret == *taken) {
         let _ = std::fs::remove_file(data_dir.join(JOINED));
     }
 }
 
-/// Makes the node of a data directory a member of the cluster of a token; or a member again, if it has missed a
-/// rotation. A daemon that runs there is reloaded. Returns whether one runs. `more` are further addresses of nodes.
+/// Joins the data directory's node to the token's cluster, or rejoins it after a missed rotation.
+/// Reloads the daemon if one is running, and returns whether one is. `more` lists additional seeds.
 ///
 /// # Errors
-/// No node accepts the token, or the data directory is in use for another cluster.
+/// No node accepts the token, or the data directory belongs to another cluster.
 pub fn join(data_dir: &Path, token: &AnyToken, more: &[String]) -> Result<bool, DaemonError> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -99,7 +101,7 @@ pub fn join(data_dir: &Path, token: &AnyToken, more: &[String]) -> Result<bool, 
             .recursive(true)
             .mode(0o700)
             .create(data_dir);
-        // Before the token is used up.
+        // Check write access before consuming the token.
         made.and_then(|()| tempfile::tempfile_in(data_dir))
             .map_err(&io)?;
         let token = match token {
@@ -117,7 +119,7 @@ pub fn join(data_dir: &Path, token: &AnyToken, more: &[String]) -> Result<bool, 
         };
         let not_reloaded = DaemonError::io("reload the node");
         match rustix::process::kill_process(daemon, Signal::USR2) {
-            // A node with an old secret ends right after its start.
+            // A node with an expired secret exits right after startup.
             Err(Errno::SRCH) => return Ok(false),
             sent => sent.map_err(|error| not_reloaded(error.into()))?,
         }

@@ -1,5 +1,5 @@
-//! The secret of the cluster and the addresses of its other nodes, as files in the data directory. With them a node
-//! finds its cluster again if its registry is damaged or gone, and `maelstromd token` prints join tokens.
+//! Stores the cluster secret and peer addresses as files in the data directory. They let a node
+//! rejoin after its registry is corrupted or lost, and let `maelstromd token` issue join tokens.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -14,13 +14,14 @@ use crate::transport::token::{Secret, Token};
 /// The file in the data directory that holds the newest secret. Only its owner can read it.
 pub(super) const TOKEN: &str = "token";
 
-/// The file in the data directory with the addresses of other nodes, one a line.
+/// File in the data directory that lists peer addresses, one per line.
 const PEERS: &str = "peers";
 
-/// Makes a join token with the secret in a data directory, also while its daemon runs. `life` is how long it is valid.
+/// Issues a join token, valid for `life`, from the data directory's secret. Works while the daemon
+/// is running.
 ///
 /// # Errors
-/// No node has run in the directory yet, or the file cannot be read.
+/// The directory is uninitialized, or the file cannot be read.
 pub fn token(
     data_dir: &Path,
     life: Duration,
@@ -45,10 +46,11 @@ pub(super) fn read(data_dir: &Path, name: &str) -> Result<Token, DaemonError> {
         .map_err(|error| io(std::io::Error::new(std::io::ErrorKind::InvalidData, error)))
 }
 
-/// Makes the secret of a new cluster. The nodes that start with it create the cluster once all seeds answer.
+/// Generates the secret for a new cluster. Nodes started with it bootstrap the cluster once all
+/// seeds respond.
 ///
 /// # Errors
-/// The system provides no randomness.
+/// The system random number generator is unavailable.
 pub fn new_token(seeds: Vec<String>) -> Result<Token, DaemonError> {
     let io = DaemonError::io("create a secret");
     let secret =
@@ -65,7 +67,7 @@ pub(crate) fn write_token(data_dir: &Path, token: &Token) -> std::io::Result<()>
     write(data_dir, TOKEN, token)
 }
 
-/// Puts the secret that is the newest one now into that file.
+/// Updates the token file with the newest secret.
 pub(crate) fn replace_secret(
     data_dir: &Path,
     newest: impl FnOnce() -> Secret,
@@ -80,7 +82,8 @@ pub(crate) fn replace_secret(
         .map_err(DaemonError::io(format!("write to {}", data_dir.display())))
 }
 
-/// A file that has the token already is left alone, because the disk may be full.
+/// Writes a token file atomically. Skips the write if it is unchanged, because the disk may be
+/// full.
 pub(super) fn write(data_dir: &Path, name: &str, token: &Token) -> std::io::Result<()> {
     let (path, text) = (data_dir.join(name), format!("{token}\n"));
     if std::fs::read_to_string(&path).is_ok_and(|written| written == text) {
@@ -89,8 +92,8 @@ pub(super) fn write(data_dir: &Path, name: &str, token: &Token) -> std::io::Resu
     atomic_file::write(&path, text.as_bytes(), Durability::Synced)
 }
 
-/// The cluster to which the node of a data directory belonged, with the addresses of the other nodes as
-/// seeds. `None` if it was alone.
+/// Returns the token of the node's previous cluster, with its peers as seeds. `None` if it had no
+/// peers.
 pub(crate) fn last_cluster(data_dir: &Path) -> Option<Token> {
     let peers = std::fs::read_to_string(data_dir.join(PEERS)).ok()?;
     let seeds: Vec<String> = peers.lines().map(str::to_owned).collect();

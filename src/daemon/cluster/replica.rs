@@ -16,10 +16,10 @@ use crate::registry::rows::Definitions;
 use crate::registry::secrets::ClusterKey;
 use crate::registry::writer::RegistryWriter;
 
-/// How long a node that is new to its cluster waits for the registry before it serves without it.
+/// Maximum time a joining node waits for the initial registry sync before it starts serving.
 const COPY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How often the node checks whether the registry has arrived.
+/// Poll interval for the initial registry sync.
 const COPY_CHECK: Duration = Duration::from_millis(10);
 
 /// The running registry.
@@ -27,7 +27,7 @@ const COPY_CHECK: Duration = Duration::from_millis(10);
 pub(crate) struct Registry {
     pub(crate) catalog: Arc<Catalog>,
     pub(crate) writer: RegistryWriter,
-    /// Whether the last write to disk succeeded, and none hangs.
+    /// Disk health: the last write succeeded and no write is stalled.
     pub(crate) disk: watch::Receiver<bool>,
     thread: JoinHandle<()>,
 }
@@ -41,7 +41,7 @@ pub(crate) fn start(saved: SavedState, cluster: &Cluster, clock: Clock, rng: Rng
     // Nodes that were known before the start count as members at once.
     replica.set_members(Default::default(), saved.known.others, now);
     let (works, mut disk) = watch::channel(saved.disk_works);
-    // The node takes a disk for good until it hears of a change.
+    // The node assumes a healthy disk until notified, so force a notification.
     disk.mark_changed();
     let (store, cluster) = (saved.store, cluster.clone());
     let push = Box::new(move |to, frame| cluster.push(to, frame));
@@ -56,8 +56,8 @@ pub(crate) fn start(saved: SavedState, cluster: &Cluster, clock: Clock, rng: Rng
 }
 
 impl Registry {
-    /// Waits until another node has sent all that it has: without the event sources this node would
-    /// answer 404.
+    /// Waits for the initial sync from a peer. Without the event sources, this node would respond
+    /// with 404.
     pub(crate) async fn first_copy(&self, cluster: &Cluster) {
         let copied = async {
             loop {
@@ -74,7 +74,7 @@ impl Registry {
         }
     }
 
-    /// Closes the store. Abandoned runs of schedules may still hold a handle of the writer.
+    /// Closes the store explicitly, because abandoned cron runs may still hold a writer handle.
     pub(crate) async fn close(&mut self) {
         self.writer.close().await;
         let _ = (&mut self.thread).await;

@@ -1,5 +1,4 @@
-//! What a node finds in its data directory when it starts: the registry, its identity in the cluster,
-//! and the nodes that it knew.
+//! Persistent state loaded at startup: the registry, the cluster identity and the known nodes.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -22,13 +21,13 @@ use crate::runtime::reserve::Reserve;
 use crate::transport::join::AnyToken;
 use crate::transport::token::{Secret, Token};
 
-/// The state of a node that has not started yet.
+/// Node state loaded from the data directory.
 pub(crate) struct SavedState {
     pub(crate) store: Store,
     pub(crate) node: NodeId,
-    /// Grows with each start.
+    /// Increases on every start.
     pub(crate) epoch: u64,
-    /// Whether the disk took the first write.
+    /// Whether the first disk write succeeded.
     pub(crate) disk_works: bool,
     pub(crate) cluster: ClusterId,
     /// The secret with which the node has joined.
@@ -37,9 +36,9 @@ pub(crate) struct SavedState {
     pub(crate) synced: SyncState,
     /// The addresses of the user's seeds.
     pub(crate) seeds: Vec<String>,
-    /// The addresses of the nodes of the last run.
+    /// Peer addresses from the previous run.
     pub(crate) last_peers: Vec<SocketAddr>,
-    /// The address of this node in the last run.
+    /// This node's address in the previous run.
     pub(crate) last_own: Option<SocketAddr>,
     pub(crate) known: KnownNodes,
     pub(crate) names: BTreeMap<NodeId, String>,
@@ -48,9 +47,8 @@ pub(crate) struct SavedState {
 }
 
 impl SavedState {
-    /// Opens the data directory, whose lock guarantees that no other daemon uses it. If the registry is
-    /// damaged and other nodes have it too, the file is put aside, and the node joins them again. So
-    /// does a copy that is to become a new node.
+    /// Opens and locks the data directory. If the registry is corrupt and peers have replicas, the
+    /// file is quarantined and the node rejoins. The same applies to a clone that takes a new ID.
     pub(crate) async fn open(config: &Config, rng: &mut Rng) -> Result<Self, DaemonError> {
         let dir = &config.data_dir;
         let mut original = None;
@@ -69,7 +67,7 @@ impl SavedState {
         let damage = match Self::read(config, rng).await {
             Err(error) if is_damage(&error) && join_token::last_cluster(dir).is_some() => error,
             Ok(mut opened) => {
-                // If the volumes were copied too, they are not those of the original.
+                // Cloned volumes must not be mistaken for the original node's volumes.
                 if let Some(original) = original {
                     opened.known.met.insert(original);
                 }
@@ -85,7 +83,7 @@ impl SavedState {
         Self::read(config, rng).await
     }
 
-    /// The secrets of the cluster, as far as the registry on this disk has them.
+    /// Builds the keyring from the locally stored registry.
     pub(crate) fn keyring(&self) -> Keyring {
         let row = self.registry.get(Kind::KEYRING, keyring::ROW);
         Keyring::new(
@@ -94,8 +92,8 @@ impl SavedState {
         )
     }
 
-    /// Reads the data directory. Joins the cluster of the token if that loses nothing, or the one to
-    /// which the node belonged before its registry was lost.
+    /// Loads the data directory. If it is unused, joins the token's cluster, or rejoins the cluster
+    /// the node belonged to before losing its registry.
     async fn read(config: &Config, rng: &mut Rng) -> Result<Self, DaemonError> {
         let (data_dir, seed) = (config.data_dir.clone(), rng.next_u64());
         let opened = tokio::task::spawn_blocking(move || {
@@ -162,8 +160,8 @@ impl SavedState {
     }
 }
 
-/// The cluster that the node is told to join, with its secret. A join token is used only if the data directory lacks
-/// that secret, so it may stay among the settings after its end. `own` is the cluster of the store.
+/// Resolves the cluster to join and its secret. A join token is redeemed only if the secret is not
+/// stored yet, so an expired one may stay in the configuration. `own` is the store's cluster.
 async fn token(
     config: &Config,
     store: &mut Store,
@@ -178,7 +176,7 @@ async fn token(
             store.set_note(identity::SECRET, Some(token.secret.as_bytes()))?;
             return Ok(Some(token));
         }
-        // The node goes on as it is.
+        // Stay in the current cluster.
         Some(Token { cluster: other, .. }) => {
             tracing::error!(error = %IdentityError::OtherCluster { own, other }, "cannot join");
         }
@@ -210,7 +208,7 @@ async fn token(
     }))
 }
 
-/// Whether the registry itself is the reason, and not the disk or the settings.
+/// Whether the error indicates a corrupt registry rather than a disk or configuration problem.
 fn is_damage(error: &DaemonError) -> bool {
     matches!(
         error,

@@ -16,10 +16,11 @@ use crate::base::time::{Backoff, Mono};
 use crate::gossip::Membership;
 use crate::transport::{DialError, Transport};
 
-/// Between two rounds. Short, because the cluster is unavailable until the last seed is found.
+/// Backoff between probe rounds. Short, because the cluster is unavailable until the last seed is
+/// found.
 const PAUSES: Backoff = Backoff::new(std::time::Duration::from_millis(250), DIAL_TIMEOUT);
 
-/// The nodes behind each seed; `None` if one of them does not answer.
+/// The nodes behind each seed; `None` if any of them does not respond.
 type Round = BTreeMap<String, Option<BTreeSet<NodeId>>>;
 
 #[derive(Debug)]
@@ -85,8 +86,8 @@ impl SeedProbe {
     }
 }
 
-/// A name may stand for several nodes, so all its addresses must answer. One address family is enough,
-/// because a dual-stack host may listen on only one.
+/// A name may resolve to several nodes, so all its addresses must respond. One address family is
+/// enough, because a dual-stack host may listen on only one.
 async fn identify(
     seed: &str,
     me: NodeId,

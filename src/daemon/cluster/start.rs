@@ -1,4 +1,4 @@
-//! Starts to talk to the other nodes, unless they refuse this one: as a copy, or for a secret that has ended.
+//! Starts the peer transport. Fails if peers reject this node as a clone or for an expired secret.
 
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
@@ -22,33 +22,33 @@ use crate::pki::keyring;
 use crate::transport::token::{Secret, Token};
 use crate::transport::{DialError, Hello, Incoming, Transport};
 
-/// How long a node that is refused waits until its connections are closed.
+/// Time a rejected node waits for its connections to close.
 const GOODBYE: Duration = Duration::from_millis(100);
 
-/// How long to wait for an answer: a handshake whose first packet was lost, and a second more. Only
-/// a node that starts while no other one answers waits that long.
+/// Response timeout: a handshake with one retransmission, plus one second. Only reached if no peer
+/// responds at startup.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How many other nodes are asked. One answer is enough, and most nodes are there.
+/// Maximum number of peers queried. One response suffices, and most peers are usually up.
 const ASKED_MAX: usize = 16;
 
-/// What the node task needs to find the other nodes and to join them.
+/// Inputs the node task needs to discover and join the cluster.
 pub(crate) struct Joining {
-    /// What identifies this node to them.
+    /// This node's membership identity.
     pub(crate) me: Peer,
     pub(crate) incoming: mpsc::Receiver<Incoming>,
     pub(crate) discovery: Discovery,
     pub(crate) has_peers: bool,
-    /// Whether the cluster exists without this node, which has nothing of the registry yet.
+    /// Whether this node joins an existing cluster with an empty registry.
     pub(crate) is_newcomer: bool,
-    /// Receives the reason if the daemon must not go on.
+    /// Receives the reason if the daemon must exit.
     pub(crate) fatal: watch::Sender<Option<String>>,
 }
 
-/// `http` is the address of the HTTP listener, and `socket` the port for other nodes.
+/// Starts the peer transport on `socket`. `http` is the address of the HTTP listener.
 ///
 /// # Errors
-/// The transport cannot be set up, another process has the ID of this node, or its secret has ended.
+/// Transport setup fails, another process uses this node's ID, or the secret has expired.
 pub(crate) async fn start(
     config: &Config,
     saved: &mut SavedState,
@@ -58,7 +58,7 @@ pub(crate) async fn start(
 ) -> Result<(Cluster, Joining, Requests), DaemonError> {
     let (transport, incoming, me) = start_transport(config, saved, http, socket)?;
     check_with_peers(config, saved, &transport, me.address).await?;
-    // A host name is kept as it is, because the address behind it can change.
+    // Keep a host name unresolved, because its address can change.
     let own_seed = config.advertise.clone();
     let own_seed = own_seed.unwrap_or_else(|| me.address.to_string());
     if let Err(error) = write_token(config, saved, own_seed.clone()) {
@@ -103,7 +103,7 @@ fn write_token(config: &Config, saved: &SavedState, seed: String) -> std::io::Re
     join_token::write_token(&config.data_dir, &token)
 }
 
-/// Fails if other nodes refuse this one. If that is because it is a copy, notes it for the next start.
+/// Fails if peers reject this node. A rejection as a clone is persisted for the next start.
 async fn check_with_peers(
     config: &Config,
     saved: &mut SavedState,
@@ -116,26 +116,26 @@ async fn check_with_peers(
         if why == DialError::SecretEnded {
             return Err(DaemonError::SecretEnded { by });
         }
-        // The next attempt, as a new node, reads from the port.
+        // Free the port for the next attempt under a new node ID.
         let _ = transport.release_port();
-        // With it, and through the node that refused this one, it can join as a new node.
+        // The token lets this node rejoin under a new ID, through the peer that rejected it.
         let doing = format!("write to {}", config.data_dir.display());
         write_token(config, saved, by.to_string()).map_err(DaemonError::io(doing))?;
         return Err(copied::note(&config.data_dir, by, &saved.last_peers));
     }
     if saved.last_own != Some(address) && saved.disk_works {
-        // Without it, a copy of a node that is alone is not recognised.
+        // The stored address is needed to detect a clone of a single-node cluster.
         let bytes = crate::base::wire::encode(&Some(address)).unwrap_or_default();
         saved.store.set_note(ADDRESS, Some(&bytes))?;
     }
     Ok(())
 }
 
-/// Asks other nodes whether they let this process in. If it must not start, returns the address of one that has refused
-/// it, and [`DialError::Copied`] or [`DialError::SecretEnded`].
+/// Checks whether peers accept this process. On rejection, returns the peer's address and
+/// [`DialError::Copied`] or [`DialError::SecretEnded`].
 ///
-/// `last_own` is the address that this node had before, if it is another one now: the original of a copy may still be
-/// there, also if it is the only node of its cluster.
+/// `last_own` is this node's previous address, if it changed. A clone's original may still be
+/// running there, even in a single-node cluster.
 async fn refusal(
     transport: &Transport,
     last_own: Option<SocketAddr>,
@@ -156,12 +156,12 @@ async fn refusal(
             Err(why @ DialError::Copied) => return Some((place, why)),
             Err(why @ DialError::SecretEnded) if is_peer => {
                 (refusal, may_accept) = (Some((place, why)), may_accept - 1);
-                // The other answers can change nothing.
+                // The remaining responses cannot change the outcome.
                 if keyring::must_stop(may_accept, peers.len()) {
                     break;
                 }
             }
-            // It knows the others, and has asked the last process with this ID.
+            // One accepting peer suffices: it has already probed the last process with this ID.
             Ok(()) if is_peer => return None,
             Ok(()) | Err(_) => {}
         }

@@ -28,13 +28,13 @@ pub(crate) mod chain;
 mod client;
 mod precheck;
 
-/// The longest pause between two looks at the records.
+/// Poll interval for certificate records.
 const TURN: Duration = Duration::from_secs(1);
 
-/// For one step with all its calls. The order outlasts it.
+/// Timeout for one ACME step. The order can be resumed afterwards.
 const STEP_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// After a result that could not be saved: the record does not know of the attempt, so it plans no pause.
+/// Backoff after failing to persist a result, since the record's own retry time was not updated.
 const UNSAVED: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(1800));
 
 /// The node that orders certificates, if any has a CA configured.
@@ -119,7 +119,7 @@ impl Controller for AcmeController {
     }
 }
 
-/// Returns whether there was a step to take.
+/// Runs one reconciliation step. Returns whether there was work to do.
 async fn turn(
     context: &AcmeController,
     authority: Option<&Acme>,

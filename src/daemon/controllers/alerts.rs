@@ -47,7 +47,7 @@ pub(crate) fn leader(view: &ClusterView, name: &AlertName, now: Now) -> Option<N
         .leader(&key)
 }
 
-/// What the row of an alert has, when it is decrypted. It has no `Debug`, because of the URL.
+/// The decrypted contents of an alert row. Does not implement `Debug`, as the URL is secret.
 #[derive(PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Definition {
     pub(crate) url: String,

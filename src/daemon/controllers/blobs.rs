@@ -17,10 +17,10 @@ use crate::placement::controller::Scope;
 use crate::runtime::Blobs as _;
 use crate::runtime::blobs::KEPT_FOR;
 
-/// How often the copies are counted while the nodes stay the same.
+/// Repair interval while membership is unchanged.
 const INTERVAL: Duration = Duration::from_secs(60);
 
-/// How often to look whether the nodes have changed.
+/// Poll interval for membership changes.
 const LOOK: Duration = Duration::from_secs(1);
 
 pub(super) struct BlobController {

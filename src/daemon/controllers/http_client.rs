@@ -64,8 +64,7 @@ fn is_loopback(url: &Url) -> bool {
     })
 }
 
-/// The settings of a client that trusts these root certificates, or else those of the system, which it reads
-/// from files.
+/// Builds a client config that trusts `roots`, or else the system roots, which are read from disk.
 fn config(roots: Option<&[CertificateDer<'static>]>) -> Result<ClientConfig, ClientError> {
     let builder =
         ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));

@@ -42,18 +42,18 @@ mod health;
 
 use health::Observer;
 
-/// How often a release is looked at. A new one waits as long, so that one which has begun on another node at
-/// the same moment shows before anything is changed.
+/// Poll interval for open releases. A new release waits one interval, so a concurrent release from
+/// another node is detected before anything changes.
 const LOOK: Duration = Duration::from_millis(200);
 
-/// How long the rows with the definitions of a release may come after its own: until the next comparison of
-/// the registries, if a message was lost.
+/// Timeout for a release's definition rows to replicate. Covers one anti-entropy round in case a
+/// push was lost.
 const ROW_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A job is killed ten seconds after SIGTERM.
 const TERMINATION_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// What this node knows of a release beyond its row.
+/// In-memory controller state for one release.
 #[derive(Debug, Default)]
 pub(super) struct Driver {
     first_seen: Option<Mono>,
@@ -61,7 +61,7 @@ pub(super) struct Driver {
     observer: Observer,
     /// When the rollback began to terminate the jobs.
     terminating_since: Option<Mono>,
-    /// The jobs that this node waits for. It no longer does when the guard is dropped.
+    /// The jobs being awaited. Dropping a guard cancels the wait.
     jobs: BTreeMap<ComponentName, (watch::Receiver<Health>, DropGuard)>,
 }
 
@@ -331,7 +331,8 @@ fn is_global(context: &ReleaseController, target: &Content, name: &ComponentName
         && target.migrations.values().all(|job| job != name)
 }
 
-/// Why an edit can never be made. The error is one that may pass.
+/// Classifies an edit result: a permanent failure becomes `Ok(Some(reason))`, and a transient one
+/// stays `Err`.
 fn refusal(done: Result<(), EditError>) -> Result<Option<String>, EditError> {
     match done {
         Ok(()) => Ok(None),
@@ -371,7 +372,7 @@ impl ReleaseController {
         Ok(())
     }
 
-    /// Makes an edit if the release has not moved on.
+    /// Applies an edit only if the release is still in the observed state.
     async fn edit_in(&self, seen: &Seen, edit: Edit) -> Result<(), EditError> {
         self.writer
             .edit(seen.with(Some(edit), |_, _| {}))
@@ -379,7 +380,7 @@ impl ReleaseController {
             .map(drop)
     }
 
-    /// Gives a component the state that it has in `content`.
+    /// Reconciles a component to its state in `content`.
     async fn put_member(
         &self,
         seen: &Seen,
@@ -446,7 +447,7 @@ impl ReleaseController {
         found.map(|entry| Source::clone(&entry.value)).collect()
     }
 
-    /// Gives the project the event sources of `content`.
+    /// Reconciles the project's event sources to `content`.
     async fn put_sources(&self, seen: &Seen, content: &Content) -> Result<(), EditError> {
         for source in Vec::from_iter(dropped_sources(self.member_sources(seen).iter(), content)) {
             self.edit_in(seen, sources::remove(source.name.clone(), Expect::Any))
@@ -456,7 +457,8 @@ impl ReleaseController {
             let source = Source::parse(name, doc).map_err(EditError::Invalid)?;
             let put = || self.edit_in(seen, sources::put(source.clone(), Expect::Any));
             match put().await {
-                // Two sources exchange their hosts: the other one gets its new one in a moment.
+                // Two sources are swapping hosts. Remove the other one; it is recreated later in
+                // this loop.
                 Err(EditError::Taken { other })
                     if other > *name && content.sources.contains_key(&other) =>
                 {
@@ -476,7 +478,8 @@ impl ReleaseController {
         let pruned = members.filter(|name| target.prune && !target.components.contains_key(*name));
         let pruned = self.catalog.read().removal_order(pruned);
         for name in pruned {
-            // One that is gone already, or that another component needs, does not undo the release.
+            // Failing to prune a component that is already gone or still needed does not fail the
+            // release.
             refusal(self.put_member(seen, target, name).await)?;
         }
         self.writer.edit(seen.enter(Stage::Done)).await.map(drop)

@@ -1,7 +1,7 @@
-//! Watches the rollout of each component, records the outcome, and goes back to an earlier
-//! definition if the new one fails.
+//! Rollout controller: monitors each component's rollout, records the outcome and rolls back on
+//! failure.
 //!
-//! Every node watches, but for each component only one acts. Decides nothing: `rollout` does.
+//! Runs on every node, but only a component's owner acts. The decision logic is in `rollout`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,11 +21,12 @@ use crate::registry::catalog::Catalog;
 use crate::registry::edit::Edit;
 use crate::registry::rows::{components, revisions};
 
-/// A component whose revision has started.
+/// Cached state of a component whose current revision has started.
 struct Settled {
-    /// The versions of the definition and of the revisions, and the mark of the settings, for which that is known.
+    /// Cache key: the definition version, the revision history version and the settings hash.
     versions: (Version, Option<Version>, Option<String>),
-    /// The fingerprint of the revision, as long as its answers may take it back.
+    /// The revision's fingerprint during its bake time, while error responses can still trigger a
+    /// rollback.
     on_trial: Option<String>,
 }
 

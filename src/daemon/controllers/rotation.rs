@@ -24,7 +24,7 @@ use crate::registry::catalog::Catalog;
 use crate::registry::rows::keyring;
 use crate::transport::token::Secret;
 
-/// How often a node checks whether a rotation is complete.
+/// Poll interval for rotation completion.
 const CHECK: Duration = Duration::from_millis(500);
 
 /// Installs the keyring in the transport, and advertises its newest secret to peers.
@@ -68,7 +68,8 @@ impl Controller for KeyringController {
         self.cluster.transport.set_trust(trust)?;
         let oldest = keyring.live()[0].secret;
         if std::mem::replace(&mut self.oldest, oldest) != oldest {
-            // A member has the new secret. Whoever else is connected has shown only one that has ended.
+            // Live members have the new secret. Other connections authenticated only with an
+            // expired one.
             let members = self.cluster.members.load();
             self.cluster.transport.close_others(|node| {
                 members

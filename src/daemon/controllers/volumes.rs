@@ -1,7 +1,7 @@
-//! The named volumes on this node. The cluster is told which there are, so that nothing starts without
-//! its data where those are known, and a machine that has a new ID gets its components back.
+//! Publishes this node's named volumes, so components are placed with their data and a machine that
+//! rejoins with a new ID regains its components.
 //!
-//! Decides nothing: `node::home` does.
+//! Node binding decisions are made elsewhere.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -23,14 +23,14 @@ use crate::runtime::Runtime;
 pub(super) mod binding;
 pub(super) mod moves;
 
-/// How often the volumes are listed, if no definition changes and no node is removed. Docker needs
-/// some milliseconds.
+/// Volume listing interval, absent definition changes and node removals. A listing takes Docker a
+/// few milliseconds.
 const INTERVAL: Duration = Duration::from_secs(10);
 
-/// The least time between two lists.
+/// Minimum interval between listings.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// How long the names may be together, in bytes. A row of the node status also has the images.
+/// Maximum total bytes of published volume names. They share a status row with the image list.
 const NAMES_MAX: usize = 16 << 10;
 
 pub(super) struct VolumeController {
@@ -91,8 +91,8 @@ impl Controller for VolumeController {
     }
 }
 
-/// The removed nodes that this machine seems to have been. Their containers may still use the volumes,
-/// so these are removed first.
+/// The removed node IDs that this machine appears to have had. Removes their containers first, as
+/// they may still use the volumes.
 async fn former_nodes(
     runtime: &dyn Runtime,
     catalog: &Catalog,
@@ -121,8 +121,8 @@ async fn former_nodes(
     }
 }
 
-/// As many names as there is room for. Those that components use come first: a component whose volume is
-/// left out may start elsewhere without its data.
+/// Truncates the volume names to the size limit. Volumes used by components take priority, since
+/// omitting one could start its component elsewhere without its data.
 fn fitting(volumes: BTreeSet<String>, is_used: impl Fn(&String) -> bool) -> BTreeSet<String> {
     let (used, others): (Vec<_>, Vec<_>) = volumes.into_iter().partition(is_used);
     let mut bytes = 0;

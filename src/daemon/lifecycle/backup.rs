@@ -1,8 +1,8 @@
-//! Backups of what the cluster knows: definitions, settings, secrets and the recorded runs of schedules.
-//! What is on a node only, such as volumes and logs, is not in them.
+//! Backup and restore of cluster state: definitions, settings, secrets and cron run history.
+//! Node-local data such as volumes and logs is excluded.
 //!
-//! A restored backup belongs to a new node of the same cluster: the old one may have written, voted
-//! and started runs after the backup, and may still be there.
+//! A restore creates a new node of the same cluster, because the old node may have written, voted
+//! and started runs since the backup, and may still be running.
 
 use std::cell::Cell;
 use std::path::Path;
@@ -18,10 +18,10 @@ use crate::registry::edit::EditError;
 use crate::registry::rows::{Definitions, homes, orders, runs};
 use crate::registry::store::{Loaded, SYNCED, Snapshot, Store, StoreError};
 
-/// The notes that belong to the cluster, and not to the node that has them.
+/// Metadata keys that are cluster-wide rather than node-specific.
 const NOTES: [&str; 2] = [SYNCED, SECRET];
 
-/// What a restored backup has.
+/// Counts of the resources in a restored backup.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Restored {
     pub components: usize,
@@ -33,19 +33,19 @@ pub(crate) fn write(snapshot: &Snapshot, to: &Path) -> Result<(), StoreError> {
     snapshot.write(to, &NOTES)
 }
 
-/// Restores a backup into an empty data directory. The next start in it is that of a new node, which
-/// knows no other one and works at once.
+/// Restores a backup into an empty data directory. It then starts as a new node without peers, and
+/// serves immediately.
 ///
 /// # Errors
-/// The directory is not empty, the backup cannot be read, or the disk fails. The directory is then no
-/// node.
+/// The directory is not empty, the backup is unreadable, or disk I/O fails. No node is created in
+/// that case.
 pub fn restore(backup: &Path, data_dir: &Path) -> Result<Restored, DaemonError> {
     let seed = clock::seed().map_err(DaemonError::io("read randomness from the system"))?;
     restore_as(|_| NodeId(seed), false, backup, data_dir)
 }
 
-/// Like [`restore`]. `node` chooses the ID of the new node by that of the old one. `is_copy`: the new
-/// node has copies of the volumes of the old one, which may still work.
+/// Like [`restore`]. `node` derives the new node ID from the old one. `is_copy` means that the new
+/// node has copies of the volumes of the old node, which may still be running.
 pub(crate) fn restore_as(
     node: impl FnOnce(NodeId) -> NodeId,
     is_copy: bool,
@@ -101,8 +101,8 @@ pub(crate) fn restore_as(
     Ok(restored)
 }
 
-/// Workers stay stopped until somebody starts them: they would take their work from the queues of the
-/// original.
+/// Stops all workers until they are started manually, because they would consume from the
+/// original's queues.
 fn stop_workers(definitions: &Definitions, now: Wall) -> Result<Vec<Write>, EditError> {
     let workers = definitions.components().map(|entry| &entry.value);
     let mut writes = Vec::new();

@@ -1,5 +1,5 @@
-//! Checks whether a node could start with given settings, without disturbing a node that runs with
-//! the same ones. `--check` does this, and a daemon has its successor do it before it makes room.
+//! Preflight check of a configuration that does not disturb a running node. Used by `--check`,
+//! which a daemon also runs on the new binary before a handover.
 
 use std::io::Write as _;
 use std::path::Path;
@@ -16,11 +16,11 @@ use crate::runtime::docker::DockerRuntime;
 /// ones.
 const FREE_SPACE: usize = 1 << 20;
 
-/// Tries everything that a start with these settings depends on. A port that is in use is not an
-/// error if the node itself may use it, see `listeners::check`.
+/// Checks all startup prerequisites. A port in use is accepted if the running node may own it; see
+/// `listeners::check`.
 ///
 /// # Errors
-/// The first problem that would keep the node from starting.
+/// The first problem that would prevent startup.
 pub fn check(config: &Config) -> Result<(), ServeError> {
     telemetry::init_tracing(config.log_format, &config.log)?;
     let runtime = tokio::runtime::Builder::new_current_thread()

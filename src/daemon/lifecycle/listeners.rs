@@ -1,6 +1,5 @@
-//! The sockets on which the daemon listens. A process that is replaced gives all of them to its
-//! successor, so that no port is free in between: nobody else can take it, and connections wait
-//! instead of being refused.
+//! The daemon's listening sockets. On reload they are passed to the new process, so ports stay
+//! bound throughout and connections queue instead of being refused.
 
 use std::fmt;
 use std::fs;
@@ -26,25 +25,24 @@ mod handover;
 #[cfg(test)]
 mod tests;
 
-/// How many connections the kernel queues until the daemon accepts them. If a burst of a thousand
-/// clients overflowed the queue, they would wait a second for a retransmission. The kernel lowers
-/// the number to `net.core.somaxconn`.
+/// Listen backlog, sized for bursts of a thousand clients: an overflow costs a client a one-second
+/// retransmission. The kernel caps it at `net.core.somaxconn`.
 pub(crate) const BACKLOG: i32 = 4096;
 
-/// What stands in place of a flag for the socket of such a source.
+/// Pseudo-flag that identifies the sockets of TCP event sources.
 const SOURCE: &str = "--tcp";
 
-/// How long to wait until a predecessor has closed a socket that keeps a changed address from being
-/// used, and how often to try. It closes them at once.
+/// Timeout and retry interval for binding a changed address that conflicts with a socket of the old
+/// process, which closes it promptly.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 const RELEASE_CHECK: Duration = Duration::from_millis(5);
 
-/// One place where the daemon is to listen.
+/// A configured listen address.
 #[derive(Debug)]
 pub(crate) struct Listener {
-    /// The flag that sets the address. A successor recognises the socket by both.
+    /// The flag that sets the address. Inherited sockets are matched by flag and address.
     flag: &'static str,
-    /// What it is for, in messages.
+    /// Purpose of the listener, for error messages.
     what: &'static str,
     address: Address,
 }
@@ -56,7 +54,7 @@ enum Address {
     Unix(PathBuf),
 }
 
-/// Requests to components.
+/// The HTTP ingress listener.
 pub(crate) fn http(config: &Config) -> Listener {
     Listener {
         flag: "--http",
@@ -189,7 +187,7 @@ impl Address {
         one.port() == two.port() && one.port() != 0 && shares_ip
     }
 
-    /// Whether a socket at one of these addresses may keep the other from being bound.
+    /// Whether binding one address may prevent binding the other.
     fn may_exclude(&self, other: &Self) -> bool {
         match (self, other) {
             (Self::Tcp(one), Self::Tcp(two)) | (Self::Udp(one), Self::Udp(two)) => {
@@ -213,7 +211,7 @@ impl Open {
         self.flag == listener.flag && self.address == listener.address
     }
 
-    /// Whether clients still find it: somebody may have removed the file of a unix socket.
+    /// Whether clients can still connect. A Unix socket's file may have been deleted.
     fn is_reachable(&self) -> bool {
         match &self.address {
             Address::Tcp(_) | Address::Udp(_) => true,
@@ -222,8 +220,8 @@ impl Open {
     }
 }
 
-/// The listening sockets of this process. Those who use them get copies. When this is dropped, the
-/// files of unix sockets are removed.
+/// Owns the listening sockets and hands out duplicates to the servers. Removes Unix socket files on
+/// drop.
 #[derive(Debug)]
 pub(crate) struct Sockets {
     open: Vec<Open>,
@@ -231,8 +229,8 @@ pub(crate) struct Sockets {
     has_predecessor: bool,
 }
 
-/// The sockets of the event sources `tcp`, which come and go while the daemon runs. They have the IP
-/// address of the HTTP listener.
+/// Sockets of TCP event sources, opened and closed at runtime. They bind to the HTTP listener's IP
+/// address.
 #[derive(Debug, Clone)]
 pub(crate) struct SourcePorts {
     ip: IpAddr,
@@ -240,7 +238,7 @@ pub(crate) struct SourcePorts {
 }
 
 impl SourcePorts {
-    /// A copy of the socket at a port, which is opened if this process has none.
+    /// Returns a duplicate of the socket for `port`, binding it first if necessary.
     pub(crate) fn open(&self, port: u16) -> io::Result<TcpListener> {
         let (address, mut all) = (SocketAddr::new(self.ip, port), self.open.lock());
         let known = all
@@ -259,7 +257,7 @@ impl SourcePorts {
         Ok(listener)
     }
 
-    /// Closes the sockets at other ports.
+    /// Closes the sockets whose port fails `is_wanted`.
     pub(crate) fn retain(&self, is_wanted: impl Fn(u16) -> bool) {
         let is_kept = |at: &SocketAddr| at.ip() == self.ip && is_wanted(at.port());
         (self.open.lock()).retain(|open| matches!(&open.address, Address::Tcp(at) if is_kept(at)));
@@ -267,8 +265,8 @@ impl SourcePorts {
 }
 
 impl Sockets {
-    /// Takes over the sockets of a predecessor, if there is one, and closes those that the settings
-    /// no longer want.
+    /// Inherits the previous process's sockets, if any, and closes those that are no longer
+    /// configured.
     pub(crate) fn inherited(config: &Config) -> io::Result<Self> {
         let mut open = given()?;
         let has_predecessor = !open.is_empty();
@@ -287,14 +285,15 @@ impl Sockets {
         Ok(sockets)
     }
 
-    /// Whether another process may still finish requests here.
+    /// Whether a previous process may still be draining requests.
     pub(crate) fn has_predecessor(&self) -> bool {
         self.has_predecessor
     }
 
-    /// Binds the ports of clients, and returns the address that `--http` got. Without a predecessor the ports
-    /// refuse connections until [`Self::tcp`], so a start that fails before then cuts off no waiting client. Another
-    /// program can still take a port in between; then [`Self::tcp`] fails.
+    /// Binds the client-facing ports and returns the local address of `--http`. Without a
+    /// predecessor, connections are refused until [`Self::tcp`], so an earlier startup failure
+    /// drops no queued client. Another process can still take a port in between, which makes
+    /// [`Self::tcp`] fail.
     pub(crate) async fn reserve(&mut self, config: &Config) -> Result<SocketAddr, DaemonError> {
         check_distinct(&all(config))?;
         let http = std::net::TcpListener::from(self.open(&http(config)).await?);
@@ -309,7 +308,7 @@ impl Sockets {
         listen(socket).map_err(|source| listener.failed(source))
     }
 
-    /// The same for an address that may be missing in the settings.
+    /// Like `tcp`, for an optional listener.
     pub(crate) async fn tcp_if_set(
         &mut self,
         listener: Option<Listener>,
@@ -324,7 +323,7 @@ impl Sockets {
         self.open(&listener).await.map(UdpSocket::from)
     }
 
-    /// A unix socket that only its owner may open, and the members of a group if one is named.
+    /// Opens a Unix socket restricted to its owner and, optionally, a group.
     pub(crate) async fn unix(
         &mut self,
         listener: Listener,
@@ -358,7 +357,8 @@ impl Sockets {
             }
         };
         if self.has_predecessor && matches!(listener.address, Address::Tcp(_)) {
-            // The address has changed at a reload, and the clients of the predecessor must not be refused.
+            // The address changed in a reload. Listen now, so that the old process's clients are
+            // not refused.
             net::listen(&socket, BACKLOG).map_err(|errno| listener.failed(errno.into()))?;
         }
         let copy = socket.try_clone();
@@ -370,8 +370,8 @@ impl Sockets {
         copy.map_err(|source| listener.failed(source))
     }
 
-    /// Closes the copies of this process, so that a port is closed with its user. The unix socket
-    /// stays until this is dropped.
+    /// Closes the retained descriptors, so that each port closes when its server does. The Unix
+    /// socket stays open until drop.
     pub(crate) fn close_ports(&mut self) {
         self.sources.retain(|_| false);
         self.close(|open| !matches!(open.address, Address::Unix(_)));
@@ -387,9 +387,9 @@ impl Sockets {
         }
     }
 
-    /// Closes the copies of this process, because its successor has them.
+    /// Closes the retained descriptors after they were passed to the successor.
     pub(crate) fn leave(mut self) {
-        // Not with `close`: the files of unix sockets stay.
+        // Bypass `close`, which would delete the Unix socket files.
         self.open.clear();
         self.sources.retain(|_| false);
     }
@@ -401,12 +401,12 @@ impl Drop for Sockets {
     }
 }
 
-/// Tries every port that a start with these settings needs. One that is in use is not an error if it
-/// can be that of the running node, which gives its sockets to the process that replaces it.
+/// Test-binds every configured port. A port in use is accepted if it may belong to the running
+/// node, which passes its sockets on at reload.
 pub(crate) async fn check(config: &Config) -> Result<(), DaemonError> {
     check_distinct(&all(config))?;
     let given = given().map_err(DaemonError::io("take over the sockets of the running node"))?;
-    // With no socket, or only that for requests, nothing is known about the others.
+    // If at most the HTTP socket was inherited, the running node's other ports are unknown.
     let knows_all = given.len() > 1;
     for listener in all(config) {
         let is_given = given.iter().any(|open| open.is_for(&listener));

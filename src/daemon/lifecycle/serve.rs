@@ -1,5 +1,5 @@
-//! Runs the process of a daemon: sets up logging and the async runtime, starts the daemon, and
-//! handles signals until it ends.
+//! The daemon's entry point: sets up logging and the async runtime, starts the daemon, and handles
+//! signals until exit.
 
 use std::ffi::OsString;
 use std::os::fd::OwnedFd;
@@ -17,30 +17,29 @@ use crate::daemon::config::Config;
 use crate::daemon::lifecycle::listeners::Sockets;
 use crate::daemon::{Daemon, DaemonError, Signals};
 
-/// How long to wait for tasks that still run when the daemon has stopped. Nothing that matters is
-/// under way by then, and a blocked thread must not keep the process alive.
+/// Grace period for tasks still running after shutdown. Nothing important remains by then, and a
+/// blocked thread must not keep the process alive.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long the successor may take to check its settings. Docker may be asked, which takes a second
-/// if it is busy.
+/// Timeout for the successor's preflight check, which may wait a second for a busy Docker daemon.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The hidden command of `maelstromd` that calls [`start_detached`].
 const START_DETACHED: &str = "start-detached";
 
-/// A daemon could not start, or had to end.
+/// A startup failure or fatal runtime error of the daemon.
 #[derive(Debug, thiserror::Error)]
 pub enum ServeError {
-    /// The log cannot be set up.
+    /// Logging could not be initialized.
     #[error(transparent)]
     Tracing(#[from] TracingError),
-    /// A resource that every process needs is not available.
+    /// A basic operating system resource is unavailable.
     #[error("cannot start: {0}")]
     System(#[from] std::io::Error),
     /// The daemon could not start.
     #[error(transparent)]
     Daemon(#[from] DaemonError),
-    /// The node must not go on.
+    /// The node hit a fatal condition and must exit.
     #[error("{0}")]
     Ended(String),
     /// The successor could not be started after this daemon had released its resources.
@@ -51,13 +50,13 @@ pub enum ServeError {
     },
 }
 
-/// Runs a daemon until a signal or a failure ends it, and reports its state to systemd.
+/// Runs the daemon until a signal or a fatal error, and reports its state to systemd.
 ///
-/// SIGUSR2 replaces the daemon with a successor: the program that is now installed under the name
-/// of this one, with the same arguments.
+/// SIGUSR2 triggers a reload: the binary now installed at this process's path takes over, with the
+/// same arguments.
 ///
 /// # Errors
-/// Says why the daemon could not start, or why the node must not go on.
+/// Startup failed, or the node hit a fatal condition.
 pub fn serve(config: Config) -> Result<(), ServeError> {
     telemetry::init_tracing(config.log_format, &config.log)?;
     allow_many_files();
@@ -65,7 +64,7 @@ pub fn serve(config: Config) -> Result<(), ServeError> {
         .enable_all()
         .build()?;
     let result = runtime.block_on(async {
-        // Outside of `select!`, which would drop the daemon before the handler runs.
+        // Pinned outside `select!`, which would otherwise drop the daemon before the handler runs.
         let mut running = Box::pin(run(config));
         tokio::select! {
             biased;
@@ -107,7 +106,7 @@ async fn run(config: Config) -> Result<(), ServeError> {
     let mut signals = Signals::new()?;
     let mut sockets = Sockets::inherited(&config)?;
     let mut daemon = match Daemon::build(config.clone(), &mut sockets).await {
-        // The data directory has a note of it, with which the node takes a new ID.
+        // The clone marker now exists, so the retry takes a new ID.
         Err(DaemonError::Copied { .. }) if config.new_id => {
             Daemon::build(config, &mut sockets).await?
         }
@@ -158,8 +157,8 @@ async fn run(config: Config) -> Result<(), ServeError> {
     reason.map_or(Ok(()), |reason| Err(ServeError::Ended(reason)))
 }
 
-/// Releases the resources of this process, starts the successor with the listening sockets as its
-/// input, and finishes the requests that are under way here.
+/// Releases exclusive resources, starts the successor with the listening sockets on stdin, and
+/// drains in-flight requests.
 async fn replace(daemon: Daemon, input: OwnedFd, signals: Signals) -> Result<(), ServeError> {
     signals.end_at_second_signal(true);
     let retired = daemon.retire().await;
@@ -173,12 +172,12 @@ async fn replace(daemon: Daemon, input: OwnedFd, signals: Signals) -> Result<(),
     Ok(())
 }
 
-/// Starts the program that is now installed under the name of this one, with the arguments of this
-/// process. Returns the process id.
+/// Starts the binary now installed at this process's path, with the same arguments, and returns its
+/// PID.
 ///
-/// The successor is started by an intermediate process ([`start_detached`]) that ends at once. That
-/// makes it a child of the first process of the system. Systemd only sees the end of its own
-/// children, and does not wait for others when it stops them.
+/// Double-forks through [`start_detached`], so that the successor is reparented to PID 1. systemd
+/// only observes the exit of its own children, and does not wait for other processes when stopping
+/// them.
 async fn start_successor(input: OwnedFd) -> Result<u32, ServeError> {
     let failed = |source| ServeError::Successor {
         program: program().display().to_string(),
@@ -190,7 +189,8 @@ async fn start_successor(input: OwnedFd) -> Result<u32, ServeError> {
         .arg(program())
         .args(std::env::args_os().skip(1));
     if sd_notify::watchdog_enabled().is_some() {
-        // It names this process, so the successor would consider the watchdog disabled.
+        // `WATCHDOG_PID` refers to this process, so the successor would consider the watchdog
+        // disabled.
         command.env_remove("WATCHDOG_PID");
         // The successor gets a full timeout to start its node task.
         tell_systemd(NotifyState::Watchdog);
@@ -207,8 +207,8 @@ async fn start_successor(input: OwnedFd) -> Result<u32, ServeError> {
     Ok(id)
 }
 
-/// Waits until a process handles SIGTERM, or has ended. Before that the signal would end it without
-/// clean-up.
+/// Waits until a process has installed its SIGTERM handler or exited. An earlier signal would kill
+/// it without cleanup.
 async fn until_it_can_be_stopped(id: u32) {
     let catches = || {
         let process = procfs::process::Process::new(id.cast_signed()).ok()?;
@@ -231,8 +231,7 @@ pub fn start_detached(command_line: &[OsString]) -> std::io::Result<u32> {
     let [program, arguments @ ..] = command_line else {
         return Err(std::io::ErrorKind::InvalidInput.into());
     };
-    // The daemon reads the standard output of this process until nobody has it open, so the program
-    // must not inherit it.
+    // The daemon reads this process's stdout until EOF, so the child must not inherit it.
     let child = Command::new(program)
         .args(arguments)
         .stdout(Stdio::from(std::io::stderr()))
@@ -240,8 +239,8 @@ pub fn start_detached(command_line: &[OsString]) -> std::io::Result<u32> {
     Ok(child.id())
 }
 
-/// The path with which this process was started, and not the running file: after an upgrade the
-/// path leads to another file.
+/// Returns `argv[0]` rather than the running executable, because after an upgrade that path points
+/// to the new binary.
 fn program() -> PathBuf {
     std::env::args_os()
         .next()
@@ -261,7 +260,7 @@ enum SuccessorError {
     CheckFailed { stderr: String },
 }
 
-/// Has the successor check whether it could start. The error is what it printed.
+/// Runs the new binary with `--check`. The error contains its stderr.
 async fn check_successor(sockets: &Sockets) -> Result<(), SuccessorError> {
     let input = sockets.share()?;
     let mut command = tokio::process::Command::new(program());

@@ -1,19 +1,19 @@
-//! The steps in which a daemon stops or gives way to a successor. Each task waits for the step that ends
-//! it; `Daemon::stop` and `process::successor` take the steps in order.
+//! Ordered shutdown phases, for both stop and reload. Each task waits for its phase; `Daemon::stop`
+//! and `lifecycle::successor` trigger them in order.
 
 use tokio_util::sync::CancellationToken;
 
-/// One token for each step, which is cancelled when the step begins.
+/// One cancellation token per shutdown phase.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Shutdown {
-    /// Event sources, rollbacks and moves of volumes end on this node.
+    /// Stops event sources, rollbacks and volume moves on this node.
     pub(crate) sources: CancellationToken,
-    /// The public servers accept no more connections.
+    /// Stops the public servers from accepting connections.
     pub(crate) servers: CancellationToken,
-    /// The admin API accepts no more connections.
+    /// Stops the admin API from accepting connections.
     pub(crate) api: CancellationToken,
-    /// The tasks end that look after images, volumes and logs.
+    /// Stops the image, volume and log maintenance tasks.
     pub(crate) tasks: CancellationToken,
-    /// The results of jobs can no longer be recorded here.
+    /// Cancelled once this node can no longer record job results.
     pub(crate) jobs: CancellationToken,
 }

@@ -1,4 +1,4 @@
-//! The signals that a daemon reacts to.
+//! Daemon signal handling.
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
@@ -12,20 +12,20 @@ pub struct Signals {
     replace: Signal,
 }
 
-/// What a signal asks for.
+/// The action requested by a signal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SignalAction {
-    /// Stop in an orderly way.
+    /// Shut down gracefully.
     End,
     /// Replace this process with a successor.
     Replace,
 }
 
 impl Signals {
-    /// Begins to catch these signals. Must be called within a tokio runtime.
+    /// Installs the signal handlers. Must be called within a tokio runtime.
     ///
     /// # Errors
-    /// The system does not allow it.
+    /// A handler cannot be registered.
     pub fn new() -> std::io::Result<Self> {
         let replace = signal(SignalKind::user_defined2())?;
         Ok(Self {
@@ -35,7 +35,7 @@ impl Signals {
         })
     }
 
-    /// Waits for the next signal that ends the daemon, and returns its number.
+    /// Waits for SIGINT or SIGTERM and returns the signal number.
     pub async fn end(&mut self) -> i32 {
         tokio::select! {
             _ = self.interrupt.recv() => 2,
@@ -43,7 +43,7 @@ impl Signals {
         }
     }
 
-    /// Waits for the next signal, whatever it asks for.
+    /// Waits for any handled signal.
     pub(crate) async fn next(&mut self) -> SignalAction {
         tokio::select! {
             _ = self.interrupt.recv() => SignalAction::End,
@@ -52,8 +52,8 @@ impl Signals {
         }
     }
 
-    /// From now on a second signal ends the process at once. The next start adopts the instances or
-    /// removes them. `had_first`: whether the daemon ends because of a signal.
+    /// Makes a second termination signal exit the process immediately. The next start adopts or
+    /// removes the instances. `had_first` says whether the first signal was already received.
     pub(crate) fn end_at_second_signal(mut self, had_first: bool) {
         telemetry::spawn("second signal", async move {
             if !had_first {

@@ -1,11 +1,11 @@
-//! Replaces this process with a new one, for an upgrade: with the program and the settings that are
-//! installed now, and without refusing a connection.
+//! Zero-downtime reload: replaces this process with the currently installed binary and
+//! configuration.
 //!
-//! The successor gets all listening sockets ([`Sockets`](crate::daemon::lifecycle::listeners::Sockets)).
-//! Connections and packets wait in their queues until the successor accepts them. It starts when this
-//! process has released everything that only one process can have: the store, and the right to read
-//! from the UDP socket. This process then finishes its remaining requests. Instances keep running and
-//! are adopted.
+//! The successor inherits all listening sockets
+//! ([`Sockets`](crate::daemon::lifecycle::listeners::Sockets)), where connections and packets queue
+//! until it accepts them. It starts once this process has released its exclusive resources: the
+//! store and the read side of the UDP socket. This process then drains its remaining requests.
+//! Instances keep running and are adopted.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,16 +18,15 @@ use crate::gossip::State;
 /// How often to check whether requests still wait for an instance.
 const WAITING_CHECK: Duration = Duration::from_millis(10);
 
-/// How long to wait, once no connection is accepted any more, for requests that need this process
-/// as a whole: those that wait for an instance, and those under way to other nodes. Nearly always
-/// there are none. New connections wait as long, which is better than a request that fails.
+/// Final grace period, after accepting has stopped, for requests that are queued for an instance or
+/// forwarded to peers. Usually there are none. New connections are delayed meanwhile, which is
+/// better than failing a request.
 const LAST_WAIT: Duration = Duration::from_secs(5);
 
-/// How long the other nodes get to learn that they must send their requests elsewhere. The change
-/// reaches them within some milliseconds.
+/// Time for the draining state to propagate to peers, which normally takes milliseconds.
 const ANNOUNCE_TIME: Duration = Duration::from_millis(200);
 
-/// The rest of a daemon that has released its resources: requests under way.
+/// A daemon that has released its resources and only drains in-flight requests.
 #[derive(Debug)]
 pub struct Retired {
     servers: Servers,
@@ -36,10 +35,10 @@ pub struct Retired {
 }
 
 impl Retired {
-    /// Waits until the requests under way have ended, at most for the drain timeout.
+    /// Waits for in-flight requests to complete, up to the drain timeout.
     pub async fn finished(mut self) {
         let ended = async {
-            // The requests first: each may be in the middle of a transaction.
+            // Drain requests before mesh connections, because a request may be mid-transaction.
             self.servers.drained().await;
             self.calls.end_local().await;
         };
@@ -48,9 +47,9 @@ impl Retired {
 }
 
 impl Daemon {
-    /// Prepares [`Daemon::retire`] while requests are still accepted: closes connections when their
-    /// requests have ended, gives up the event sources, and ends the admin API. This takes a
-    /// second, or at most the drain timeout for each step. The daemon can still be stopped instead.
+    /// Prepares for [`Daemon::retire`] while still accepting requests: closes connections as they
+    /// become idle, releases event sources and stops the admin API. Usually takes a second; each
+    /// step is bounded by the drain timeout. A normal stop remains possible.
     pub async fn make_room(&mut self) {
         // The client of a deploy waits for its response on a connection to this process. The job has a time limit.
         let deploys = Arc::clone(&self.node.services.deploys);
@@ -82,8 +81,7 @@ impl Daemon {
         self.shutdown.sources.cancel();
         self.node.source_workers.wait(limit).await;
         if has_peers {
-            // Connections to other nodes, and the requests under way over them, end when this
-            // process leaves the cluster.
+            // Leaving the cluster closes peer connections and aborts their in-flight requests.
             tokio::time::sleep(ANNOUNCE_TIME).await;
             self.finish_peer_requests().await;
             let ended = async {
@@ -93,7 +91,7 @@ impl Daemon {
             let _ = tokio::time::timeout(limit, ended).await;
         }
         self.wait_for_queued_requests(limit).await;
-        // Last, because its clients wait for the successor from now on.
+        // Last, because admin clients block until the successor is up.
         self.end_api().await;
     }
 
@@ -125,7 +123,7 @@ impl Daemon {
             .any(|member| member.state == State::Alive)
     }
 
-    /// Waits until no request waits for an instance, at most for `limit`.
+    /// Waits up to `limit` for the admission queues to empty.
     async fn wait_for_queued_requests(&self, limit: Duration) {
         let nobody = async {
             while self.registry.catalog.endpoint_sets.waiting() > 0 {

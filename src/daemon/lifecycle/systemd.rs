@@ -6,11 +6,12 @@ use tokio::sync::{mpsc, oneshot};
 use crate::base::telemetry;
 use crate::daemon::agent::task::Message;
 
-/// More than the two that systemd recommends, to leave a margin on an overloaded machine.
+/// Watchdog pings per timeout. systemd recommends two; more leave a margin on an overloaded
+/// machine.
 const PINGS_PER_TIMEOUT: u32 = 4;
 
-/// Pings the watchdog for as long as the node task answers, which includes the drain. The node task
-/// does not send the pings itself, because the socket blocks while systemd is busy.
+/// Pings the watchdog as long as the node task is responsive, including during the drain. The node
+/// task does not ping by itself, because the socket blocks while systemd is busy.
 pub(crate) fn start_watchdog(node: mpsc::Sender<Message>) {
     let Some(timeout) = sd_notify::watchdog_enabled() else {
         return;

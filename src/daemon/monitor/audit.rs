@@ -19,10 +19,10 @@ pub(crate) struct AuditedWriter {
 }
 
 impl AuditedWriter {
-    /// Makes a change and writes it to the event log.
+    /// Applies an edit and records it in the event log.
     ///
     /// # Errors
-    /// Why the change was refused.
+    /// The edit was rejected.
     pub(crate) async fn edit(&self, edit: Edit) -> Result<Edited, EditError> {
         let mut edited = self.writer.edit(edit).await?;
         if let Some(entry) = edited.audit.take().filter(|_| edited.changed) {

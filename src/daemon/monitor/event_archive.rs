@@ -1,8 +1,8 @@
-//! The entries of the event log on disk: each is a line of JSON in one of three logs of the log book, which
-//! bounds their age and size.
+//! Persists event log entries as JSON lines in three logs of the log store, which bounds their age
+//! and size.
 //!
-//! A node stores its own entries. It also stores the rare ones of other nodes, which so outlive the node
-//! that wrote them.
+//! A node stores its own entries and its peers' low-volume entries, so that those outlive their
+//! origin node.
 
 use std::sync::Arc;
 
@@ -12,17 +12,17 @@ use crate::model::event_kind::EventKind;
 use crate::observe::events::{EventRecord, Filter};
 use crate::runtime::logs::{LogBook, LogKind, Selection};
 
-/// Takes the entries that this node writes or hears of.
+/// Persists local and replicated event log entries.
 #[derive(Debug)]
 pub(crate) struct Archive {
     pub(crate) logs: Arc<LogBook>,
     pub(crate) me: NodeId,
-    /// When this daemon started. Other nodes report earlier entries again, which are stored already.
+    /// Daemon start time. Earlier entries that peers resend are already stored.
     pub(crate) started: Wall,
 }
 
 impl Archive {
-    /// Never blocks.
+    /// Persists a record without blocking.
     pub(crate) fn store(&self, record: &EventRecord) {
         let log = log_of(record.entry.what);
         if record.node != self.me && (log == INSTANCES || record.entry.at < self.started) {
@@ -38,8 +38,8 @@ impl Archive {
 
 const INSTANCES: &str = "instances";
 
-/// Each log has the full size, so neither starts and stops nor a component that crashes all day push out a
-/// release.
+/// Selects the log for an event kind. Each log has its own size limit, so instance churn or a crash
+/// loop cannot evict release events.
 fn log_of(kind: EventKind) -> &'static str {
     use EventKind::{Adopted, Crashed, Draining, Failed, Kept, Moved, Ready, Starting, Stopped};
     if matches!(
@@ -54,20 +54,20 @@ fn log_of(kind: EventKind) -> &'static str {
     }
 }
 
-/// Selects lines among which are the last `tail` entries that pass the filter.
+/// Builds a log selection that includes the last `tail` entries matching the filter.
 pub(crate) fn selection(filter: &Filter, tail: usize) -> Selection {
     Selection {
         kind: LogKind::Events,
         since: filter.since,
         until: filter.until,
-        // No name has a character with a meaning in JSON or in a regular expression.
+        // Component names need no JSON or regex escaping.
         grep: (filter.component.as_ref()).map(|name| format!("\"component\":\"{name}\"")),
         tail,
         ..Selection::default()
     }
 }
 
-/// `None` for a line that is no entry.
+/// Parses a stored line. Returns `None` if it is not an event record.
 pub(crate) fn parse(line: &str) -> Option<EventRecord> {
     serde_json::from_str(line).ok()
 }

@@ -1,8 +1,8 @@
-//! The event log of the cluster on this node: records what happens here, adds what other nodes
-//! report, and gives both to readers.
+//! This node's view of the cluster event log: records local events, merges those of peers and
+//! serves readers.
 //!
-//! Blocks of entries are replicated as rows of the node status, which the node task publishes.
-//! Decides nothing: `timeline` says what is kept in memory, and `event_archive` what is kept on disk.
+//! Blocks of entries replicate as node status rows, published by the node task. Retention is
+//! handled by `timeline` in memory and by `event_archive` on disk.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,35 +28,35 @@ use crate::placement::rendezvous;
 use crate::runtime::logs::LogBook;
 
 tokio::task_local! {
-    /// Who has sent the request that a task serves, and from where. Each entry that the task writes has it.
+    /// Identity and origin of the current request's caller, attached to every entry that the task
+    /// writes.
     pub(crate) static AUTHOR: String;
 }
 
-/// How many entries a follower may lag behind: as many as a start of three hundred instances at
-/// once makes.
+/// Maximum follower lag in entries, sized for 300 instances starting at once.
 const FOLLOW_LAG: usize = 1024;
 
-/// An instance that starts within this time after a node with instances of its component went away
-/// is reported as taking over from that node. The new plan is ready within some hundred
-/// milliseconds, and may wait a few seconds for memory to become free.
+/// Window after a node loss in which new instances of its components are reported as failovers.
+/// Replanning takes a few hundred milliseconds, and may wait a few seconds for free memory.
 const TAKEOVER_TIME: Duration = Duration::from_secs(10);
 
-/// After a start, how many peers are asked for the entries of nodes that are gone. One would do,
-/// unless it has just started as well.
+/// Number of peers queried after startup for departed nodes' entries. More than one, in case a peer
+/// has just started too.
 const PEERS_ASKED_MAX: u32 = 3;
 
-/// The maximum length of its answer in bytes. Sixteen nodes that are gone have 150 KiB each, which
-/// is below the longest message.
+/// Maximum history response size in bytes. Fits 16 departed nodes at 150 KiB each, which is below
+/// the message size limit.
 const PAST_MAX: usize = 4 << 20;
 
-/// How many nodes publish a membership event at once. One would do, unless it fails too.
+/// Number of nodes that publish a membership event immediately. More than one, in case a reporter
+/// fails too.
 const REPORTERS: usize = 2;
 
-/// When peers get an entry.
+/// Controls when an entry is replicated to peers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Publish {
     Now,
-    /// Together with the next entry that is published.
+    /// Piggybacked on the next published entry.
     Deferred,
 }
 
@@ -96,14 +96,14 @@ struct Contents {
     lost: BTreeMap<ComponentName, Lost>,
 }
 
-/// The event log of the cluster, as this node knows it.
+/// The local view of the cluster event log.
 #[derive(Debug)]
 pub(crate) struct EventLog {
     me: NodeId,
     contents: Mutex<Contents>,
     archive: Archive,
     new_records: broadcast::Sender<Arc<EventRecord>>,
-    /// Rows that must still be published. There are as many as the ring has blocks, at most.
+    /// Rows pending publication; at most one per ring block.
     rows: Mutex<BTreeMap<Key, Row>>,
     has_rows: Notify,
     peers_asked: AtomicU32,
@@ -136,7 +136,7 @@ impl EventLog {
         self.record(entry, Publish::Now);
     }
 
-    /// Records an entry, and prepares the row that tells other nodes about it.
+    /// Records an entry and queues its row for replication.
     fn record(&self, mut entry: Entry, publish: Publish) {
         entry.by = AUTHOR.try_with(Clone::clone).ok();
         let mut contents = self.contents.lock();
@@ -161,7 +161,7 @@ impl EventLog {
         }
     }
 
-    /// Hands a new entry to the disk and to followers.
+    /// Archives a new entry and broadcasts it to followers.
     fn announce(&self, record: Arc<EventRecord>) {
         self.archive.store(&record);
         let _ = self.new_records.send(record);
@@ -172,20 +172,20 @@ impl EventLog {
         self.has_rows.notified().await;
     }
 
-    /// The rows that must be published.
+    /// Takes the rows pending publication.
     pub(crate) fn take_rows(&self) -> BTreeMap<Key, Row> {
         std::mem::take(&mut *self.rows.lock())
     }
 
-    /// Adds blocks that a node reported about itself. A block that cannot be read is of a later
-    /// release and is skipped.
+    /// Merges blocks published by a peer. Skips undecodable blocks, which come from a newer
+    /// version.
     pub(crate) fn take(&self, owner: NodeId, rows: &[Row]) {
         if rows.is_empty() {
             return;
         }
         let rows = rows.iter().filter(|row| row.format == FORMAT);
         let mut blocks: Vec<Block> = rows.filter_map(|row| Block::parse(&row.bytes)).collect();
-        // Rows are reused, so their order is not that of the blocks.
+        // Rows are reused as a ring buffer, so row order differs from block order.
         blocks.sort_by_key(|block| (block.incarnation, block.first));
         let mut contents = self.contents.lock();
         let new_records = blocks
@@ -194,7 +194,7 @@ impl EventLog {
         new_records.for_each(|record| self.announce(record));
     }
 
-    /// Records that a node is gone, and how many instances of each component it had.
+    /// Records a node's departure and its instance count per component.
     pub(crate) fn part(&self, node: NodeId, name: &str, instances: BTreeMap<ComponentName, u32>) {
         let (now, mut contents) = (Clock::wall(), self.contents.lock());
         contents.timeline.mark_gone(node);
@@ -217,7 +217,7 @@ impl EventLog {
         contents.lost.extend(lost);
     }
 
-    /// The node from which an instance that starts now takes over, if there is one.
+    /// Returns the departed node whose instance a new instance replaces, if any.
     fn takes_over(&self, component: &ComponentName, now: Wall) -> Option<String> {
         let mut contents = self.contents.lock();
         let lost = contents.lost.get_mut(component)?;
@@ -287,7 +287,7 @@ impl EventLog {
         }
     }
 
-    /// Records an event of a peer. All nodes see it, but it is shown once.
+    /// Records an event about a peer, deduplicated across the nodes that observe it.
     pub(crate) fn note_peer(
         &self,
         what: EventKind,
@@ -307,8 +307,8 @@ impl EventLog {
         self.record(entry.once(key), publish);
     }
 
-    /// Asks a peer for the entries of nodes that are gone, unless enough peers were asked since the
-    /// start.
+    /// Fetches departed nodes' entries from a peer, unless enough peers have been queried since
+    /// startup.
     pub(crate) fn ask_for_past(self: &Arc<Self>, cluster: &Cluster, peer: Peer) {
         if self.peers_asked.fetch_add(1, Ordering::Relaxed) >= PEERS_ASKED_MAX {
             return;

@@ -1,8 +1,9 @@
-//! The numbers and the past problems of this node, in the folder `metrics` of its data directory.
+//! On-disk storage of this node's metrics and problem history, under `metrics` in the data
+//! directory.
 //!
-//! Each hour has a file. It begins with a block for each minute, and becomes one block when it is no longer among
-//! the newest. Files go by their number and size, never by their age, so a clock that jumps deletes nothing.
-//! Nothing is synced: a crash loses the last minutes at most. Every method blocks.
+//! Each hour has a file of per-minute blocks, later downsampled to a single block. Retention is by
+//! file count and size, never age, so a clock jump deletes nothing. There is no fsync: a crash
+//! loses at most the last few minutes. All methods block.
 
 use std::collections::BTreeMap;
 use std::fs::{self, OpenOptions};
@@ -16,13 +17,13 @@ use crate::base::atomic_file::{self, Durability};
 use crate::base::time::Wall;
 use crate::observe::metrics::blocks::{Block, FORMAT, HOUR_MS, Range, Step};
 
-/// So many hours are kept by minutes: two days, and the two hours at their ends.
+/// Hours retained at minute resolution: two days plus a partial hour at each end.
 pub(crate) const HOURS_BY_MINUTES: usize = 50;
 
-/// So many hours before those are kept as a whole.
+/// Older hours retained at hour resolution.
 const HOURS: usize = 31 * 24;
 
-/// The most bytes that the files of each kind have together.
+/// Maximum total file size per resolution, in bytes.
 const BYTES_MAX: u64 = 32 << 20;
 
 const PROBLEMS: &str = "problems.json";
@@ -45,7 +46,8 @@ impl Kind {
 #[derive(Debug)]
 pub(super) struct Files {
     dir: PathBuf,
-    /// The hour whose file is known to end with a whole block. Locked while files are read or changed.
+    /// The hour whose file is known to have no torn trailing block. Also serves as the lock for
+    /// file access.
     open_hour: Mutex<Option<u64>>,
 }
 
@@ -55,12 +57,12 @@ impl Files {
         Self { dir, open_hour }
     }
 
-    /// `hour` counts from 1970.
+    /// `hour` is in hours since the Unix epoch.
     fn path(&self, hour: u64, kind: Kind) -> PathBuf {
         self.dir.join(format!("{hour}{}", kind.ending()))
     }
 
-    /// The hours that have a file of this kind, each with its size.
+    /// The sizes of the files of this kind, keyed by hour.
     fn list(&self, kind: Kind) -> BTreeMap<u64, u64> {
         let (entries, ending) = (
             fs::read_dir(&self.dir).into_iter().flatten().flatten(),
@@ -78,7 +80,7 @@ impl Files {
         entries.filter_map(file).collect()
     }
 
-    /// Calls `each` with the whole blocks of a file, and returns their length in bytes.
+    /// Calls `each` for every complete block in a file, and returns their total length in bytes.
     fn read(&self, hour: u64, kind: Kind, mut each: impl FnMut(Block)) -> u64 {
         let bytes = fs::read(self.path(hour, kind)).unwrap_or_default();
         let mut rest = bytes.as_slice();
@@ -88,7 +90,7 @@ impl Files {
         (bytes.len() - rest.len()) as u64
     }
 
-    /// `is_whole`: the file is known to end with a whole block.
+    /// Appends a block. Unless `is_whole`, first truncates any torn trailing block.
     fn write(&self, block: &Block, kind: Kind, is_whole: bool) -> io::Result<()> {
         let hour = block.at.0 / HOUR_MS;
         let mut file = OpenOptions::new()
@@ -101,7 +103,7 @@ impl Files {
         file.write_all(&block.encode())
     }
 
-    /// Stores a minute, and makes room when another hour begins.
+    /// Appends a per-minute block, applying retention when a new hour starts.
     pub(super) fn append(&self, minute: &Block) -> io::Result<()> {
         if minute.records.is_empty() {
             return Ok(());
@@ -117,7 +119,8 @@ impl Files {
         Ok(())
     }
 
-    /// Sums up and removes the files that are farthest from this hour.
+    /// Downsamples or deletes files over the retention limits, keeping those closest to the hour
+    /// `now`.
     fn make_room(&self, now: u64) -> io::Result<()> {
         for (kind, most) in [(Kind::Minutes, HOURS_BY_MINUTES), (Kind::Hour, HOURS)] {
             let mut files = Vec::from_iter(self.list(kind));
@@ -132,7 +135,7 @@ impl Files {
                 if kind == Kind::Minutes {
                     self.read(hour, kind, |minute| minutes.push(minute));
                 }
-                // First, because the disk may be full.
+                // Delete before writing, because the disk may be full.
                 fs::remove_file(self.path(hour, kind))?;
                 if !minutes.is_empty() {
                     let at = Wall(hour.saturating_mul(HOUR_MS));
@@ -143,7 +146,8 @@ impl Files {
         Ok(())
     }
 
-    /// The steps of a range in which anything ran. An hour without its minutes is only in steps of hours.
+    /// Returns the non-empty steps in a range. Downsampled hours are included only for steps of an
+    /// hour or more.
     pub(super) fn steps(&self, range: &Range) -> BTreeMap<Wall, Step> {
         let (_unchanged, mut steps) = (self.open_hour.lock(), BTreeMap::new());
         let hours = range.since.0 / HOUR_MS..=range.until.0 / HOUR_MS;
@@ -172,7 +176,7 @@ impl Files {
         atomic_file::write(&self.dir.join(PROBLEMS), &bytes, Durability::Buffered)
     }
 
-    /// How full the file system is, as `df` counts: without the blocks that are kept for root.
+    /// File system usage as `df` reports it, excluding root-reserved blocks.
     pub(super) fn usage(&self) -> Option<Usage> {
         let disk = rustix::fs::statvfs(self.dir.parent()?).ok()?;
         let used = disk

@@ -1,5 +1,5 @@
-//! The problems that only this node can notice: waves of errors, its queues, its disk and its clock. They go
-//! into its status, where all nodes read them.
+//! Detects node-local problems: error spikes, queue backlogs, low disk space and clock skew. They
+//! are published in the node status.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,37 +21,38 @@ use crate::node::status::NodeInfo;
 use crate::observe::events::Subject;
 use crate::observe::metrics::Wave;
 
-/// So many problems fit into the status of a node.
+/// Maximum number of problems in a node's status.
 const PROBLEMS_MAX: usize = 64;
 
-/// A disk is nearly full if it has less room than a tenth of its size, and less than these bytes.
+/// A disk is nearly full if its free space is below both 10% and this many bytes.
 const ROOM_LEAST: u64 = 10 << 30;
 
-/// A queue fills if so many messages wait, and after [`FILL_TIME`] there are no fewer.
+/// A queue is backing up if it has at least this many messages and has not shrunk for
+/// [`FILL_TIME`].
 const BACKLOG: u64 = 100;
 const FILL_TIME: Duration = Duration::from_secs(35);
 
-/// For how long a dead letter is a problem.
+/// Time a problem stays open after a dead letter.
 const DEAD_LETTER_TIME: Duration = Duration::from_secs(300);
 
-/// How often a node compares its clock, with how many others, and by how much it may differ.
+/// Interval between clock skew checks against up to `CLOCKS_ASKED` peers.
 const CLOCK_INTERVAL: Duration = Duration::from_secs(30);
 const CLOCKS_ASKED: usize = 4;
 const CLOCK_TOLERANCE_MS: i64 = 2_000;
 
 #[derive(Debug, Default)]
 pub(super) struct LocalProblems {
-    /// By the names of source and queue.
+    /// Keyed by source name and queue name.
     queues: BTreeMap<(String, String), QueueWatch>,
-    /// How far this clock is ahead of most others, if that is too far.
+    /// Median clock offset from peers, if it exceeds the tolerance. Positive if ahead.
     clock_ms: Option<i64>,
-    /// What the status of this node has.
+    /// The problems currently published in the node status.
     reported: Vec<LocalProblem>,
 }
 
 #[derive(Debug, Default)]
 struct QueueWatch {
-    /// A backlog that has not become smaller since a time.
+    /// Baseline time and size below which the backlog has not fallen.
     backlog: Option<(Mono, u64)>,
     is_filling: bool,
     dead: u64,
@@ -100,7 +101,7 @@ impl QueueWatch {
 }
 
 impl LocalProblems {
-    /// The problems of queues, disk and clock.
+    /// Detects queue, disk and clock problems.
     fn find(
         &mut self,
         node: &str,
@@ -154,7 +155,7 @@ impl LocalProblems {
 }
 
 impl Monitor {
-    /// Puts the problems of this node into its status, if one has begun or ended.
+    /// Publishes this node's problems if any has opened or resolved.
     pub(super) fn report_local_problems(&self) {
         let wave = |(name, wave): (&ComponentName, &Wave)| LocalProblem {
             kind: wave.kind,
@@ -211,11 +212,11 @@ impl Monitor {
         }
     }
 
-    /// How far this clock is ahead of that of another node, in milliseconds.
+    /// Measures this node's clock offset from a peer, in milliseconds. Positive if ahead.
     async fn clock_offset(&self, node: NodeId) -> Option<i64> {
         let asked = Clock::wall().0;
         let theirs = i64::try_from(self.cluster.call(node, &GetTime).await.ok()?.0).ok()?;
-        // This process may have stood still meanwhile.
+        // Discard slow samples; this process may have stalled.
         let took = Clock::wall()
             .0
             .checked_sub(asked)
@@ -224,7 +225,7 @@ impl Monitor {
     }
 }
 
-/// Compares the clock of this node with those of some others, again and again. Of two nodes both report it.
+/// Periodically checks clock skew against a few peers. In a two-node cluster, both nodes report it.
 pub(super) async fn check_clock(monitor: Arc<Monitor>, stop: CancellationToken) {
     let mut pause = CLOCK_INTERVAL / 6;
     while stop

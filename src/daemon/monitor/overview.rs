@@ -1,4 +1,4 @@
-//! The overview: the state of the whole cluster, from what this node knows and from a sample of every node.
+//! Builds the cluster overview from replicated state and a sample from every node.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,7 +16,7 @@ use crate::model::source::Trigger;
 use crate::observe::events::{EventRecord, Filter};
 use crate::observe::metrics::{Span, Sums};
 
-/// So many of the latest events are in the overview.
+/// Number of recent events in the overview.
 const EVENTS: usize = 200;
 
 pub(crate) fn recent_rates(
@@ -93,7 +93,7 @@ impl Monitor {
         name.unwrap_or_else(|| self.cluster.name(node))
     }
 
-    /// The time on the wall clock at a past moment, to the second.
+    /// Converts a past monotonic time to wall time, truncated to seconds.
     pub(super) fn wall_of(&self, moment: Mono, now: Wall) -> Wall {
         let time = now
             .0
@@ -107,7 +107,7 @@ impl Monitor {
         now: Wall,
     ) -> BTreeMap<String, NodeSummary> {
         let members = self.cluster.members.load();
-        // Nodes that were known before the last start, and have not been found since, are down.
+        // Nodes known before the restart but not seen since are reported as down.
         let known = members
             .known
             .others
@@ -119,7 +119,7 @@ impl Monitor {
             .map(|one| (one.peer.node, (one.state, self.wall_of(one.since, now))));
         let me = (self.cluster.me, (MemberState::Alive, self.started));
         let mut nodes = Vec::from_iter(BTreeMap::from_iter(known.chain(met).chain([me])));
-        // Of two nodes with the same name, the later one is shown.
+        // Sort live nodes last, so they win if two nodes share a name.
         nodes.sort_by_key(|(_, (state, _))| state.is_live());
         let summary = |(node, (state, since)): (NodeId, (MemberState, Wall))| {
             let sample = samples.get(&node).filter(|_| state.is_live());
@@ -212,7 +212,7 @@ impl Monitor {
     }
 }
 
-/// Where or when the events of a source come from.
+/// A short label for a trigger: its address, schedule or queue.
 fn address(trigger: &Trigger) -> String {
     match trigger {
         Trigger::Http(http) => match &http.host {
@@ -231,7 +231,7 @@ fn address(trigger: &Trigger) -> String {
     }
 }
 
-/// A number with four decimal places, which keeps the JSON short.
+/// Rounds to four decimal places to keep the JSON short.
 pub(crate) fn short(number: f64) -> f64 {
     (number * 1e4).round() / 1e4
 }

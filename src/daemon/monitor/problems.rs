@@ -1,7 +1,8 @@
-//! The problems of the cluster: what needs a person, since when, what changed before, and which command helps.
+//! Detects cluster problems that need operator attention, each with its start time, the preceding
+//! change and suggested commands.
 //!
-//! They follow from what is replicated, so every node finds the same ones without a request to another. The
-//! page, `maelctl top`, Prometheus and alerts all show this one list.
+//! Problems are derived from replicated state, so all nodes compute the same list without RPCs. The
+//! dashboard, `maelctl top`, Prometheus and alerts all use it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,17 +18,17 @@ use crate::model::alert::{LocalProblem, ProblemKind};
 use crate::model::event_kind::EventKind;
 use crate::observe::events::{Filter, Subject};
 
-/// For how long a crash or a rollback is a problem.
+/// Time a problem stays open after a crash or rollback.
 const AFTERMATH: Duration = Duration::from_secs(300);
 
-/// A change so long before a problem may be its cause.
+/// Lookback window for a change that may have caused a problem.
 const BEFORE: Duration = Duration::from_secs(3600);
 
-/// How many problems are remembered when they are over, and for how long.
+/// Maximum number of resolved problems retained. `PAST_TIME` limits their age.
 const PAST_MAX: usize = 200;
 const PAST_TIME: Duration = Duration::from_secs(31 * 24 * 3600);
 
-/// After its start, a node needs a moment to hear from the others.
+/// Grace period after startup for receiving the peers' status.
 const START_TIME: Duration = Duration::from_secs(5);
 
 fn problem(kind: ProblemKind, subject: &str, since: Wall, text: String) -> LocalProblem {
@@ -41,7 +42,7 @@ fn problem(kind: ProblemKind, subject: &str, since: Wall, text: String) -> Local
 }
 
 impl Monitor {
-    /// Finds the problems that last now, and marks the others as over.
+    /// Recomputes the open problems and marks the rest as resolved.
     pub(super) fn update_problems(&self) {
         let now = Clock::wall();
         let mut found = self.reported_problems();
@@ -51,7 +52,7 @@ impl Monitor {
         found.extend(self.certificate_problems(now));
         let is_informed = now.since(self.started) >= START_TIME || now < self.started;
         found.extend(self.dead_nodes(now, is_informed));
-        // Of several with the same key, the first one counts.
+        // The first problem with a given key wins.
         let mut open: BTreeMap<String, LocalProblem> = BTreeMap::new();
         for one in found {
             open.entry(format!("{}/{}", one.kind, one.subject))
@@ -72,7 +73,7 @@ impl Monitor {
         all.sort_by_key(|one| std::cmp::Reverse(one.until.unwrap_or(u64::MAX)));
         let lasting = all.iter().filter(|one| one.until.is_none()).count();
         all.truncate(lasting + PAST_MAX);
-        // Measured from the newest one, because the clock may be wrong.
+        // Measure age relative to the newest problem, because the clock may be wrong.
         let newest = all.iter().find_map(|one| one.until).unwrap_or_default();
         all.retain(|one| {
             one.until
@@ -83,7 +84,7 @@ impl Monitor {
         }
     }
 
-    /// Takes over the problems that the last process has saved.
+    /// Restores the problems persisted by the previous daemon.
     pub(super) fn restore_problems(&self, mut saved: Vec<ProblemView>) {
         self.problems.send_modify(|known| {
             let is_open = |key: &String| {
@@ -101,7 +102,7 @@ impl Monitor {
         });
     }
 
-    /// What the nodes have noticed themselves, the earliest first.
+    /// The node-local problems reported by all nodes, oldest first.
     fn reported_problems(&self) -> Vec<LocalProblem> {
         let status = self.view.status();
         let mut all: Vec<LocalProblem> = status
@@ -136,7 +137,7 @@ impl Monitor {
         failures.collect()
     }
 
-    /// The crashes and failed revisions of the last minutes, unless somebody has changed the component since.
+    /// Recent crashes and failed revisions of components that have not been changed since.
     fn recent_failures(&self, now: Wall) -> Vec<LocalProblem> {
         let mut found: Vec<LocalProblem> = Vec::new();
         for record in self.event_log.read(&since(now, AFTERMATH)) {
@@ -145,7 +146,8 @@ impl Monitor {
             };
             let is_of_component = matches!(entry.subject, Subject::Component(_));
             if entry.at > now.after(AFTERMATH) {
-                // A clock was wrong, and the event would be recent for a long time.
+                // Ignore future-dated events from a skewed clock; they would stay recent for too
+                // long.
             } else if entry.what == EventKind::Crashed {
                 let text = format!("An instance on node {} {}.", record.name, entry.text);
                 found.push(problem(ProblemKind::Crash, component, entry.at, text));
@@ -183,7 +185,8 @@ impl Monitor {
         problems.collect()
     }
 
-    /// `is_informed`: a node that this one has not met since its start counts as dead.
+    /// Reports nodes that are down. With `is_informed`, includes known nodes not seen since
+    /// startup.
     fn dead_nodes(&self, now: Wall, is_informed: bool) -> Vec<LocalProblem> {
         let members = self.cluster.members.load();
         let dead = members.known.others.iter().filter_map(|node| {
@@ -266,7 +269,8 @@ fn since(now: Wall, time: Duration) -> Filter {
     }
 }
 
-/// The kind of the subject, the title, and the commands that help. `{}` stands for the subject.
+/// Returns a problem's subject kind, title and suggested commands. `{}` is a placeholder for the
+/// subject.
 fn words(kind: ProblemKind) -> (&'static str, &'static str, &'static [[&'static str; 2]]) {
     const LOGS: [&str; 2] = ["maelctl logs {component}", "read what it wrote"];
     const HISTORY: [&str; 2] = [

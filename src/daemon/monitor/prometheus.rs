@@ -1,7 +1,7 @@
-//! The numbers of this node in the text format of Prometheus, for `--metrics`.
+//! Exports this node's metrics in the Prometheus text format, for `--metrics`.
 //!
-//! Labels are names that an operator has chosen, or words from a fixed list: never anything that a client sends.
-//! Such names need no escaping. Format: <https://prometheus.io/docs/instrumenting/exposition_formats/>.
+//! Label values are operator-chosen names or constants, never client input, so they need no
+//! escaping. Format: <https://prometheus.io/docs/instrumenting/exposition_formats/>.
 
 use std::collections::BTreeMap;
 use std::fmt::{Display, Write as _};
@@ -17,7 +17,7 @@ use crate::base::id::ComponentName;
 use crate::model::alert::ProblemKind;
 use crate::observe::metrics::{Class, Levels, Sums};
 
-/// The limits of the buckets in microseconds. Each is a limit of a bucket of the node's own histogram.
+/// Histogram bucket bounds in microseconds. Each aligns with a bound of the internal histogram.
 const LIMITS: [u64; 15] = [
     1_000,
     2_500,
@@ -36,12 +36,12 @@ const LIMITS: [u64; 15] = [
     100_000_000,
 ];
 
-/// The text so far, and the name of the metric that is being written.
+/// The output buffer and the name of the current metric.
 #[derive(Default)]
 struct Text(String, &'static str);
 
 impl Text {
-    /// Begins a metric. Its type follows from the end of its name.
+    /// Starts a metric family, inferring its type from the name suffix.
     fn metric(&mut self, name: &'static str, help: &str) -> &mut Self {
         let kind = match name {
             _ if name.ends_with("_total") => "counter",
@@ -75,7 +75,7 @@ impl Monitor {
         text.0
     }
 
-    /// What ran on this node since its start.
+    /// Writes per-component metrics accumulated since this node started.
     fn write_components(&self, text: &mut Text) {
         type Value = fn(&Sums, Levels) -> f64;
         let own = |(name, sums, levels): (&ComponentName, &Sums, Levels)| {
@@ -98,7 +98,7 @@ impl Monitor {
         for (label, sums, _) in &all {
             for limit in LIMITS {
                 let count = sums.times.count_up_to(Duration::from_micros(limit));
-                // `1.0`, as Prometheus 3 would store it anyway.
+                // Format as `1.0`, matching the normalization in Prometheus 3.
                 text.sample(
                     format_args!("_bucket{{{label},le=\"{:?}\"}}", seconds(limit)),
                     count,
@@ -163,7 +163,7 @@ impl Monitor {
         }
     }
 
-    /// What every node knows of the whole cluster.
+    /// Writes the cluster-wide metrics, which every node exports.
     fn write_cluster(&self, text: &mut Text) {
         text.metric(
             "maelstrom_problems",
@@ -219,7 +219,8 @@ impl Monitor {
         }
     }
 
-    /// By event source, because one with a prefix may have any number of queues.
+    /// Writes queue metrics per event source to bound cardinality, since a prefix source may have
+    /// any number of queues.
     fn write_queues(&self, text: &mut Text) {
         let mut queues: BTreeMap<(String, String), QueueSummary> = BTreeMap::new();
         for (name, queue) in self.own_queues() {

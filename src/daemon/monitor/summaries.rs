@@ -1,5 +1,5 @@
-//! What monitoring needs of the revisions of components and of the runs of schedules. Their rows are parsed only
-//! when they have changed, because this is read several times a second.
+//! Cached summaries of component revisions and schedule runs for monitoring. They are read several
+//! times a second, so rows are reparsed only on change.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,7 +15,8 @@ use crate::registry::rows::{Definitions, Entry};
 use crate::source::cron::Times;
 use crate::source::cron::history::{Ended, Ledger, Status};
 
-/// A run is missing if it has not succeeded so long after its time, and twice its usual duration.
+/// A run counts as missed if it has not succeeded within this grace period plus twice its usual
+/// duration.
 const GRACE: Duration = Duration::from_secs(300);
 
 #[derive(Debug, Default)]
@@ -26,15 +27,15 @@ pub(super) struct Summaries {
 
 #[derive(Debug)]
 pub(super) struct RevisionNumbers {
-    /// The versions of the rows, and the mark of the settings.
+    /// Cache key: the row versions and the settings fingerprint.
     key: ((Version, Option<Version>), Option<String>),
-    /// The fingerprint of the revision in force.
+    /// The fingerprint of the current revision.
     pub(super) current: String,
     numbers: BTreeMap<String, u32>,
 }
 
 impl RevisionNumbers {
-    /// 0 if there is no such revision any more.
+    /// The revision number for a fingerprint; 0 if it is no longer in the history.
     pub(super) fn number_of(&self, fingerprint: &str) -> u32 {
         self.numbers.get(fingerprint).copied().unwrap_or_default()
     }
@@ -42,10 +43,11 @@ impl RevisionNumbers {
 
 #[derive(Debug)]
 pub(super) struct Schedule {
-    /// The versions of the source and of its runs, and whether it rests.
+    /// Cache key: the source version, the run history version and whether the schedule is
+    /// suspended.
     key: (Version, Option<Version>, bool),
     pub(super) summary: ScheduleSummary,
-    /// The problem that the schedule has from a time on, with its text.
+    /// The schedule's problem: its kind, start time (possibly in the future) and description.
     pub(super) problem: Option<(ProblemKind, Wall, String)>,
 }
 
@@ -79,7 +81,7 @@ impl Summaries {
         self.revisions.get(name)
     }
 
-    /// All schedules.
+    /// Refreshes and returns the summaries of all schedules.
     pub(super) fn schedules(
         &mut self,
         definitions: &Definitions,
@@ -99,7 +101,7 @@ impl Summaries {
             let rests = !enabled || definitions.orders.of(component).is_stopped;
             let key = (entry.version, definitions.runs.version(name), rests);
             let known = before.remove(name);
-            // Runs that were planned while it rested are not missing.
+            // Runs that fell due while the schedule was suspended do not count as missed.
             let has_woken = known.as_ref().is_some_and(|known| known.key.2 && !rests);
             let is_valid = |known: &Schedule| {
                 known.key == key && known.summary.next.is_none_or(|next| next > now.0)
@@ -169,7 +171,7 @@ fn took(run: &Ended) -> Duration {
         .map_or(Duration::ZERO, |(_, began)| run.at.since(began))
 }
 
-/// The last run that took place, if it has failed for good.
+/// The last executed run, if it failed with no retries left.
 fn failed(ledger: &Ledger) -> Option<&Ended> {
     let is_retried = |run: &Ended| ledger.open().iter().any(|open| open.id() == run.id());
     let mut runs = ledger.ended().iter().filter(|run| !is_retried(run));
@@ -198,10 +200,10 @@ fn problem(times: &Times, cron: &Cron, ledger: &Ledger) -> Option<(ProblemKind, 
     let is_done = |run: &&Ended| run.outcome.status == Status::Ok || run.outcome.is_stopped;
     let usual = ledger.ended().iter().filter(is_done).map(took).max();
     if usual.is_none() && ledger.open().iter().any(|run| run.held.is_some()) {
-        // Nobody knows how long the first run takes.
+        // There is no duration baseline for the first run.
         return None;
     }
-    // The times that were skipped during a long run are not missing.
+    // Runs skipped during a long run do not count as missed.
     let last = ledger
         .ended()
         .iter()
@@ -226,8 +228,8 @@ mod tests {
     use crate::base::id::NodeId;
     use crate::observe::metrics::blocks::{HOUR_MS, MINUTE_MS};
 
-    /// The problem of an hourly schedule, with the minute at which it begins. Each run has its hour, its attempt,
-    /// and a status unless it is open. A run takes two minutes.
+    /// Returns the problem detected for an hourly schedule and its start minute. Each run is (hour,
+    /// attempt, status), with no status if unfinished, and takes two minutes.
     fn problem_of(runs: &[(u64, u32, &str)]) -> Option<(ProblemKind, u64)> {
         let doc = json!({"component": "backup", "cron": {"schedule": "0 * * * *"}});
         let source = Source::parse(&"nightly".parse().expect("a name"), &doc).expect("a source");

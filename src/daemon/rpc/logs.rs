@@ -1,9 +1,8 @@
-//! Reads logs from all nodes: requests the lines of other nodes over one stream
-//! each, and serves such requests.
+//! Client and server for reading peers' logs, over one stream per node.
 //!
-//! A stream carries the request as its first frame. The answer is log lines as JSON, one per line:
-//! a line with one space from time to time while the node searches, the last ones, an empty line, and then new ones as they are written if that was requested, with
-//! an empty line from time to time. Knows nothing of who reads the logs.
+//! The first frame is the request. The response is newline-delimited JSON: single-space keep-alive
+//! lines during the search, the tail, and an empty line. In follow mode, new lines come next, with
+//! empty lines as keep-alives.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -28,37 +27,36 @@ use crate::runtime::logs::{
 };
 use crate::transport::{DataIncoming, Transport};
 
-/// The timeout for each of the last lines of another node: some round trips, and a busy disk.
+/// Per-line read timeout for a peer's tail. Allows for a few round trips and a busy disk.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long a node searches. Plain text is found in a gigabyte within seconds.
+/// Search time limit per node. A plain-text search scans a gigabyte in seconds.
 const SEARCH_MAX: Duration = Duration::from_secs(10);
 
-/// How often a node that searches says so.
+/// Keep-alive interval during a search.
 const SEARCHING: Duration = Duration::from_millis(500);
 
-/// How long a node waits for its disk: a search, and the last file of it.
+/// Disk read timeout: the search time limit plus time to finish the last file.
 const DISK_TIMEOUT: Duration = Duration::from_secs(12);
 
-/// The timeout for all last lines of a node: a search, and 8 MiB at a megabyte per second. That is below
-/// the deadline of the admin API.
+/// Timeout for a node's entire tail: a search plus 8 MiB at 1 MB/s. Shorter than the admin API
+/// deadline.
 const TAIL_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// How often an empty line is sent while there are no new ones: a data connection without traffic
-/// ends after 30 s.
+/// Keep-alive interval in follow mode. Idle data connections close after 30 s.
 const KEEP_ALIVE: Duration = Duration::from_secs(10);
 
-/// After this time without a line, not even an empty one, the stream of a node counts as ended.
+/// Idle timeout of a peer's stream. Keep-alives reset it.
 const SILENCE_MAX: Duration = Duration::from_secs(25);
 
-/// How many bytes of last lines are held at once, for all nodes together: 100,000 usual lines of each of
-/// two nodes. With more nodes each sends less.
+/// Memory budget in bytes for the tails of all nodes, split evenly. Fits 100,000 typical lines from
+/// each of two nodes.
 const TAILS_MAX: usize = 64 << 20;
 
-/// How many bytes each node may send in any case: some thousand lines, also with a hundred nodes.
+/// Minimum byte budget per node: a few thousand lines, even with a hundred nodes.
 const TAIL_MIN: usize = 1 << 20;
 
-/// How many bytes are written at once.
+/// Write buffer size in bytes.
 const CHUNK: usize = 16 * 1024;
 
 /// The maximum length of a line in a stream in bytes: 16 KiB of text, which JSON makes six times
@@ -74,13 +72,13 @@ pub(crate) struct LogRequest {
 }
 
 impl LogRequest {
-    /// How many bytes each node may send if `nodes` of them are asked.
+    /// Returns the per-node byte budget when querying `nodes` nodes.
     pub(crate) fn byte_limit(nodes: usize) -> u64 {
         (TAILS_MAX / nodes.max(1)).max(TAIL_MIN) as u64
     }
 }
 
-/// The last lines of this node, and a stream of new ones if that was requested.
+/// Returns the local log tail and, in follow mode, a stream of new lines.
 pub(crate) async fn own(
     logs: &Arc<LogBook>,
     node: &NodeName,
@@ -126,7 +124,7 @@ pub(crate) async fn own(
     })
 }
 
-/// Lines that say what a search has not found, although it was asked for.
+/// Builds warnings that explain why search results are incomplete.
 fn notes(found: &Found, kind: LogKind, node: &str) -> Vec<LogLine> {
     let mut notes = Vec::new();
     if let Some((at, name)) = &found.begins {
@@ -162,7 +160,7 @@ fn notes(found: &Found, kind: LogKind, node: &str) -> Vec<LogLine> {
     notes
 }
 
-/// The next line that is written on this node, or `None` at the end.
+/// The next local log line, or `None` at the end of the stream.
 pub(crate) async fn next(follow: &mut Follow, kind: LogKind, node: &NodeName) -> Option<LogLine> {
     Some(match follow.next().await? {
         Followed::Line(line) => log_line(&line, kind, node),
@@ -183,7 +181,7 @@ fn log_line(line: &Line, kind: LogKind, node: &NodeName) -> LogLine {
         LogKind::Access | LogKind::Events if line.stream == Stream::System => {
             (String::new(), line.stream.to_string(), line.text.clone())
         }
-        // The node itself has written and escaped these.
+        // Access log lines are written by the node and already escaped.
         LogKind::Access => (String::new(), "access".to_owned(), line.text.clone()),
         LogKind::Events => (String::new(), "event".to_owned(), line.text.clone()),
     };
@@ -198,7 +196,7 @@ fn log_line(line: &Line, kind: LogKind, node: &NodeName) -> LogLine {
     }
 }
 
-/// A line about the answer itself.
+/// Builds a diagnostic line about the response itself.
 fn note(node: &str, text: String) -> LogLine {
     LogLine {
         at: rfc3339(Clock::wall()),
@@ -211,7 +209,7 @@ fn note(node: &str, text: String) -> LogLine {
     }
 }
 
-/// A line that says why lines of a node are missing.
+/// A placeholder line explaining why a node's logs are missing.
 pub(crate) fn missing(node: &str, text: String) -> LogLine {
     LogLine {
         missing: true,
@@ -229,7 +227,7 @@ pub(crate) fn merge(nodes: Vec<Vec<LogLine>>, tail: usize) -> Vec<LogLine> {
         .collect();
     let mut merged = Vec::with_capacity(all);
     loop {
-        // Times in the form of RFC 3339 that the API uses sort like the times themselves.
+        // The API's RFC 3339 timestamps sort lexicographically.
         let heads = nodes
             .iter_mut()
             .enumerate()
@@ -242,7 +240,7 @@ pub(crate) fn merge(nodes: Vec<Vec<LogLine>>, tail: usize) -> Vec<LogLine> {
     merged.split_off(all.saturating_sub(tail))
 }
 
-/// Answers the request of another node, until it has all lines or closes the stream.
+/// Serves a peer's log request until all lines are sent or the peer closes the stream.
 pub(crate) async fn serve(
     logs: Arc<LogBook>,
     node: NodeName,
@@ -327,8 +325,7 @@ pub(crate) struct PeerLines {
 }
 
 impl PeerLines {
-    /// Requests the lines of a node. Returns the last ones and the stream of later ones, or the
-    /// reason why the node does not answer.
+    /// Requests a peer's logs. Returns the tail and the stream of later lines, or an error message.
     pub(crate) async fn ask(
         transport: &Transport,
         peer: Peer,

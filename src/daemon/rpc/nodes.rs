@@ -23,7 +23,7 @@ pub(crate) struct LocalNode {
     monitor: Arc<Monitor>,
     /// The address of the HTTP listener.
     address: String,
-    /// Where other machines reach the admin API.
+    /// The externally reachable address of the admin API.
     api: Option<String>,
 }
 
@@ -102,8 +102,7 @@ impl Rpc for DescribeNode {
     }
 }
 
-/// The components that this node keeps while it is drained, and how many instances of others it
-/// has.
+/// During a drain, returns the components kept here and the number of other instances remaining.
 async fn left(services: &Services) -> Result<(Vec<String>, Option<u32>), RpcError> {
     let is_drained = {
         let status = services.view.status();
@@ -113,7 +112,7 @@ async fn left(services: &Services) -> Result<(Vec<String>, Option<u32>), RpcErro
     if !is_drained {
         return Ok(Default::default());
     }
-    // The node has planned with its mode before it answers this.
+    // The node task has already replanned for the new mode when it responds.
     let statuses = Status::query(&services.messages, None).await;
     let statuses = statuses.ok_or(RpcError::Stopping)?;
     let (kept, others): (Vec<_>, Vec<_>) = statuses.iter().partition(|status| status.is_kept);

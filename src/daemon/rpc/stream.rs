@@ -20,41 +20,42 @@ use crate::model::session::Exec;
 use crate::proxy::{PeerStream, QUESTION_MAX, put_question};
 use crate::transport::Transport;
 
-/// The timeout for a stream to another node, including its connection: some round trips.
+/// Timeout for opening a stream, including connection setup: a few round trips.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The first frame of a stream. New variants go at the end, because their position is on the wire.
+/// The first frame of a stream. Append new variants at the end, because the variant index is part
+/// of the wire format.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum StreamRequest {
     Logs(LogRequest),
-    /// The frames of a session follow.
+    /// Opens an exec session, whose frames follow.
     Exec(ExecRequest),
     Volumes(VolumeOffer),
-    /// Asks for a blob.
+    /// Downloads a blob.
     Blob(Digest),
-    /// Asks the node to fetch the blobs of an artifact, and to keep them.
+    /// Requests that the node fetch and retain an artifact's blobs.
     KeepBlobs(Artifact),
 }
 
-/// A command for an instance of the node that is asked.
+/// A request to run a command in an instance on the receiving node.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct ExecRequest {
     pub(crate) component: ComponentName,
-    /// Without one, the node starts an instance as it would for an event.
+    /// If `None`, the node starts an instance as it would for an event.
     pub(crate) instance: Option<InstanceId>,
     pub(crate) exec: Exec,
 }
 
-/// Asks a node to take volumes.
+/// A request to receive volumes from another node.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct VolumeOffer {
     pub(crate) from: NodeId,
-    /// Each with the number of its move.
+    /// Volume names with their move sequence numbers.
     pub(crate) volumes: BTreeMap<String, u64>,
 }
 
 impl StreamRequest {
-    /// `None` if the bytes are damaged, or a request of a later release.
+    /// Returns `None` if the request is malformed or from a newer version.
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
         wire::decode::<Self, QUESTION_MAX>(bytes).ok()
     }

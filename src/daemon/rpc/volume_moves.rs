@@ -161,7 +161,7 @@ pub(crate) fn movable(services: &Services, name: &str) -> Result<(Group, NodeId)
     Err(ApiError::new(Code::Conflict, message).hint(hint))
 }
 
-/// Whether a component could run on a node if that were its home.
+/// Checks that a component could run on `node` if it were bound there.
 fn check_fit(
     services: &Services,
     component: &Component,

@@ -109,7 +109,7 @@ impl Rpc for RemoveVolume {
     }
 }
 
-/// The components that use each volume, and the removed ones that had it.
+/// Maps each volume to the components that use it, including removed components.
 pub(super) fn volume_users(catalog: &Catalog) -> BTreeMap<String, BTreeSet<String>> {
     let definitions = catalog.read();
     let mut users: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
@@ -125,7 +125,7 @@ pub(super) fn volume_users(catalog: &Catalog) -> BTreeMap<String, BTreeSet<Strin
             add(volume, homes::component_of(name));
         }
     }
-    // A release that has failed may have filled a volume for a component that never ran.
+    // A failed release may have seeded a volume for a component that never ran.
     for content in definitions.releases.all() {
         for (name, wanted) in &content.components {
             let mounts = wanted.doc["volumes"].as_array().into_iter().flatten();

@@ -53,7 +53,7 @@ async fn serve(transport: Transport, writer: AuditedWriter, name: NodeName) {
                 Ok(secret)
             }
             Err(EditError::Refused(why)) => Err(why),
-            // The machine asks again, perhaps another node.
+            // The joining node retries, possibly with another peer.
             Err(_) => continue,
         };
         let _ = reply.send(answer);

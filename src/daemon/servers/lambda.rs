@@ -1,7 +1,8 @@
-//! The Invoke API of AWS Lambda, with which the `aws` command and every SDK call functions by name.
+//! The AWS Lambda Invoke API, for calling functions from the `aws` CLI and SDKs.
 //!
-//! Whoever reaches it may call functions; it changes no definitions. Signatures are not checked. The
-//! actions and their errors are described in <https://docs.aws.amazon.com/lambda/latest/api/>.
+//! Unauthenticated: signatures are not verified, so any client that can connect may invoke
+//! functions, but cannot change definitions. See <https://docs.aws.amazon.com/lambda/latest/api/>
+//! for the actions and errors.
 
 use std::sync::Arc;
 
@@ -46,7 +47,7 @@ const LOG_TYPE: HeaderName = HeaderName::from_static("x-amz-log-type");
 /// The only version of a function.
 const VERSION: HeaderValue = HeaderValue::from_static("$LATEST");
 
-/// How long AWS tries an asynchronous event again.
+/// Retry window of an asynchronous invocation, matching AWS.
 const GIVE_UP_AFTER: &str = "6h";
 
 struct InvokeApi {
@@ -82,7 +83,7 @@ pub(super) fn router(services: &Services) -> Router {
         .with_state(context)
 }
 
-/// An error in the form of AWS.
+/// An error response in AWS format.
 #[derive(Debug)]
 struct Refusal {
     status: StatusCode,
@@ -107,7 +108,7 @@ impl Refusal {
         )
     }
 
-    /// SDKs try again.
+    /// A throttling error, which SDKs retry.
     fn busy(message: impl Into<String>) -> Self {
         Self::new(
             StatusCode::TOO_MANY_REQUESTS,
@@ -224,7 +225,7 @@ async fn list_functions(State(context): Context) -> Json<Value> {
     Json(json!({"Functions": functions}))
 }
 
-/// Functions ask for this to find out whether they can reach the API.
+/// Used by functions as a connectivity check.
 async fn get_account_settings(State(context): Context) -> Json<Value> {
     let definitions = context.catalog.read();
     let functions = definitions
@@ -234,7 +235,7 @@ async fn get_account_settings(State(context): Context) -> Json<Value> {
     Json(json!({"AccountLimit": limit, "AccountUsage": {"FunctionCount": functions.count()}}))
 }
 
-/// What SDKs wait for before they call a function, and what people look for.
+/// Builds a function configuration with the fields that SDK waiters and users need.
 fn configuration(function: &Component) -> Value {
     let memory = function.memory_limit.unwrap_or(function.memory_reserve);
     json!({
@@ -319,7 +320,8 @@ impl InvokeApi {
         }
     }
 
-    /// Stores an event, so that it is handled even if this node ends now.
+    /// Invokes a function asynchronously. The event is persisted first, so it survives a crash of
+    /// this node.
     async fn call_later(
         &self,
         function: &Component,
@@ -353,7 +355,7 @@ impl InvokeApi {
     }
 }
 
-/// The answer to a caller whose function has answered.
+/// Converts a function's response to an Invoke response.
 fn result(response: http::Response<proxy::Body>) -> Result<Response, Refusal> {
     let (head, body) = response.into_parts();
     let has_failed = match head.status {
@@ -376,7 +378,7 @@ fn result(response: http::Response<proxy::Body>) -> Result<Response, Refusal> {
     Ok(answer)
 }
 
-/// The answer to a caller whose event was not handled.
+/// Converts a dispatch failure to an Invoke response or error.
 fn not_called(failure: &Failure, wants_log: bool) -> Result<Response, Refusal> {
     let mut text = failure.to_string();
     let mut log_tail = None;
@@ -412,7 +414,7 @@ fn not_called(failure: &Failure, wants_log: bool) -> Result<Response, Refusal> {
         Failure::BodyTooLarge { .. } => return Err(Refusal::too_large(text)),
         Failure::BrokenBody(_) => return Err(Refusal::invalid(text)),
     };
-    // As on AWS, a function that does not work is not an error of the call.
+    // As on AWS, a function error is returned with a successful status.
     let headers = [
         (EXECUTED_VERSION, VERSION),
         (FUNCTION_ERROR, HeaderValue::from_static("Unhandled")),

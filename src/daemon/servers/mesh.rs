@@ -1,11 +1,11 @@
-//! Calls between components: finds the instances on this node that have names, and passes the
-//! connections that arrive at their sockets on to the callees.
+//! Service mesh: discovers local instances that use service names, and proxies connections from
+//! their sockets to the callees.
 //!
-//! A socket belongs to one name of one instance, so it shows who calls whom. `calls/caller.rs` gets the
-//! sockets of one instance.
+//! Each socket belongs to one name in one instance, which identifies both caller and callee.
+//! `mesh/caller.rs` obtains an instance's sockets.
 //!
-//! Each such instance has a thread of its own here. The instance keeps copies of its sockets, and can make
-//! `accept` or `close` on them block for as long as it likes: then only its own calls wait.
+//! Each instance gets a dedicated thread. It holds duplicates of its sockets and can make `accept`
+//! or `close` block indefinitely, which must stall only its own calls.
 
 mod caller;
 mod redirect;
@@ -36,36 +36,36 @@ use crate::proxy::ingress::{self, Call};
 use crate::proxy::{Ends, Scheme, tcp};
 use crate::runtime::names::{CALL_PORT, Names};
 
-/// The most open connections of all callers on a node; more wait in the backlog of their socket. Each
-/// takes two file descriptors.
+/// Maximum open mesh connections per node; further ones wait in the listen backlog. Each uses two
+/// file descriptors.
 const CONNECTIONS_MAX: usize = 30_000;
 
-/// How soon an instance is served whose thread could not be started.
+/// Retry interval after an instance's thread fails to spawn.
 const RETRY: Duration = Duration::from_secs(10);
 
-/// The server of calls. It goes on after the servers for clients have stopped, because the last requests
+/// The service mesh server. Outlives the client-facing servers, because draining requests still
 /// need their callees.
 #[derive(Debug)]
 pub(crate) struct Calls {
     shared: Arc<Shared>,
-    /// The connections that carry requests. The proxy knows those that carry bytes.
+    /// HTTP connections. Raw TCP connections are tracked by the proxy.
     requests: Server,
 }
 
 #[derive(Debug)]
 struct Shared {
     services: Arc<Services>,
-    /// The daemon's own threads, which serve the accepted connections.
+    /// Handle to the main runtime, which serves accepted connections.
     workers: Handle,
     invoke_api: Router,
     options: ingress::Options,
     room: Arc<Semaphore>,
     requests: Arc<Connections>,
-    /// Cancelled when this process accepts no more calls. They wait for the next one.
+    /// Cancelled to stop accepting. New connections then queue for the next process.
     stop: CancellationToken,
 }
 
-/// What a socket leads to.
+/// The destination of a mesh socket.
 #[derive(Debug, Clone)]
 enum Target {
     Component(ComponentName),
@@ -105,25 +105,25 @@ impl Calls {
         self.requests.close_connections().await;
     }
 
-    /// Waits for the answers to the calls that were under way at [`Self::close_connections`].
+    /// Waits for the calls that were in flight at [`Self::close_connections`] to complete.
     pub(crate) async fn early_ended(&self) {
         let connections = self.shared.services.forwarder.tcp();
         tokio::join!(self.requests.early_ended(), connections.answered());
     }
 
-    /// New calls wait for the next process from now on.
+    /// Stops accepting. New connections queue for the next process.
     pub(crate) fn stop_accepting(&self) {
         self.shared.stop.cancel();
     }
 
-    /// Ends the calls that need other nodes.
+    /// Drains requests and closes connections to other nodes.
     pub(crate) async fn end_remote(&mut self) {
         self.stop_accepting();
         let connections = self.shared.services.forwarder.tcp();
         tokio::join!(self.requests.drained(), connections.close_remote());
     }
 
-    /// Ends the calls within this node.
+    /// Drains requests and closes node-local connections.
     pub(crate) async fn end_local(&mut self) {
         let connections = self.shared.services.forwarder.tcp();
         tokio::join!(self.requests.drained(), connections.close_local());
@@ -131,7 +131,7 @@ impl Calls {
 }
 
 impl Shared {
-    /// Starts a thread for each instance that has names, also for those that an earlier process started.
+    /// Spawns a thread for each instance that uses service names, including adopted instances.
     async fn find(self: &Arc<Self>) {
         let Some(files) = self.services.runtime.files() else {
             return;
@@ -156,7 +156,8 @@ impl Shared {
         }
     }
 
-    /// Serves one socket of an instance. `is_redirected`: it gets the connections to all ports.
+    /// Serves one socket of an instance. With `is_redirected`, it receives the connections to all
+    /// ports.
     async fn listen(
         self: Arc<Self>,
         socket: TcpListener,
@@ -165,7 +166,7 @@ impl Shared {
         is_redirected: bool,
     ) {
         let serve = |stream: TcpStream, client, place| {
-            // It has the options of the socket, and one of them could make `close` wait.
+            // The stream inherits the listener's options, and `SO_LINGER` could make `close` block.
             tcp::set_reset(&stream, false);
             let _workers = self.workers.enter();
             let Ok(stream) = stream.into_std().and_then(TcpStream::from_std) else {
@@ -230,7 +231,7 @@ impl Shared {
         });
     }
 
-    /// A caller only sees a reset, so its log gets the reason.
+    /// Resets the connection and writes the reason to the caller's log.
     fn failed(&self, stream: &TcpStream, at: SocketAddr, caller: &InstanceId, why: &str) {
         tcp::set_reset(stream, true);
         self.note(caller, format!("a connection to {at} was reset: {why}"));
@@ -241,7 +242,7 @@ impl Shared {
     }
 }
 
-/// Runs a task, and those that it starts, on a new thread.
+/// Runs a future on a new thread with its own single-threaded runtime.
 fn spawn_thread(
     task: impl Future<Output = ()> + Send + 'static,
 ) -> std::io::Result<JoinHandle<()>> {

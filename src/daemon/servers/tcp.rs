@@ -1,4 +1,4 @@
-//! The event sources `tcp`: every node listens on their ports, and passes the connections on to their
+//! TCP event sources: every node listens on their ports and proxies connections to their
 //! components.
 
 use std::collections::BTreeMap;
@@ -23,13 +23,13 @@ use crate::proxy::components::Components as _;
 use crate::proxy::tcp;
 use crate::runtime::names;
 
-/// The most open connections of one source on one node, as for HTTP; more wait in the backlog.
+/// Maximum open connections per source and node, as for HTTP; further ones wait in the backlog.
 const CONNECTIONS_MAX: usize = 10_000;
 
-/// How often a port is tried again that could not be opened.
+/// Retry interval for ports that failed to bind.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// Follows the sources until `stop`.
+/// Reconciles listeners with the configured TCP sources until `stop` is cancelled.
 pub(super) async fn serve(services: Arc<Services>, ports: SourcePorts, stop: CancellationToken) {
     let mut changes = services.catalog.changes();
     let mut serving: BTreeMap<u16, (Arc<Source>, DropGuard)> = BTreeMap::new();
@@ -88,7 +88,7 @@ async fn listen(services: Arc<Services>, socket: TcpListener, source: Arc<Source
     let port = settings.port.map(u16::from);
     let has_told = Arc::new(AtomicBool::new(false));
     let serve = |mut stream: TcpStream, _, place| {
-        // A program has called a name at this port, which this source has on every address.
+        // A call to a mesh address landed on this source's wildcard listener.
         if stream
             .local_addr()
             .is_ok_and(|local| names::is_name(&local))
@@ -102,7 +102,7 @@ async fn listen(services: Arc<Services>, socket: TcpListener, source: Arc<Source
                 Some(live) => pass_on(&services.forwarder, &mut stream, live, port).await,
                 None => Err(Failure::NoComponent(component)),
             };
-            // Only the first of several failures in a row: anybody can connect.
+            // Log only the first of consecutive failures, since anyone can connect.
             let is_news = !has_told.swap(passed.is_err(), Ordering::Relaxed);
             if let Err(failure) = passed {
                 tcp::set_reset(&stream, true);

@@ -1,4 +1,4 @@
-//! Gives the HTTP listener the certificates and keys that the registry has.
+//! Syncs TLS certificates and keys from the registry to the HTTP listener.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,11 +16,12 @@ use crate::registry::rows::certificates::{CertificateError, unseal};
 use crate::registry::rows::tls_keys::{AccountKey, TicketKeys, TlsKey as _};
 use crate::registry::secrets::SecretError;
 
-/// The certificates that were parsed before, by their encrypted key, which differs at each write. `None` if that
-/// failed.
+/// Cache of parsed certificates, keyed by encrypted private key, which changes on every write.
+/// `None` records a parse failure.
 type Parsed = BTreeMap<String, Option<Arc<CertifiedKey>>>;
 
-/// Sets the keys now, so that the first handshake finds them, and again at each change until `stop`.
+/// Installs the keys before the first handshake, then again on every change until `stop` is
+/// cancelled.
 pub(super) fn follow(tls: Arc<Tls>, catalog: Arc<Catalog>, stop: CancellationToken) {
     let (mut changes, mut parsed) = (catalog.changes(), Parsed::new());
     tls.set_keys(keys(&catalog, &mut parsed));
@@ -45,7 +46,7 @@ fn keys(catalog: &Catalog, parsed: &mut Parsed) -> Keys {
         let wildcard = name
             .split_once('.')
             .and_then(|(_, domain)| records.get(&format!("*.{domain}")));
-        // The wildcard of a user has replaced it, so it is no longer renewed.
+        // A certificate superseded by a user-supplied wildcard is no longer renewed.
         let is_replaced = !record.is_own() && wildcard.is_some();
         let Some(certificate) = record.certificate.as_ref().filter(|_| !is_replaced) else {
             continue;

@@ -1,5 +1,5 @@
-//! Keeps the blobs that definitions name on two nodes, and removes the others. `placement::copies` decides
-//! who makes a missing copy, and where.
+//! Keeps referenced blobs replicated on two nodes and garbage-collects the rest.
+//! `placement::replicas` chooses the repair coordinator and targets.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -17,13 +17,13 @@ use crate::placement::replicas::{self, Shortage};
 use crate::proxy::PeerStream;
 use crate::runtime::OnProgress;
 
-/// How long another node may take to fetch an artifact. It notices by itself if no bytes come.
+/// Timeout for a peer to replicate an artifact. The peer detects stalls itself.
 const COPY_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
 
-/// The answer of a node that has made a copy. Any other one says why it has not.
+/// The success response to a replication request. Any other text is an error message.
 const COPIED: &str = "copied";
 
-/// The longest answer in bytes.
+/// Maximum response size in bytes.
 const ANSWER_MAX: u64 = 4096;
 
 impl ClusterBlobs {
@@ -35,7 +35,8 @@ impl ClusterBlobs {
         nodes.filter(|node| placement.takes_work(*node)).collect()
     }
 
-    /// What definitions and releases name, each with its blobs as far as this node knows them.
+    /// The artifacts referenced by definitions and releases, with their blob lists where known
+    /// locally.
     pub(crate) async fn needed(&self) -> Result<Vec<(Artifact, Vec<Digest>)>, TransferError> {
         let catalog = Arc::clone(&self.catalog);
         self.on_disk(move |store| {
@@ -47,7 +48,7 @@ impl ClusterBlobs {
         .await
     }
 
-    /// Removes the blobs that nothing has named for this long.
+    /// Deletes blobs that have been unreferenced for `after`.
     pub(crate) async fn sweep(&self, after: Duration) {
         let Ok(needed) = self.needed().await else {
             return;
@@ -79,11 +80,11 @@ impl ClusterBlobs {
         all.iter().map(shortage).collect()
     }
 
-    /// Makes sure that two nodes have an artifact before a release names it. Returns a warning if only one
-    /// has.
+    /// Replicates an artifact to two nodes before a release references it. Returns a warning if
+    /// only one replica exists.
     ///
     /// # Errors
-    /// No node has all of it.
+    /// No node has the complete artifact.
     pub(crate) async fn secure(
         &self,
         artifact: Artifact,
@@ -105,7 +106,8 @@ impl ClusterBlobs {
         }
     }
 
-    /// Asks one node after the other for the missing copies. Returns the last refusal if they are too few.
+    /// Requests replicas from each candidate in turn. Returns the last error if the artifact stays
+    /// under-replicated.
     pub(crate) async fn copy(
         &self,
         artifact: Artifact,
@@ -151,11 +153,11 @@ impl ClusterBlobs {
         self.fetch_all(artifact, &progress).await
     }
 
-    /// Makes the copy that another node asks for.
+    /// Handles a peer's request to replicate an artifact here.
     pub(crate) async fn keep(&self, artifact: Artifact, mut stream: PeerStream) {
         let answer = self.fetch_quietly(artifact).await.err();
         let answer = answer.map_or_else(|| COPIED.to_owned(), |error| error.to_string());
-        // The copy is there even if nobody learns of it.
+        // The replica exists even if the response is lost.
         let _ = stream.send.write_all(answer.as_bytes()).await;
         let _ = stream.send.shutdown().await;
     }

@@ -1,5 +1,5 @@
-//! The side of a move that has the volumes. It writes each stage to the registry, and only then acts on
-//! it. A move does not outlive its daemon: the next one finds the row, and gives the volumes back.
+//! Source side of a volume move. Each stage is written ahead to the registry before it is executed.
+//! Moves are not resumed after a restart: the next daemon finds the row and rolls the move back.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -23,7 +23,7 @@ use crate::observe::events::Subject;
 use crate::registry::rows::homes::Group;
 use crate::registry::rows::volume_moves::{self, Numbers};
 
-/// How long Docker may take to remove the containers of instances that have ended.
+/// Timeout for Docker to remove the containers of stopped instances.
 const REMOVE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Begins to move a group from this node. The move goes on without the caller.
@@ -44,7 +44,7 @@ pub(crate) async fn begin(
         let is_begun = edited.is_ok();
         let sending = &services.moves.sending;
         sending.send_replace((group.volumes.clone(), 0));
-        // The move goes on if nobody waits for this.
+        // The move continues even if the caller is gone.
         let _ = reply.send(edited.map(drop).map_err(MoveError::Edit));
         if is_begun {
             let stop = &services.moves.stop;
@@ -72,7 +72,8 @@ impl Services {
             result = self.copy(group, to, &target) => result,
             () = self.moves.gone(to.node) => Err(MoveError::TargetGone(target.clone())),
         };
-        // Outside the race above, so that the result says whether the home has changed.
+        // Commit outside the `select!`, so the result reliably reflects whether the node binding
+        // changed.
         let result = match result {
             Ok(numbers) => self.advance(numbers, Stage::Copying, &target).await,
             Err(problem) => Err(problem),
@@ -103,7 +104,7 @@ impl Services {
         copier.clear().await?;
         for name in &names {
             self.volume_guard.check_not_missing(name).await?;
-            // One that no instance has mounted yet is missing, and arrives empty.
+            // A volume that was never mounted does not exist yet, and arrives empty.
             copier.has(name).await?;
         }
         let at_target = |why| MoveError::OnNode(target.to_owned(), Box::new(why));
@@ -128,7 +129,7 @@ impl Services {
             biased;
             sent = sent => match sent {
                 Ok(()) => {}
-                // If the target has closed the stream, it has also said why.
+                // If the target closed the stream, prefer its error message.
                 Err(problem) => return Err(match tokio::time::timeout(LOOK, answer).await {
                     Ok(Err(why)) => at_target(why),
                     Ok(Ok(())) | Err(_) => problem,
@@ -149,8 +150,8 @@ impl Services {
         Ok(())
     }
 
-    /// Waits until nothing can write to the volumes. The instances come first, because one that began to
-    /// start before the move may have no container yet.
+    /// Waits until the volumes have no writers. Instances are checked first, because one that was
+    /// starting before the move may have no container yet.
     async fn until_unused(&self, numbers: &Numbers) -> Result<(), MoveError> {
         let stopped = async {
             loop {

@@ -1,5 +1,5 @@
-//! The side of a move that gets the volumes. It decides nothing and writes no row: it only says whether
-//! its copy is durable.
+//! Target side of a volume move. Writes no registry rows; it only reports whether its copy is
+//! durable.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,14 +16,14 @@ use crate::model::component::Workload;
 use crate::model::volume_move::{Access, VolumeMove};
 use crate::proxy::PeerStream;
 
-/// How long a row of the source may take to get here: milliseconds, or until the next comparison of the
-/// registries if it was lost.
+/// Timeout for the source's move row to replicate here. Usually milliseconds, or one anti-entropy
+/// round if the push was lost.
 const ROW_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How many frames wait for Docker. The stream has a buffer too.
+/// Number of frames buffered for Docker, in addition to the stream's own buffer.
 const FRAMES: usize = 8;
 
-/// Takes the volumes that another node offers.
+/// Receives the volumes offered by a peer.
 pub(crate) async fn serve(
     moves: Arc<Moves>,
     offer: VolumeOffer,
@@ -95,7 +95,7 @@ impl Moves {
         within(ROW_TIMEOUT, "the update of its registry", wait).await
     }
 
-    /// A move never replaces data.
+    /// Fails if any of the volumes already exists here. A move never overwrites data.
     async fn check_absent(&self, names: &[String]) -> Result<(), MoveError> {
         for name in names {
             if !self.copier()?.has(name).await? {
@@ -123,7 +123,7 @@ impl Moves {
     }
 }
 
-/// Passes frames on until the empty one. Without that one, the archive is not complete.
+/// Forwards frames until the empty terminator. Fails if the stream ends before it.
 async fn pass(
     mut frame: Bytes,
     receive: &mut (impl AsyncRead + Unpin),
@@ -131,7 +131,7 @@ async fn pass(
 ) -> Result<(), MoveError> {
     while !frame.is_empty() {
         let next = async {
-            // If Docker reads no more, the import says why.
+            // If Docker stops reading, the import reports the error.
             let _ = frames.send(frame).await;
             read_frame(receive).await
         };

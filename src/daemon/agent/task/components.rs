@@ -1,5 +1,5 @@
-//! Carries out what components need: hands commands to one [`InstanceWorker`] per instance, which
-//! carries them out in order, and answers events that wait for a permit.
+//! Executes activation effects: sends commands to each instance's [`InstanceWorker`] and replies to
+//! events waiting for a permit.
 
 use std::sync::Arc;
 
@@ -54,8 +54,7 @@ impl NodeTask {
             Effect::Refuse(ticket, failure) => drop(self.answer(ticket, Err(failure))),
             Effect::Forward(ticket) => {
                 if self.answer(ticket, Ok(None)).is_some() {
-                    // The event has gone in the meantime, so nobody else will report the end of its
-                    // forwarding.
+                    // The request was cancelled, so report the end of forwarding on its behalf.
                     let now = self.context.clock.now();
                     self.node.handle_fact(component, Fact::ForwardEnded, now);
                 }
@@ -74,15 +73,15 @@ impl NodeTask {
             }
             Effect::Forget(id) => {
                 context.forget(&id);
-                // The worker carries out the commands that it has and ends.
+                // The worker finishes its queued commands and exits.
                 self.workers.remove(&id);
             }
-            // The node handles it itself.
+            // Handled inside the node state machine.
             Effect::RequestLease(_) => {}
         }
     }
 
-    /// Answers an event that waits. Returns the answer if the event has gone in the meantime.
+    /// Replies to a queued event. Returns the result back if the request was cancelled.
     fn answer(&mut self, ticket: Ticket, answer: WaitResult) -> Option<WaitResult> {
         match self.replies.remove(&ticket) {
             Some(reply) => reply.send(answer).err(),
@@ -90,7 +89,7 @@ impl NodeTask {
         }
     }
 
-    /// Hands over the permit, or gives it back if the event has gone in the meantime.
+    /// Delivers the permit, or releases it if the request was cancelled.
     fn grant(&mut self, ticket: Ticket, endpoint: Arc<Endpoint>) {
         if let Some(Ok(Some(endpoint))) = self.answer(ticket, Ok(Some(endpoint))) {
             let now = self.context.clock.now();
@@ -128,7 +127,7 @@ impl NodeTask {
             stopped.extend(self.workers.remove(&id));
         }
         if !only_strict {
-            // Also the workers of instances that are already stopping.
+            // This includes the workers of instances that are already stopping.
             self.workers.values().for_each(InstanceWorker::abandon);
             stopped.extend(std::mem::take(&mut self.workers).into_values());
         }
@@ -142,14 +141,14 @@ impl NodeTask {
         match assignment {
             Assignment::Start(name, partition) => {
                 if !workers.start(name.clone(), partition) {
-                    // The source is gone again. The next update tells the node.
+                    // The source was removed; the next source update propagates that to the node.
                     let now = self.context.clock.now();
                     self.node.handle_worker_stopped(&name, partition, now);
                 }
             }
             Assignment::Stop(name, partition) => workers.stop(name, partition),
             Assignment::PartitionCount(name, count) => workers.set_partition_count(name, count),
-            // The node handles them itself.
+            // Handled inside the node state machine.
             Assignment::Ready | Assignment::Announce(..) => {}
         }
     }

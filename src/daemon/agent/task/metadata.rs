@@ -1,5 +1,5 @@
-//! Stores what this node must know of the others at its next start. One task writes, so that an
-//! older value never replaces a newer one.
+//! Persists peer metadata across restarts. A single task does all writes, so an older value never
+//! overwrites a newer one.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -19,13 +19,13 @@ pub(crate) struct Notes {
     pub(crate) known: KnownNodes,
     /// The names of the nodes that belong to the cluster.
     pub(crate) names: BTreeMap<NodeId, String>,
-    /// The addresses to look for.
+    /// Peer addresses to dial.
     pub(crate) peers: Vec<SocketAddr>,
 }
 
 impl Notes {
-    /// Starts the task. It writes what is sent, and reports known nodes as [`Message::KnownSaved`]
-    /// afterwards.
+    /// Spawns the writer task. It persists each update, and confirms changes to known nodes with
+    /// [`Message::KnownSaved`].
     pub(crate) fn start(
         self,
         writer: RegistryWriter,

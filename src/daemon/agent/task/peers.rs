@@ -1,4 +1,4 @@
-//! What the node task exchanges with other nodes, and what it stores of them for the next start.
+//! The node task's peer communication and membership bookkeeping.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -21,32 +21,31 @@ use crate::node::{Output, Request};
 use crate::pki::keyring::LockoutVerdict;
 use crate::transport::{Ending, Incoming};
 
-/// How long a leaving node waits for its goodbye to arrive. One round trip is enough; the rest is
-/// for slow peers.
+/// Timeout for delivering the leave notification. One round trip, plus margin for slow peers.
 const GOODBYE: Duration = Duration::from_millis(500);
 
-/// How long a leaving node waits for its disk.
+/// Timeout for persisting metadata when leaving.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How often the certificate is renewed. It is valid for thirty days.
+/// Renewal interval of the node certificate, which is valid for thirty days.
 const RENEW: Duration = Duration::from_secs(24 * 3600);
 
-/// A larger clock offset, in milliseconds, causes a warning. With NTP clocks differ by tens at
-/// most.
+/// Clock skew warning threshold in milliseconds. With NTP, skew is at most tens of milliseconds.
 const OFFSET_MAX: u64 = 500;
 
-/// How long known nodes are looked for after a start before a warning names the missing ones:
-/// enough for at least two attempts.
+/// Delay after startup before warning about unreachable known nodes. Covers at least two connection
+/// attempts.
 const SEARCH_TIME: Duration = Duration::from_secs(12);
 
-/// How long a new node looks for its cluster before it reports that it finds none: several attempts
-/// at each address.
+/// Delay before a joining node reports that it found no cluster. Covers several attempts per
+/// address.
 const NEWCOMER_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// How long after a standstill a reset may only mean that the other node has dropped the connection.
+/// Window after a local stall in which a reset may only mean that the peer dropped the connection.
 const RESETS_AFTER_STANDSTILL: Duration = Duration::from_secs(3);
 
-/// What the end of a connection says about the other node. `awake` is the time since the last standstill of this one.
+/// Maps a connection close reason to failure detector evidence. `awake` is the time since this
+/// node's last stall.
 fn evidence(how: &Ending, awake: Option<Duration>) -> Evidence {
     let has_just_woken = awake.is_some_and(|time| time < RESETS_AFTER_STANDSTILL);
     match how {
@@ -56,14 +55,14 @@ fn evidence(how: &Ending, awake: Option<Duration>) -> Evidence {
     }
 }
 
-/// What the maintenance has done, so that it does not repeat it.
+/// Timers of periodic and one-shot maintenance actions.
 pub(crate) struct Maintained {
     renewed: Wall,
-    /// When to warn about nodes that are not found.
+    /// Deadline for warning about unreachable known nodes.
     search_ends: Option<Mono>,
-    /// When to report that a new node finds no cluster.
+    /// Deadline for reporting a failed join.
     newcomer_until: Option<Mono>,
-    /// When the last standstill of this node ended.
+    /// End time of this node's last stall.
     woke: Option<Mono>,
 }
 
@@ -160,7 +159,7 @@ impl NodeTask {
         }
     }
 
-    /// Carries out an output of the node. Returns whether the members have changed.
+    /// Executes one state machine output. Returns whether membership changed.
     pub(crate) fn carry_out(&mut self, output: Output) -> bool {
         match output {
             Output::Packet { to, bytes } => {
@@ -237,7 +236,7 @@ impl NodeTask {
                     (member.peer.node, member.peer.start, member.state)
                         == (peer.node, peer.start, State::Down)
                 };
-                // The published members are still those before this event.
+                // The published member list does not reflect this event yet.
                 if cluster.members.load().all.iter().any(is_shown_as_down) {
                     let text = "back, after it was considered down";
                     note(EventKind::Up, peer, text);
@@ -252,7 +251,7 @@ impl NodeTask {
                 tracing::warn!(node = name(&peer), address = %peer.address, "node is down");
                 let text = "it does not answer probes";
                 note(EventKind::Down, peer, text);
-                // A broken connection retries at ever longer intervals. A new one works as soon as
+                // The broken connection is in exponential backoff; a new one recovers as soon as
                 // the network does.
                 cluster.transport.close(peer.node);
                 cluster.transport.abandon_data(peer.node);
@@ -352,8 +351,8 @@ impl NodeTask {
 
     // ---- the registry writer ----
 
-    /// Queues a change for the registry writer. It replaces an earlier one of its kind, so there is
-    /// never more than one for each node.
+    /// Queues a change for the registry writer, coalescing to at most one per node plus one member
+    /// list.
     fn push_change(&mut self, change: PeerChange) {
         let node = |change: &PeerChange| match change {
             PeerChange::Members { .. } => None,
@@ -414,7 +413,8 @@ impl NodeTask {
             }
             is_new
         });
-        // Also after the clock was corrected: peers refuse a certificate that is not valid now.
+        // Also renew after a clock jump, since peers reject a certificate outside its validity
+        // period.
         let wall = Clock::wall();
         if u128::from(wall.0.abs_diff(self.maintained.renewed.0)) >= RENEW.as_millis() {
             self.maintained.renewed = wall;
@@ -424,8 +424,8 @@ impl NodeTask {
         }
     }
 
-    /// Warns that nodes of the cluster are not found. This node goes on without them, and an
-    /// operator could take it for the only one.
+    /// Warns about unreachable cluster members, so an operator does not mistake this node for the
+    /// whole cluster.
     fn warn_missing(&self, missing: &[NodeId]) {
         if missing.is_empty() {
             return;
@@ -445,7 +445,7 @@ impl NodeTask {
         );
     }
 
-    /// Tells the other nodes that this one leaves.
+    /// Leaves the cluster gracefully.
     pub(crate) async fn leave(mut self) {
         tracing::info!("leaving the cluster");
         self.context.source_workers.stop_all();
@@ -464,7 +464,8 @@ impl NodeTask {
         }
         self.node.leave(self.context.clock.now());
         self.settle();
-        // Membership repeats the message some milliseconds apart, and then has no more timeouts.
+        // Membership retransmits the leave message at millisecond intervals, then has no timers
+        // left.
         while let Some(due) = self.node.membership().poll_timeout() {
             tokio::time::sleep_until(self.context.clock.instant(due)).await;
             self.settle();

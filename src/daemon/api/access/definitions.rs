@@ -1,5 +1,5 @@
-//! What the definitions of a caller may contain. A token with the role `deploy` gets no power over a node, and nothing
-//! that belongs to other names than its own.
+//! Authorization of definition contents. Prevents a `deploy` token from gaining host privileges or
+//! reaching resources outside its name scope.
 
 use std::path::Path;
 
@@ -17,14 +17,14 @@ use crate::model::{Component, Source};
 use crate::registry::rows::Definitions;
 use crate::registry::rows::releases::Content;
 
-/// Where the sockets of container engines usually are.
+/// Well-known container engine socket paths.
 const ENGINES: [&str; 3] = [
     "/run/docker.sock",
     "/var/run/docker.sock",
     "/run/containerd",
 ];
 
-/// The first port that any user may open.
+/// The lowest unprivileged port.
 const FIRST_FREE_PORT: u16 = 1024;
 
 fn program(component: &Component) -> Option<&Command> {
@@ -34,7 +34,7 @@ fn program(component: &Component) -> Option<&Command> {
     }
 }
 
-/// The components that a component calls or has run.
+/// The components that `component` calls or triggers.
 fn callees(component: &Component) -> impl Iterator<Item = &ComponentName> {
     let used = component.uses.iter().map(|one| &one.component);
     used.chain(&component.before).chain(&component.dead_letter)
@@ -66,7 +66,7 @@ impl ApiContext {
         self.catalog.seal_login(new).map_err(change::refusal)
     }
 
-    /// Refuses a new mount that gives away the cluster, unless the definition says that it is meant.
+    /// Rejects a new host mount that would compromise the cluster, unless the definition opts in.
     fn check_host_access(&self, new: &Component, old: Option<&Component>) -> Result<(), ApiError> {
         if !matches!(&new.workload, Workload::Image(image) if !image.container.host_access && !image.container.privileged)
         {
@@ -123,14 +123,15 @@ impl ApiContext {
             .hint(hint))
     }
 
-    /// Whether the caller may change a component and send it commands. Whoever can do that has its privileges.
+    /// Checks that the caller may modify and invoke a component. Doing so confers the component's
+    /// privileges.
     pub(super) fn may_use(&self, caller: &Caller, name: &ComponentName) -> Result<(), ApiError> {
         caller.require("component", name.as_str())?;
         let current = self.catalog.read().component(name).cloned();
         current.map_or(Ok(()), |current| self.may_have(caller, &current.value))
     }
 
-    /// The same for the caller of this request, who may be an admin.
+    /// Like `may_use` for the current caller. Admins are always allowed.
     pub(in crate::daemon::api) fn may_change(&self, name: &ComponentName) -> Result<(), ApiError> {
         let caller = Caller::current()?;
         match caller.role() {
@@ -139,8 +140,8 @@ impl ApiContext {
         }
     }
 
-    /// Whether the caller may run a command in an instance. One of an earlier revision may have privileges that the
-    /// definition has lost.
+    /// Checks that the caller may exec into an instance. An instance of an earlier revision may
+    /// have privileges that the current definition lacks.
     pub(in crate::daemon::api) fn may_enter(
         &self,
         component: &Component,
@@ -161,7 +162,8 @@ impl ApiContext {
             .hint("name an instance of the current one; `maelctl ps` lists them"))
     }
 
-    /// Whether the caller may write to a volume, which decides what the components that mount it do.
+    /// Checks that the caller may write to a volume, which gives control over the components that
+    /// mount it.
     fn may_fill(
         &self,
         caller: &Caller,
@@ -191,7 +193,7 @@ impl ApiContext {
             None if method != Method::GET => {
                 users.iter().try_for_each(|user| self.may_use(caller, user))
             }
-            // The component would get the shared setting of that name.
+            // Deleting it would make the component fall back to the shared setting of that name.
             Some(owner)
                 if method == Method::DELETE && !caller.has_all() && users.contains(owner) =>
             {
@@ -201,14 +203,14 @@ impl ApiContext {
         }
     }
 
-    /// Whether the caller may put this definition alone.
+    /// Checks that the caller may write this definition outside a release.
     pub(in crate::daemon::api) fn may_put(&self, new: &Component) -> Result<(), ApiError> {
         self.may_put_with(&Caller::current()?, new, |definitions, key| {
             definitions.settings.get(key).is_some()
         })
     }
 
-    /// `is_own` says whether the component will have a setting of its own.
+    /// Authorizes a definition. `is_own` reports whether a component-scoped setting will exist.
     fn may_put_with(
         &self,
         caller: &Caller,
@@ -220,14 +222,14 @@ impl ApiContext {
         }
         self.may_use(caller, &new.name)?;
         self.may_have(caller, new)?;
-        // A job may run before the change.
+        // The definition may name a pre-deploy job.
         new.before
             .iter()
             .try_for_each(|job| self.may_use(caller, job))?;
         let definitions = self.catalog.read();
         let old = definitions.component(&new.name).map(|entry| &*entry.value);
         if let Some(program) = program(new).filter(|new| new.user != Some(User::Own)) {
-            // With `auto`, the folder chooses the user.
+            // With `auto`, the working directory determines the user.
             let is_kept = |old: &Command| {
                 old.user == program.user && (old.user != Some(User::Auto) || old.cwd == program.cwd)
             };
@@ -264,7 +266,7 @@ impl ApiContext {
         callees(new)
             .filter(|name| !is_called(name))
             .try_for_each(|name| caller.require("component", name.as_str()))?;
-        // A call runs a job with the caller's input.
+        // A service mesh call to a job runs it with caller-controlled input.
         let is_new =
             |name: &&ComponentName| old.is_none_or(|old| callees(old).all(|had| had != *name));
         let called = callees(new)
@@ -290,7 +292,8 @@ impl ApiContext {
             {
                 continue;
             }
-            // Without its own setting, which can be removed at any time, the component would get the secret.
+            // The component-scoped setting can be deleted at any time, which would expose the
+            // shared secret.
             let is_named = old.is_some_and(|old| old.cfg.iter().any(|one| one.name == *name));
             let hint = if definitions
                 .settings
@@ -316,7 +319,7 @@ impl ApiContext {
         Ok(())
     }
 
-    /// Whether the caller may put an event source.
+    /// Whether the caller may create or update an event source.
     pub(in crate::daemon::api) fn may_put_source(&self, new: &Source) -> Result<(), ApiError> {
         let caller = Caller::current()?;
         if caller.role() == Role::Admin {
@@ -346,7 +349,8 @@ impl ApiContext {
         };
         let refused = match &new.trigger {
             Trigger::Http(new) => {
-                // The source that gets these requests now. If there is none, the host belongs to whoever has it.
+                // Authorize against the route that currently matches these requests. If none does,
+                // other routes on the host determine its owner.
                 let routes =
                     definitions
                         .sources
@@ -415,7 +419,8 @@ impl ApiContext {
         })
     }
 
-    /// Whether the caller may bring a project that has these members into a state; or remove it, if that is empty.
+    /// Checks that the caller may release `target` for a project with these members. An empty
+    /// `target` means deletion.
     pub(in crate::daemon::api) fn may_release(
         &self,
         members: &Members,
@@ -463,7 +468,7 @@ impl ApiContext {
     }
 }
 
-/// Whether a source for the host `pattern` gets requests for `host`. A source without a host has none of its own.
+/// Whether the host pattern matches `host`. A source without a host claims no specific host.
 fn covers(pattern: Option<&str>, host: Option<&str>) -> bool {
     let domain = pattern.and_then(|pattern| pattern.strip_prefix('*'));
     pattern == host

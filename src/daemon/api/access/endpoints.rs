@@ -1,5 +1,5 @@
-//! The role that each endpoint needs, and what the name in its path stands for. An endpoint that is missing here is for
-//! `admin`, and a test fails.
+//! The required role and resource scope of each endpoint. An unlisted endpoint requires `admin` and
+//! fails a test.
 
 use std::collections::BTreeMap;
 
@@ -17,14 +17,14 @@ use crate::observe::events::Subject;
 use crate::registry::catalog::Catalog;
 use About::{Cluster, Component, Instance, Logs, Project, Session, Setting, Source};
 
-/// What a request is about. A token for some names reaches only what belongs to them.
+/// The kind of resource that a request targets, used to enforce a token's name scope.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum About {
-    /// Nothing that has an owner; or a list, which its handler filters.
+    /// An unscoped resource, or a list that the handler filters.
     Cluster,
     Component,
     Instance,
-    /// A component, or else an instance.
+    /// The target is a component name or, failing that, an instance ID.
     Session,
     Source,
     /// A setting of the component in the query, or a shared one.
@@ -34,7 +34,7 @@ enum About {
     Project,
 }
 
-/// Methods, the path below `/v1/`, the least role, and what the request is about.
+/// Rows of (methods, path below `/v1/`, minimum role, resource scope).
 #[rustfmt::skip]
 const ENDPOINTS: &[(&str, &str, Role, About)] = &[
     ("GET", "alerts", View, Cluster),
@@ -43,7 +43,7 @@ const ENDPOINTS: &[(&str, &str, Role, About)] = &[
     ("GET", "backup", Admin, Cluster),
     ("POST", "blobs/missing", Deploy, Cluster),
     ("PUT", "blobs/{name}", Deploy, Cluster),
-    // Only the client of a call knows its id.
+    // The call id acts as a capability: only its client knows it.
     ("GET DELETE", "calls/{name}", Deploy, Cluster),
     ("GET", "certificates", View, Cluster),
     ("PUT DELETE", "certificates/{name}", Admin, Cluster),
@@ -85,7 +85,7 @@ const ENDPOINTS: &[(&str, &str, Role, About)] = &[
 ("GET", "projects/{name}/spec", View, Project),
     ("POST", "projects/{name}/undo", Deploy, Project),
     ("GET", "queues", View, Cluster),
-    // They use the credentials of the node.
+    // These use the node's credentials.
     ("POST", "queues/{name}/peek", Admin, Cluster),
     ("POST", "queues/{name}/purge", Admin, Cluster),
     ("POST", "queues/{name}/redrive", Admin, Cluster),
@@ -109,7 +109,7 @@ const ENDPOINTS: &[(&str, &str, Role, About)] = &[
     ("POST", "volumes/{name}/move", Admin, Cluster),
 ];
 
-/// What the event log says of a request that changes no definition.
+/// An audit log entry for a request that changes no definition.
 #[derive(Debug)]
 pub(super) struct Action(Subject, Option<ComponentName>, &'static str);
 
@@ -119,7 +119,7 @@ impl Action {
     }
 }
 
-/// The pattern that a path has, with its row, and the name in it.
+/// Matches a request against `ENDPOINTS`. Returns the pattern, role, scope and `{name}` parameter.
 fn find(method: &Method, path: &str) -> Option<(&'static str, Role, About, String)> {
     let parts = Vec::from_iter(path.strip_prefix("/v1/")?.split('/'));
     let fits = |pattern: &str| {
@@ -139,7 +139,7 @@ fn find(method: &Method, path: &str) -> Option<(&'static str, Role, About, Strin
     Some((pattern, *role, *about, name))
 }
 
-/// Refuses a request that is not for this caller. Returns its entry for the event log, unless an edit writes that.
+/// Authorizes a request. Returns its audit entry, unless the registry edit logs one itself.
 pub(super) fn authorize(
     context: &ApiContext,
     caller: &Caller,
@@ -160,7 +160,7 @@ pub(super) fn authorize(
             .refuse(&format!("{method} {path:.200}"))
             .hint(format!("that needs the role {role}")));
     }
-    // No handler takes a parameter that is given twice.
+    // Safe to collect into a map, because handlers reject duplicate parameters.
     let query: BTreeMap<String, String> =
         serde_urlencoded::from_str(uri.query().unwrap_or_default()).unwrap_or_default();
     let component = component_of(&context.catalog, about, &name, &query);
@@ -177,7 +177,7 @@ pub(super) fn authorize(
                     .try_for_each(|one| caller.require("the logs of", one))
                     .map_err(hint)?;
             }
-            // The handler refuses a name that is none, and checks a new source.
+            // The handler rejects invalid names and authorizes new sources.
             (None, Cluster | Component | Instance | Session | Source | Setting) => {}
         }
         if about == Setting {
@@ -212,7 +212,7 @@ pub(super) fn authorize(
     Ok(Some(Action(subject, component, text)))
 }
 
-/// The component that a request concerns.
+/// The component that a request targets.
 fn component_of(
     catalog: &Catalog,
     about: About,

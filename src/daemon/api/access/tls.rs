@@ -1,5 +1,6 @@
-//! The certificates of the admin API beyond loopback. Each secret of the cluster has an authority for them, and a client
-//! asks for that of its token. So a rotation ends no token, and only tokens of before trust an earlier authority.
+//! TLS certificates for the remote admin API. Each cluster secret derives a CA, and clients select
+//! their token's CA by SNI. Rotation therefore invalidates no token, and only older tokens trust an
+//! older CA.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -13,12 +14,12 @@ use crate::registry::catalog::Catalog;
 use crate::transport::token::Secret;
 use crate::transport::trust::api_certificate;
 
-/// A certificate with the name that clients ask for.
+/// A certificate and its SNI name.
 type Named = (String, Arc<CertifiedKey>);
 
 struct Certificates {
     catalog: Arc<Catalog>,
-    /// By secret.
+    /// Certificate cache, keyed by cluster secret.
     made: Mutex<BTreeMap<[u8; 32], Named>>,
 }
 
@@ -29,7 +30,7 @@ impl std::fmt::Debug for Certificates {
 }
 
 impl ResolvesServerCert for Certificates {
-    /// A client that names no authority gets the newest one.
+    /// Selects the certificate by SNI, defaulting to that of the newest CA.
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         let keyring = self.catalog.cluster_key.keyring.borrow().clone();
         let mut made = self.made.lock();

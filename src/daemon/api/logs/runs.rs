@@ -1,4 +1,4 @@
-//! Finds out where and when a run has written its lines.
+//! Maps a run to the instances and time ranges of its log lines.
 
 use std::time::Duration;
 
@@ -12,10 +12,10 @@ use crate::daemon::api::schedules::run_views;
 use crate::model::component::Kind;
 use crate::runtime::logs::{Selection, Span, Stream};
 
-/// The most attempts of a run whose lines are shown.
+/// Maximum number of attempts per run whose lines are shown.
 const ATTEMPTS_MAX: usize = 100;
 
-/// A line gets its time when the node reads it, which may be this much after the end of its run.
+/// Slack after a run ends, because lines are timestamped when the node reads them.
 const READ_DELAY: Duration = Duration::from_secs(1);
 
 /// Narrows a selection to the lines of a run, with all its attempts.
@@ -37,7 +37,7 @@ pub(super) async fn select(
             selection.names.insert(source.value.component.clone());
         }
     }
-    // The ledger has the last runs, also those that go on or got no answer.
+    // The run history covers recent runs, including those in progress or without a response.
     let runs = schedule.and_then(|name| run_views(&context.catalog, &context.view, &name).ok());
     let attempts = runs.into_iter().flatten().filter(|run| run.run == id);
     let (mut is_known, mut spans) = (false, Vec::new());
@@ -49,7 +49,7 @@ pub(super) async fn select(
             spans.push(span(context, instance, since, at(&attempt.ended_at)));
         }
     }
-    // The log has a line for each attempt that was answered, as long as it has the lines of the attempt.
+    // Each completed attempt also has a completion line, retained as long as its output.
     let ends = Selection {
         names: selection.names.clone(),
         stream: Some(Stream::System),
@@ -81,7 +81,7 @@ pub(super) async fn select(
     Ok(())
 }
 
-/// The instance of a job has no other work. Other instances are taken for the time of the attempt.
+/// The log span of an attempt: a job instance's entire log, or otherwise the attempt's time range.
 fn span(
     context: &ApiContext,
     instance: Option<InstanceId>,

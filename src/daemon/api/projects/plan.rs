@@ -1,7 +1,7 @@
-//! The plan of a release: what changes, and what that does to the instances. Refuses a release that could
-//! only fail, or would touch what the project has not put.
+//! Plans a release: the changes and their effect on instances. Rejects a release that cannot
+//! succeed or would modify resources that the project does not own.
 //!
-//! Shows no value that may be a secret.
+//! Never shows potentially secret values.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,7 +24,7 @@ use crate::registry::rows::Definitions;
 use crate::registry::rows::releases::dropped_sources;
 use crate::registry::rows::releases::{Content, Wanted};
 
-/// The fields whose values are shown, by their beginning.
+/// Prefixes of the fields whose values are safe to show.
 const SHOWN: [&str; 8] = [
     "image",
     "kind",
@@ -37,7 +37,8 @@ const SHOWN: [&str; 8] = [
 ];
 
 impl ApiContext {
-    /// Sets the jobs of `target`. Also returns the state on which the plan is based.
+    /// Computes the plan and sets the jobs of `target`. Also returns the state that the plan is
+    /// based on.
     pub(super) fn plan(
         &self,
         name: &ProjectName,
@@ -134,7 +135,8 @@ impl ApiContext {
             }
         }
         plan.changes.extend(source_changes);
-        // A new secret is encrypted anew for each plan, so only the definitions and the changes count.
+        // Hash only definitions and changes, because a new secret's ciphertext differs between
+        // plans.
         let docs = Vec::from_iter(target.components.values().map(|wanted| &wanted.doc));
         let changes = plan
             .changes
@@ -191,7 +193,7 @@ impl ApiContext {
         Ok(())
     }
 
-    /// The action, the fields and the effect of a change of a component.
+    /// Describes a component change: its action, changed fields and effect.
     fn describe(
         &self,
         old: Option<(&Component, &Wanted)>,
@@ -245,7 +247,7 @@ impl ApiContext {
         (Action::Change, fields, format!("{effect}{data}"))
     }
 
-    /// How long the last start of a component took, and a second for the stop before it.
+    /// Estimated downtime in seconds: the last start's duration plus one second for the stop.
     fn start_seconds(&self, name: &ComponentName) -> Option<u64> {
         let events = self.events_of(name);
         let ready = events
@@ -297,7 +299,7 @@ fn starts(component: &Component, runs: bool) -> String {
     }
 }
 
-/// The jobs that have to run: those that change, and those that come right before a change.
+/// The jobs to run: those that changed, and direct dependencies of changed components.
 fn jobs(target: &Content, changes: impl Fn(&ComponentName) -> bool) -> BTreeSet<ComponentName> {
     let changed = target.components.iter().filter(|(name, _)| changes(name));
     let concerned = changed.flat_map(|(name, wanted)| wanted.after.iter().chain([name]));
@@ -334,7 +336,7 @@ fn migrations(
     Ok(migrations)
 }
 
-/// What differs between two definitions.
+/// Lists the differences between two definitions.
 fn fields(old: &Component, new: &Component) -> Vec<String> {
     let (gone, changed) = old.differences(new);
     let (before, after) = (old.redacted(), new.redacted());
@@ -369,7 +371,7 @@ fn fields(old: &Component, new: &Component) -> Vec<String> {
     all
 }
 
-/// Refuses names that exist and are not the project's own.
+/// Rejects names that are in use outside this project.
 fn check_names(definitions: &Definitions, target: &Content, own: &Members) -> Result<(), ApiError> {
     let taken = |what: String, is_member: &dyn Fn(&Members) -> bool| {
         let mut projects = definitions.projects.iter();
@@ -409,7 +411,7 @@ fn check_names(definitions: &Definitions, target: &Content, own: &Members) -> Re
     Ok(())
 }
 
-/// Also refuses a source whose host and path, or port, another one has.
+/// Plans the source changes. Rejects a source whose route or port conflicts with another.
 fn source_changes(
     definitions: &Definitions,
     before: &Content,
@@ -457,7 +459,7 @@ fn source_changes(
     Ok(changes)
 }
 
-/// What makes the events of a source, in a few words.
+/// A short description of a source's trigger.
 pub(super) fn listens_to(source: &Source) -> String {
     match &source.trigger {
         Trigger::Http(http) => format!(

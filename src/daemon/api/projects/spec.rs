@@ -1,5 +1,5 @@
-//! Checks what a client wants a project to be, and turns it into the state that a release stores: images are
-//! pinned, and secrets encrypted.
+//! Validates a project spec and converts it to the state stored with a release, pinning images and
+//! encrypting secrets.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
@@ -21,7 +21,7 @@ use crate::registry::rows::releases::{Content, SettingRow, Wanted};
 use crate::registry::rows::settings::{Setting, SettingRows};
 use crate::registry::workers;
 
-/// The most components in a project. The largest of 98 real compose files has 57 services.
+/// Maximum components per project. The largest of 98 real-world compose files has 57 services.
 const COMPONENTS_MAX: usize = 200;
 
 fn parsed<T: FromStr<Err: Display>>(what: &str, text: &str) -> Result<T, ApiError> {
@@ -30,7 +30,7 @@ fn parsed<T: FromStr<Err: Display>>(what: &str, text: &str) -> Result<T, ApiErro
 }
 
 impl ApiContext {
-    /// Also returns the images that no registry has.
+    /// Validates a spec. Also returns the images not found in any registry.
     pub(super) async fn check_spec(
         &self,
         project: &ProjectName,
@@ -91,13 +91,13 @@ impl ApiContext {
         Ok((content, Vec::from_iter(unresolved)))
     }
 
-    /// Also returns its image if no registry has that.
+    /// Validates one component. Also returns its image if no registry has it.
     async fn check_component(
         &self,
         name: &ComponentName,
         spec: ComponentSpec,
     ) -> Result<(Wanted, Option<String>), ApiError> {
-        // Before its stored password is sent to a registry.
+        // Authorize before the stored password is sent to an image registry.
         self.may_change(name)?;
         let mut doc = spec.definition;
         if let Some(before) = self.catalog.read().component(name) {
@@ -145,7 +145,8 @@ impl ApiContext {
         Ok((wanted, image))
     }
 
-    /// The row that is in force if it has this value, so that no instance is replaced for it.
+    /// Builds a secret's row. Reuses the current row if the value is unchanged, to avoid replacing
+    /// instances.
     fn secret_row(&self, key: &CfgKey, value: Option<String>) -> Result<SettingRow, ApiError> {
         let current = self
             .catalog

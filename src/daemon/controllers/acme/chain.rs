@@ -12,10 +12,10 @@ use crate::pki::certificates::Certificate;
 use crate::registry::catalog::Catalog;
 use crate::registry::rows::certificates::{self, CertificateError};
 
-/// The longest chain in bytes of PEM. One of three certificates has 6 KiB.
+/// Maximum PEM chain size in bytes. A three-certificate chain is about 6 KiB.
 const CHAIN_MAX: usize = 64 << 10;
 
-/// Checks that a chain in PEM is for a name and a key, and encrypts the key.
+/// Validates a PEM chain against the name and private key, and encrypts the key.
 pub(crate) fn parse(
     catalog: &Catalog,
     name: &str,
@@ -61,7 +61,7 @@ pub(crate) fn parse(
         .issuer()
         .iter_common_name()
         .find_map(|one| one.as_str().ok());
-    // Only the certificates: a file of HAProxy has the key too.
+    // Keep only the certificate blocks; HAProxy-style bundles also contain the key.
     let blocks = pem.split_inclusive("-----END CERTIFICATE-----");
     let blocks = blocks.filter_map(|block| block.get(block.find("-----BEGIN CERTIFICATE-----")?..));
     Ok(Certificate {

@@ -1,6 +1,6 @@
-//! The two steps with a certificate authority (CA), by ACME (RFC 8555): placing an order, and completing it.
+//! ACME client (RFC 8555) with two steps: placing an order and completing it.
 //!
-//! Any node can complete an order from whatever state it has. Decides nothing about when.
+//! Any node can resume an order from any state. Scheduling is up to the caller.
 
 use std::pin::Pin;
 use std::time::Duration;
@@ -26,17 +26,17 @@ use crate::pki::certificates::{Fault, Outcome};
 use crate::registry::rows::certificates::{seal, unseal};
 use crate::registry::rows::tls_keys::{AccountKey, TlsKey as _};
 
-/// For one request to the CA, and the most bytes of its answer.
+/// Timeout for one request to the CA.
 const CALL_TIMEOUT: Duration = Duration::from_secs(20);
 const ANSWER_MAX: usize = 1 << 20;
 
-/// Between two looks at an order on which the CA works.
+/// Backoff for polling a pending order.
 const POLL: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(8));
 
-/// Until the precheck is repeated once: the nodes hear of a new name or account within milliseconds.
+/// Delay before the single precheck retry, so a new name or account can replicate to all nodes.
 const SPREAD: Duration = Duration::from_millis(500);
 
-/// Why a step failed.
+/// The error of an ACME step.
 pub(super) struct Failed {
     pub(super) fault: Fault,
     pub(super) reason: String,
@@ -48,15 +48,15 @@ impl Failed {
     }
 }
 
-/// The `order` of a record, when it is decrypted. It has no `Debug`.
+/// A record's decrypted `order`. Deliberately does not implement `Debug`.
 #[derive(Serialize, Deserialize)]
 struct Placed {
     url: String,
-    /// The key of the future certificate, ECDSA P-256 in PKCS #8.
+    /// The private key for the certificate being ordered (ECDSA P-256, PKCS #8).
     key: Vec<u8>,
 }
 
-/// Checks that the name leads here, and places an order.
+/// Verifies that `name` points at this cluster, then places an order.
 pub(super) async fn order(
     context: &AcmeController,
     authority: &Acme,
@@ -83,7 +83,7 @@ pub(super) async fn order(
     sealed.map(Outcome::Ordered).map_err(Failed::transient)
 }
 
-/// Takes an order to its certificate. The caller sets a deadline.
+/// Drives an order until its certificate is issued. The caller must apply a timeout.
 pub(super) async fn complete(
     context: &AcmeController,
     authority: &Acme,
@@ -138,7 +138,7 @@ pub(super) async fn complete(
         .map_err(|error| failed(Fault::Refused)(error.to_string()))
 }
 
-/// Tells the CA that it may ask for its challenge, unless an earlier orderer has.
+/// Marks the HTTP-01 challenge as ready, unless a previous controller already did.
 async fn begin_check(order: &mut Order) -> Result<(), Failed> {
     let mut authorizations = order.authorizations();
     while let Some(authorization) = authorizations.next().await {
@@ -156,7 +156,7 @@ async fn begin_check(order: &mut Order) -> Result<(), Failed> {
     Ok(())
 }
 
-/// Why an order is invalid. Its challenge says more than the order does.
+/// Builds the error for an invalid order, preferring the more specific challenge error.
 async fn refusal(order: &mut Order) -> Failed {
     let mut problem = order.state().error.clone();
     let mut authorizations = order.authorizations();
@@ -187,7 +187,8 @@ fn request(name: &str, key: &[u8]) -> Result<Vec<u8>, rcgen::Error> {
         .to_vec())
 }
 
-/// The account of the cluster. Registering its key again finds it, or makes it anew at a CA that does not know it.
+/// Returns the cluster's ACME account. Registration is idempotent: it finds the key's account or
+/// creates one.
 async fn account(context: &AcmeController, authority: &Acme) -> Result<Account, Failed> {
     let url = Url::parse(&authority.directory).map_err(Failed::transient)?;
     let client = http_client::for_url(&url, authority.roots.clone()).await;
@@ -216,7 +217,7 @@ async fn account(context: &AcmeController, authority: &Acme) -> Result<Account, 
     Ok(account)
 }
 
-/// Sends the requests of `instant_acme`, each with a deadline and a limit.
+/// HTTP client for `instant_acme`, with a timeout and a response size limit.
 struct Caller(reqwest::Client);
 
 impl HttpClient for Caller {
@@ -260,7 +261,7 @@ impl From<Error> for Failed {
         let Error::Api(problem) = &error else {
             return format!("cannot talk to the CA: {}", cause(&error)).into();
         };
-        // The second comes when another node has completed the order at the same time.
+        // `orderNotReady` occurs when another node completes the order concurrently.
         let is = |kind| {
             problem
                 .r#type

@@ -1,4 +1,5 @@
-//! Looks whether a name leads to the cluster, before a certificate authority is asked: it would count the failure.
+//! ACME self-check: verifies that a name points at the cluster first, because failed validations
+//! count against the CA's rate limits.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -11,10 +12,10 @@ use tokio::time::timeout;
 use crate::daemon::controllers::http_client::{self, ClientError};
 use crate::proxy::ingress::CHALLENGE;
 
-/// For DNS, and for the answer of one address.
+/// Timeout for the DNS lookup and for each probe.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The most addresses that are asked, and the most bytes of an answer.
+/// Maximum number of addresses probed.
 const ADDRESSES_MAX: usize = 50;
 const ANSWER_MAX: usize = 16 << 10;
 
@@ -40,11 +41,11 @@ pub(crate) async fn resolve(name: &str, port: u16) -> Result<Vec<SocketAddr>, Pr
     }
 }
 
-/// Asks each address for a challenge, as the CA will. This also shows that each node has heard of the name and of
-/// the account.
+/// Requests a test challenge from each address, as the CA will. Also confirms that the name and
+/// account have replicated to each node.
 ///
-/// An address that cannot be reached passes, because many routers do not let a machine reach its own public address.
-/// So does a redirect, which the CA follows.
+/// Unreachable addresses pass, because many routers lack hairpin NAT. Redirects pass too, as the CA
+/// follows them.
 pub(crate) async fn probe(
     name: &str,
     addresses: &[SocketAddr],

@@ -1,6 +1,7 @@
-//! Hands one message to the receiver of an alert, over HTTP or through `sendmail`.
+//! Delivers a notification to an alert receiver, over HTTP or through `sendmail`.
 //!
-//! The URL is a secret. So no error has a part of it, nor the body of an answer, which may repeat it.
+//! The URL is secret, so errors include neither any part of it nor the response body, which may
+//! echo it.
 
 use std::io;
 use std::path::PathBuf;
@@ -20,7 +21,7 @@ use crate::observe::alerts::{Message, SEND_TIMEOUT, Undelivered};
 /// The longest URL in bytes, as in most browsers and servers.
 const URL_MAX: usize = 2048;
 
-/// How many bytes of what a failed `sendmail` has printed are shown.
+/// Maximum bytes of `sendmail` stderr included in an error.
 const COMPLAINT_MAX: u64 = 200;
 
 const ALERTMANAGER_PATH: &str = "/api/v2/alerts";
@@ -43,13 +44,13 @@ pub(crate) struct Receiver {
     format: AlertFormat,
     /// reqwest sends its user and password as basic authentication.
     url: Url,
-    /// The topic of ntfy, or the recipients of mail.
+    /// The ntfy topic or the email recipients.
     to: String,
 }
 
 impl Receiver {
     /// # Errors
-    /// What is wrong with the URL, as the rest of a sentence.
+    /// The URL is invalid. The message is a fragment that follows the word "url".
     pub(crate) fn new(url: &str, format: AlertFormat) -> Result<Self, &'static str> {
         const NO_URL: &str = "must be https://HOST/PATH, http://HOST/PATH or mailto:ADDRESS";
         if url.len() > URL_MAX || !url.bytes().all(|byte| byte.is_ascii_graphic()) {
@@ -75,7 +76,7 @@ impl Receiver {
         }
         let path = url.path().trim_end_matches('/').to_owned();
         if format == AlertFormat::Ntfy {
-            // At the address of the topic, ntfy would show the JSON as text.
+            // Post to the root URL; on the topic URL, ntfy would display the JSON verbatim.
             let parts = path.rsplit_once('/');
             let (root, topic) =
                 parts.ok_or("must end with the topic for ntfy: https://ntfy.sh/TOPIC")?;
@@ -88,7 +89,7 @@ impl Receiver {
     }
 
     /// # Errors
-    /// What this machine lacks for sending.
+    /// The format is mail and `sendmail` is not installed.
     pub(crate) async fn check(&self) -> Result<(), MailError> {
         if self.format == AlertFormat::Mail {
             sendmail().await?;
@@ -121,8 +122,8 @@ impl Receiver {
         sent.unwrap_or_else(|_| Err(format!("no answer within {SEND_TIMEOUT:?}").into()))
     }
 
-    /// A POST of this JSON, or a GET. Messages are rare, so each has a client of its own, and the root certificates
-    /// are in memory only meanwhile.
+    /// POSTs the JSON body, or sends a GET without one. Notifications are rare, so each builds its
+    /// own client instead of keeping root certificates in memory.
     async fn call(&self, body: Option<String>) -> Result<(), Undelivered> {
         let client = http_client::for_url(&self.url, None).await;
         let client = client.map_err(|error| error.to_string())?;
@@ -159,7 +160,8 @@ impl Receiver {
         if let Some(mut input) = child.stdin.take() {
             written = input.write_all(message.mail(&self.to).as_bytes()).await;
         }
-        // Some hand the mail to a process in the background, which keeps standard error open.
+        // Wait for exit, not EOF: some implementations fork a background process that keeps stderr
+        // open.
         let status = child.wait().await?;
         if status.success() {
             return Ok(written?);
@@ -177,7 +179,7 @@ impl Receiver {
     }
 }
 
-/// Finds the program in `PATH`, or where mail servers put it.
+/// Locates `sendmail` in `PATH` or its conventional directories.
 async fn sendmail() -> Result<PathBuf, MailError> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let mut folders: Vec<PathBuf> = std::env::split_paths(&path).collect();

@@ -1,7 +1,7 @@
-//! The images on this node. The cluster is told which there are, so that a component starts where its
-//! image is. Those that this node has fetched are removed when nothing needs them any more.
+//! Publishes this node's images for locality-aware placement, and garbage-collects unreferenced
+//! ones.
 //!
-//! Touches no image that somebody else has built, loaded or fetched.
+//! Only images that this node pulled are ever removed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,20 +21,21 @@ use crate::node::status::image_mark;
 use crate::registry::catalog::Catalog;
 use crate::runtime::Runtime;
 
-/// How often the images are listed, if no definition changes. Docker needs some 100 ms for hundreds
-/// of them.
+/// Image listing interval while definitions are unchanged. Docker takes about 100 ms for hundreds
+/// of images.
 const INTERVAL: Duration = Duration::from_secs(30);
 
-/// The least time between two lists. Who has built an image puts its component right afterwards.
+/// Minimum interval between listings. Short, because users deploy a component right after building
+/// its image.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// The most images that the cluster is told of. They take up to 11 bytes each in a row of 64 KiB.
+/// Maximum number of images published. Each takes up to 11 bytes of a 64 KiB row.
 const TOLD_MAX: usize = 4096;
 
-/// How often the definitions are searched for images that are still needed.
+/// Image GC interval.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// How long an image is kept after the last definition that named it is gone.
+/// Retention of an image after its last reference is gone.
 const KEPT_FOR: Duration = Duration::from_secs(24 * 3600);
 
 pub(crate) struct ImageController {
@@ -104,13 +105,13 @@ async fn remove(runtime: &dyn Runtime, name: &str) {
     }
 }
 
-/// The names under which nodes keep the images of all definitions, the earlier ones included. Blocks
-/// for some milliseconds per hundred components.
+/// Local names of the images referenced by any current or past revision. Blocks for a few
+/// milliseconds per hundred components.
 fn needed(catalog: &Catalog) -> BTreeSet<String> {
     let names: Vec<ComponentName> = catalog.read().names().cloned().collect();
     let mut references = Vec::new();
     for name in names {
-        // Locked for one component at a time, because changes wait for it.
+        // Lock per component, to avoid blocking writers.
         let definitions = catalog.read();
         let component = definitions.component(&name).map(|entry| &entry.value);
         if let Some(Workload::Image(image)) = component.map(|component| &component.workload) {
@@ -131,7 +132,7 @@ fn needed(catalog: &Catalog) -> BTreeSet<String> {
     images.map(|image| image.to_string()).collect()
 }
 
-/// The images that this node fetched and that nothing needs, and since when that is known.
+/// Unreferenced images pulled by this node, with the time each was first seen unreferenced.
 #[derive(Debug, Default)]
 struct Leftovers(BTreeMap<String, Mono>);
 
@@ -169,7 +170,7 @@ mod tests {
         assert!(leftovers.due(&names, &one, hours(100)).is_empty());
         assert!(leftovers.due(&names, &one, hours(123)).is_empty());
         assert_eq!(leftovers.due(&names, &one, hours(124)), [names[1].clone()]);
-        // A definition went back to it.
+        // A rollback references the image again.
         assert!(leftovers.due(&names, &both, hours(125)).is_empty());
         assert!(leftovers.due(&names, &one, hours(126)).is_empty());
     }

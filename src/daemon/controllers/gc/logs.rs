@@ -19,14 +19,14 @@ use crate::registry::catalog::Catalog;
 use crate::runtime::logs::{LogBook, Pruned};
 use crate::runtime::reserve::Reserve;
 
-/// Between two looks at the free part of the disk. Nothing but a flood fills the last gigabyte faster.
+/// Poll interval for free disk space. Only a flood could fill the last gigabyte faster.
 const LOOK: Duration = Duration::from_secs(5);
 
-/// Between two sweeps while the disk has room. A sweep looks at every file, and a thousand full logs have
-/// 400,000.
+/// Sweep interval without disk pressure. A sweep visits every file: 400,000 for a thousand full
+/// logs.
 const SWEEP: Duration = Duration::from_secs(600);
 
-/// Between two events about a disk that stays full.
+/// Minimum interval between events about a full disk.
 const TELL: Duration = Duration::from_secs(3600);
 
 pub(crate) struct LogController {

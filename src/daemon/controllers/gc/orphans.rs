@@ -1,7 +1,7 @@
-//! Removes the instances that removed nodes of the cluster left on this machine. A node that lost
-//! its data directory comes back under another id, and no other node knows its old instances.
+//! Cleans up instances left on this machine by removed nodes. A node that loses its data directory
+//! rejoins with a new id, orphaning its old instances.
 //!
-//! Knows nothing of containers: the runtime removes them.
+//! The runtime performs the removal.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

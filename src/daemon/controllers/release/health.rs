@@ -1,4 +1,4 @@
-//! Observes how the components of a release are, from what all nodes report of their instances and jobs.
+//! Evaluates the health of a release's components from the nodes' instance and job reports.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,21 +18,22 @@ use crate::model::units::format_duration;
 use crate::placement::scheduler::needs;
 use crate::registry::rows::revisions;
 
-/// How long a component waits for a node that can run it. A node that is restarted is back sooner.
+/// Timeout for a component that no node can run. Long enough to ride out a node restart.
 const NO_NODE: Duration = Duration::from_secs(20);
 
-/// What the driver of a release has seen so far.
+/// Health tracking state for one release.
 #[derive(Debug, Default)]
 pub(super) struct Observer {
-    /// Since when each component is waited for, without the time in which its image was fetched.
+    /// Start of the wait for each component. Reset while its image is being pulled.
     pending: BTreeMap<ComponentName, Mono>,
-    /// The components without a minimum for which an instance was asked, and those that had a ready one.
+    /// Scale-to-zero components for which a start has been requested.
     woken: BTreeSet<ComponentName>,
     was_ready: BTreeSet<ComponentName>,
 }
 
 impl Observer {
-    /// How a component is that the release has put. `differs`: it has another definition by now.
+    /// The health of a component deployed by the release. `differs` means its definition has
+    /// changed since.
     pub(super) fn health(
         &mut self,
         context: &ReleaseController,
@@ -99,7 +100,7 @@ impl Observer {
         let has_enough = match component.min_instances {
             _ if component.is_global => ready >= fitting.max(1),
             0 if component.kind == Kind::Worker || revision.is_healthy() => true,
-            // It may have stopped again, because it is idle.
+            // The component may have scaled back to zero while idle.
             0 => self.was_ready.contains(name) && (ready > 0 || problem.is_none()),
             min => ready >= min,
         };
@@ -109,7 +110,7 @@ impl Observer {
         }
         if component.min_instances == 0 && !has_enough && self.woken.insert(name.clone()) {
             let (cron_store, name) = (Arc::clone(&context.cron_store), name.clone());
-            // The failure of a start is reported like any other one.
+            // A failure here is reported like any other start failure.
             telemetry::spawn("start of a release", async move {
                 cron_store.warm(&name, WARM).await
             });

@@ -29,7 +29,7 @@ impl BindingController {
         }
     }
 
-    /// Binds a component to the node that has its data, or that its definition means.
+    /// Binds a component to the node that holds its data or is named in its definition.
     fn find_home(&self, name: &ComponentName) -> Option<Edit> {
         let component = Arc::clone(&self.catalog.read().component(name)?.value);
         if component.named_node().is_none()

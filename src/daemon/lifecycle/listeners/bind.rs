@@ -20,12 +20,12 @@ pub(super) fn bind_tcp(address: SocketAddr) -> io::Result<OwnedFd> {
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     let is_everywhere = address.ip() == Ipv6Addr::UNSPECIFIED;
     let socket = match net::socket_with(family, SocketType::STREAM, flags, None) {
-        // A system without IPv6.
+        // Fall back to IPv4 on systems without IPv6.
         Err(_) if is_everywhere => return bind_tcp((Ipv4Addr::UNSPECIFIED, address.port()).into()),
         socket => socket?,
     };
     if is_everywhere {
-        // IPv4 too, whatever `net.ipv6.bindv6only` says.
+        // Dual-stack, regardless of `net.ipv6.bindv6only`.
         sockopt::set_ipv6_v6only(&socket, false)?;
     }
     sockopt::set_socket_reuseaddr(&socket, true)?;
@@ -41,7 +41,7 @@ pub(super) fn bind_udp(address: SocketAddr) -> io::Result<OwnedFd> {
         )
     };
     let socket = match UdpSocket::bind(address) {
-        // A system without IPv6.
+        // Fall back to IPv4 on systems without IPv6.
         Err(error) if address.ip() == Ipv6Addr::UNSPECIFIED && !is_taken(&error) => {
             UdpSocket::bind((Ipv4Addr::UNSPECIFIED, address.port()))
         }
@@ -50,8 +50,7 @@ pub(super) fn bind_udp(address: SocketAddr) -> io::Result<OwnedFd> {
     socket.map(OwnedFd::from)
 }
 
-/// Listens on a unix socket that only its owner may open, in place of one that a killed daemon left
-/// behind.
+/// Listens on an owner-only Unix socket, replacing a stale one left by a killed daemon.
 pub(super) async fn bind_unix(path: &Path) -> io::Result<OwnedFd> {
     match fs::symlink_metadata(path) {
         Ok(there) if !there.file_type().is_socket() => {
@@ -70,7 +69,7 @@ pub(super) async fn bind_unix(path: &Path) -> io::Result<OwnedFd> {
     if let Some(folder) = path.parent() {
         fs::create_dir_all(folder)?;
     }
-    // Bound under another name and moved into place once it has its mode: nobody can connect in
+    // Bind under a temporary name and rename after `chmod`, so that no client can connect in
     // between.
     let mut hidden = path.as_os_str().to_owned();
     hidden.push(".new");
@@ -83,7 +82,7 @@ pub(super) async fn bind_unix(path: &Path) -> io::Result<OwnedFd> {
     Ok(listener.into())
 }
 
-/// Lets the owner open a unix socket, and the members of a group if one is named.
+/// Grants access to a Unix socket to its owner and, optionally, a group.
 pub(super) fn allow(path: &Path, group: Option<u32>) -> Result<(), DaemonError> {
     let changed = match group {
         Some(_) => std::os::unix::fs::chown(path, None, group)

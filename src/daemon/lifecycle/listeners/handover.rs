@@ -1,5 +1,5 @@
-//! How a process gives its listening sockets to its successor: in one message (`SCM_RIGHTS`) over a
-//! unix socket, which is the standard input of the successor.
+//! Passes listening sockets to the successor in a single `SCM_RIGHTS` message, over a Unix socket
+//! that becomes its stdin.
 
 use std::fs::File;
 use std::io::{self, IoSlice, IoSliceMut};
@@ -12,10 +12,10 @@ use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage};
 
 use super::{Address, Open, Sockets};
 
-/// The most sockets in one message, which is the limit of Linux.
+/// Maximum descriptors per message (Linux's `SCM_MAX_FD`).
 const SOCKETS_MAX: usize = 253;
 
-/// The longest list of addresses in one message. The address of a unix socket has 108 bytes at most.
+/// Maximum size of the serialized address list. A Unix socket address is at most 108 bytes.
 const LIST_MAX: usize = 32 * 1024;
 
 impl Sockets {
@@ -43,7 +43,7 @@ impl Sockets {
     }
 }
 
-/// The sockets that this process was given as its standard input. Only the first call returns them.
+/// Takes the sockets passed on stdin. Later calls return none.
 pub(super) fn given() -> io::Result<Vec<Open>> {
     let input = io::stdin();
     let open = if sockopt::socket_acceptconn(&input).unwrap_or(false) {
@@ -60,7 +60,7 @@ pub(super) fn given() -> io::Result<Vec<Open>> {
     } else {
         return Ok(Vec::new());
     };
-    // Instances must not inherit it.
+    // Replace stdin so that instances do not inherit it.
     rustix::stdio::dup2_stdin(File::open("/dev/null")?)?;
     Ok(open)
 }

@@ -1,4 +1,4 @@
-//! Tests of the listening sockets and of their way to a successor.
+//! Tests for listening sockets and their handover.
 
 use std::net::Ipv4Addr;
 

@@ -1,7 +1,7 @@
-//! The sockets of one instance that calls others: gets them from its keeper, and listens on the ports that
-//! its callees have now.
+//! Manages one calling instance's mesh sockets: obtains them from its socket holder and listens on
+//! its callees' current ports.
 //!
-//! Passes no connection on itself.
+//! The parent module proxies the connections.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -24,13 +24,15 @@ use crate::model::component::{PORT, Workload};
 use crate::proxy::components::Components as _;
 use crate::runtime::names::{CALL_PORT, Callee, Names};
 
-/// How often to look whether the instance has ended, and to try again what has failed.
+/// Interval for polling instance exit and retrying failures.
 const CHECK: Duration = Duration::from_secs(1);
 
-/// The file in the folder of an instance that says that its network has the rule of [`redirect`].
+/// Marker file in the instance directory: the [`redirect`] rule is installed in its network
+/// namespace.
 const REDIRECTED: &str = "redirected";
 
-/// How long after its keeper an instance has ended, and its folder is removed, on a busy machine.
+/// Time allowed, on a busy host, between the socket holder's exit and the removal of the instance
+/// directory.
 const KEEPER_GRACE: Duration = Duration::from_secs(10);
 
 const NO_KEEPER: &str = "its process maelstrom-keeper was killed, so its calls will fail after the next \
@@ -43,16 +45,16 @@ struct Caller {
     names: Names,
     keeper: Option<Keeper>,
     is_redirected: bool,
-    /// The sockets that have an address, each with the guard of its task while it listens.
+    /// Bound sockets, each with the drop guard of its accept task while listening.
     bound: BTreeMap<SocketAddrV4, (OwnedFd, Option<DropGuard>)>,
     unbound: Vec<OwnedFd>,
-    /// Whether a port could not be opened, or those of an image are not known yet.
+    /// Whether a retry is needed: a port failed to open, or an image's ports are not known yet.
     is_incomplete: bool,
-    /// What the log of the instance has been told.
+    /// Messages already written to the instance log.
     told: BTreeSet<String>,
 }
 
-/// Serves an instance until it has ended, or this process accepts no more calls.
+/// Serves an instance until it exits or the mesh stops accepting.
 pub(super) async fn serve(shared: Arc<Shared>, id: InstanceId, folder: PathBuf, names: Names) {
     let stop = shared.stop.clone();
     let mut caller = Caller {
@@ -97,12 +99,12 @@ impl Caller {
             };
             tokio::select! {
                 stream = next_keeper => {
-                    // The sockets that it has sent go on without it.
+                    // Sockets already received stay usable without the holder.
                     self.keeper = None;
                     if let Some(stream) = stream? {
                         self.welcome(Keeper(stream)).await?;
                     } else {
-                        // Usually the whole instance is ending.
+                        // Usually the whole instance is exiting.
                         self.until_gone(KEEPER_GRACE).await;
                         self.tell(NO_KEEPER.to_owned());
                     }
@@ -131,7 +133,7 @@ impl Caller {
         let _ = tokio::time::timeout(limit, gone).await;
     }
 
-    /// Takes the sockets of a keeper that has connected, and lets the program begin.
+    /// Receives the sockets of a newly connected holder, then lets the application start.
     async fn welcome(&mut self, mut keeper: Keeper) -> io::Result<()> {
         let held = keeper.held().await?;
         (self.bound, self.unbound) = Default::default();
@@ -164,7 +166,7 @@ impl Caller {
         }
     }
 
-    /// Listens where the instance may connect to now.
+    /// Reconciles the listeners with the addresses that the instance may currently call.
     async fn open_ports(&mut self) -> io::Result<()> {
         self.is_incomplete = false;
         let mut wanted = BTreeMap::new();
@@ -187,7 +189,7 @@ impl Caller {
             }
         }
         for (address, (socket, task)) in &mut self.bound {
-            // In the network of the node, another program may need the port.
+            // With host networking, another process may need the port.
             if self.names.is_on_host && !wanted.contains_key(address) {
                 *task = None;
                 let _ = net::shutdown(&*socket, Shutdown::Read);
@@ -207,7 +209,7 @@ impl Caller {
         Ok(())
     }
 
-    /// The ports at which the instance may look for a callee.
+    /// Returns the ports on which the instance may call a callee.
     async fn ports_of(&mut self, callee: &Callee) -> BTreeSet<u16> {
         let mut ports = BTreeSet::from([CALL_PORT]);
         if self.is_redirected {
@@ -220,7 +222,7 @@ impl Caller {
             if let Workload::Image(image) = &component.workload {
                 let (runtime, image) = (Arc::clone(&services.runtime), image.clone());
                 let exposed = {
-                    // The client of Docker must not keep a connection on this thread.
+                    // The Docker client must not pool a connection on this thread's runtime.
                     let _workers = self.shared.workers.enter();
                     telemetry::spawn("ports", async move { runtime.exposed_ports(&image).await })
                 };
@@ -240,7 +242,7 @@ impl Caller {
                 ports.remove(&port.get());
             }
         }
-        // Its own program could not listen on every address.
+        // Skip the instance's own ports, or it could not bind the wildcard address.
         for port in self.names.own_ports.clone() {
             if port != CALL_PORT && ports.remove(&port) {
                 let name = &callee.name;
@@ -253,7 +255,7 @@ impl Caller {
         ports
     }
 
-    /// Listens at one address. The outer error is one of the keeper.
+    /// Listens on one address. The outer error is a socket holder failure.
     async fn open(&mut self, address: SocketAddrV4, target: Target) -> io::Result<io::Result<()>> {
         if !self.bound.contains_key(&address) {
             if let (true, Some(keeper)) = (self.unbound.is_empty(), &mut self.keeper) {
@@ -280,7 +282,7 @@ impl Caller {
         }))
     }
 
-    /// Writes to the log of the instance, once.
+    /// Writes a message to the instance log, suppressing duplicates.
     fn tell(&mut self, text: String) {
         if self.folder.exists() && self.told.insert(text.clone()) {
             self.shared.note(&self.id, text);

@@ -1,8 +1,8 @@
-//! The one rule in the network namespace of a container that sends connections to any port of its names
-//! to one port. With that rule the node need not know the ports of a callee, and a caller may listen on
-//! the same port as its callee.
+//! Installs a DNAT rule in a container's network namespace that redirects all ports of its service
+//! names to one port. The node then need not know a callee's ports, and a caller may listen on the
+//! same port as its callee.
 //!
-//! The rule ends with the container. The firewall of the machine is never changed.
+//! The rule disappears with the container. The host firewall is never changed.
 
 use std::fs::{self, File};
 use std::io;
@@ -14,10 +14,10 @@ use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 use crate::runtime::names::{CALL_PORT, CONTAINER_RANGE};
 
-/// Adds the rule in the network of a process. It needs root, and `iptables`, as Docker does.
+/// Adds the rule in a process's network namespace. Requires root and `iptables`, as Docker does.
 pub(super) async fn add(pid: i32) -> io::Result<()> {
     let (done, result) = tokio::sync::oneshot::channel();
-    // A thread of its own, because it stays in that network.
+    // Use a dedicated thread, because it never leaves the namespace.
     let thread = std::thread::Builder::new().name("redirect".to_owned());
     thread.spawn(move || done.send(run(pid)))?;
     result.await.map_err(io::Error::other)?

@@ -1,7 +1,7 @@
-//! The daemon's side of the connection with the keeper of an instance (`supervisor/socket_holder.rs`).
+//! Daemon side of the connection to an instance's socket holder (`supervisor/socket_holder.rs`).
 //!
-//! The keeper runs inside the instance and is not trusted: nothing that it says decides what a socket
-//! leads to.
+//! The holder runs inside the instance and is untrusted: its messages never determine a socket's
+//! destination.
 
 use std::fs::{self, Permissions};
 use std::io::{self, IoSliceMut};
@@ -16,23 +16,23 @@ use tokio::net::{UnixListener, UnixStream};
 
 use crate::supervisor::socket_holder::{Message, SOCKETS_MAX, socket_path};
 
-/// Listens for the keeper in the folder of its instance, in place of an earlier daemon.
+/// Listens for the socket holder in the instance directory, replacing a previous daemon's socket.
 pub(super) fn listen(folder: &Path) -> io::Result<UnixListener> {
     let (path, _folder) = socket_path(folder)?;
     let _ = fs::remove_file(&path);
     let listener = UnixListener::bind(&path)?;
-    // A container may run as any user. The folders above keep the users of this machine out.
+    // A container may run as any user. Parent directory permissions keep host users out.
     fs::set_permissions(&path, Permissions::from_mode(0o666))?;
     Ok(listener)
 }
 
-/// No operation has a deadline: the keeper of a frozen instance answers when the instance is thawed, and
-/// only that instance waits for it. After an error, the connection is of no further use.
+/// Connection to a socket holder; unusable after an error. Operations have no timeout: a frozen
+/// instance's holder responds once thawed, and blocks only that instance.
 #[derive(Debug)]
 pub(super) struct Keeper(pub(super) UnixStream);
 
 impl Keeper {
-    /// The sockets that the keeper has sent on connecting.
+    /// Receives the sockets that the holder sends on connecting.
     pub(super) async fn held(&mut self) -> io::Result<Vec<OwnedFd>> {
         let mut all = Vec::new();
         while let Some(socket) = self.receive().await? {
@@ -44,23 +44,24 @@ impl Keeper {
         Ok(all)
     }
 
-    /// A new socket in the network of the instance. `None` if the keeper may hold no more.
+    /// Requests a new socket in the instance's network namespace. `None` if the holder is at its
+    /// limit.
     pub(super) async fn new_socket(&mut self) -> io::Result<Option<OwnedFd>> {
         self.0.write_u8(Message::New as u8).await?;
         self.receive().await
     }
 
-    /// Lets the program begin, unless it runs already.
+    /// Signals the application to start, unless it is already running.
     pub(super) async fn go(&mut self) -> io::Result<()> {
         self.0.write_u8(Message::Go as u8).await
     }
 
-    /// Waits until the keeper is gone, or sends what nobody asked for.
+    /// Waits until the holder disconnects or sends an unsolicited message.
     pub(super) async fn ended(&mut self) {
         let _ = self.receive().await;
     }
 
-    /// The process id of the keeper on this machine.
+    /// Returns the holder's host PID.
     pub(super) fn pid(&self) -> Option<i32> {
         self.0.peer_cred().ok()?.pid()
     }
