@@ -1,8 +1,7 @@
-//! What happens when a component changes: which definitions it had, how far the rollout of the
-//! newest one is, and whether it must be rolled back.
+//! Deployment logic: revision history, rollout progress and rollback decisions.
 //!
-//! A core without IO. It knows a definition as a document and a fingerprint, and an instance only
-//! as its node reports it.
+//! Sans-IO. Definitions are opaque documents with a fingerprint, and instances are seen only
+//! through node reports.
 
 mod analysis;
 mod evaluate;

@@ -1,7 +1,8 @@
-//! Decides by its answers whether a new revision goes back: a function of what all nodes report of its trial.
+//! Canary analysis: decides from all nodes' bake reports whether to roll back a new revision.
 //!
-//! The measure is the old revision, and no fixed limit. So an application that always has some errors can be
-//! released, and an outage that the old revision feels too takes nothing back.
+//! Error rates are compared with the old revision, not a fixed threshold. An application with a
+//! steady error rate can therefore be released, and an outage that affects both revisions causes no
+//! rollback.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -13,10 +14,11 @@ use crate::model::trial::{
     CLIENTS, LAST_ANSWERS, Stage, TRIAL_ANSWERS, Tally, TrialReport, Usual, is_too_many, is_unusual,
 };
 
-/// So many failures among the last answers of the old revision show an outage.
+/// Number of failures among the old revision's recent responses that indicates an outage.
 const TELLING: u64 = 3;
 
-/// So many requests that only the old revision answered convict the new one, whoever sent them.
+/// Number of requests served only by the old revision that proves the new one faulty, regardless of
+/// client count.
 const RESCUED: u64 = 5;
 
 /// How long a deploy waits for the verdict on a revision that fails some requests.
@@ -25,17 +27,17 @@ const VERDICT_TIMEOUT: Duration = Duration::from_secs(60);
 /// The same if it fails all of them. Outlasts the start of [`Stage::Long`], which forces a verdict.
 const OUTAGE_VERDICT_TIMEOUT: Duration = Duration::from_secs(330);
 
-/// The reports of all nodes together.
+/// Bake reports aggregated across all nodes.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct Evidence {
-    /// With the answers of the warm-up.
+    /// All responses, including those during warm-up.
     pub all: Tally,
-    /// The answers that count.
+    /// Responses used for the verdict.
     counted: Tally,
-    /// The share of these that the old revision would have failed.
+    /// Baseline error ratio: the fraction that the old revision would have failed.
     usual_share: f64,
     stage: Stage,
-    /// The fingerprints of earlier revisions that have answered well.
+    /// Fingerprints of earlier revisions whose responses mostly succeeded.
     worked: BTreeSet<String>,
 }
 
@@ -65,19 +67,19 @@ impl Evidence {
                 0.0
             }
         };
-        // The standby says better than the last answers whether an outage still lasts.
+        // Standby results indicate an ongoing outage better than pre-release responses do.
         let is_outage = usual.last_failed >= TELLING && this.all.asked < RESCUED;
         let before = share(usual.last_failed, LAST_ANSWERS, is_outage);
         let now = share(this.all.failed_too, this.all.asked, this.all.asked > 0);
         this.usual_share = usual.share().max(before).max(now);
         if usual.answers == 0 && this.all.asked == 0 && this.all.good > 0 {
-            // Nothing is known of the old revision, as after a restart: it may have failed as many.
+            // No baseline, e.g. after a restart. The old revision may have failed just as often.
             this.usual_share = 1.0;
         }
         this
     }
 
-    /// Whether the revision fails so many requests that it may go back soon.
+    /// Whether the error rate is elevated enough that a rollback may follow.
     pub fn is_in_doubt(&self) -> bool {
         is_unusual(self.all.failed, self.all.answers(), self.usual_share)
     }
@@ -95,7 +97,7 @@ impl Evidence {
         self.is_in_doubt() && age < timeout
     }
 
-    /// Whether the revision has failed its trial.
+    /// Whether the revision has failed its bake.
     pub fn is_bad(&self) -> bool {
         let tally = &self.counted;
         let is_hopeless =
@@ -105,7 +107,7 @@ impl Evidence {
         (is_hopeless || is_proven) && is_too_many(tally.failed, tally.answers(), self.usual_share)
     }
 
-    /// Whether there is anything to decide.
+    /// Whether the bake has conclusively passed or failed.
     pub fn is_decisive(&self) -> bool {
         self.is_bad() || self.has_passed()
     }
@@ -114,8 +116,8 @@ impl Evidence {
         self.stage == Stage::Over && !self.is_in_doubt()
     }
 
-    /// Decides on revision `number`, which has been the current one for `age`. `None` if there is nothing new to
-    /// record. `is_other` is as for [`super::decide`].
+    /// Evaluates revision `number`, which has been current for `age`. Returns `None` if there is
+    /// nothing new to record. See [`super::decide`] for `is_other`.
     pub fn decide(
         &self,
         all: &Revisions,
@@ -147,8 +149,8 @@ impl Evidence {
                 ", and the old revision answered {rescued} of {asked} of them"
             ));
         }
-        // A job, or a revision that was replaced within seconds, is not known to be healthy; and one that is may
-        // have failed its requests.
+        // Prefer revisions with good responses: jobs and short-lived revisions are never marked
+        // healthy, and a healthy one may still have failed its requests.
         let mut good = all
             .newest_before(number, &self.worked)
             .or_else(|| all.good_before(number, &BTreeSet::new()))
@@ -185,10 +187,10 @@ mod tests {
     use crate::model::Component;
     use crate::observe::metrics::{Meter, Sender};
 
-    /// How a release goes. Shares are in percent.
+    /// A release scenario. Error rates are percentages.
     #[derive(Clone, Copy)]
     struct Case {
-        /// What the old revision failed before the release, and would fail now.
+        /// The old revision's error rate before and during the release.
         old: (u64, u64),
         new: u64,
         clients: u64,
@@ -202,7 +204,7 @@ mod tests {
         has_standby: true,
     };
 
-    /// Of 200 releases with 600 requests each, how many are found bad.
+    /// Simulates 200 releases of 600 requests each, and counts the failed bakes.
     fn found_bad(case: Case) -> usize {
         let is_found = |seed: &u64| {
             let mut rng = Rng::from_seed(*seed);
@@ -214,7 +216,7 @@ mod tests {
                 } else {
                     meter.tally_good()
                 }
-                // Some requests are no GET.
+                // Only GET requests are retried on the standby.
                 if fails && case.has_standby && rng.below(10) < 7 {
                     meter.ask_standby().end(rng.below(percent) >= case.old.1);
                 }

@@ -1,5 +1,4 @@
-//! Decides whether a new definition works or has to be rolled back: a function of what was observed
-//! of it so far.
+//! Decides from startup observations whether a new revision is healthy or must be rolled back.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -7,45 +6,43 @@ use std::time::Duration;
 use crate::deploy::revisions::{ChangeReason, Outcome, Revision, Revisions};
 use crate::model::component::Rollout;
 
-/// How long an instance must serve for its definition to be healthy. Equal to the time that an
-/// instance must live for its end not to count as a failed start.
+/// Time an instance must serve before its revision is healthy. Equals the minimum uptime below
+/// which an exit counts as a failed start.
 const HEALTHY_AFTER: Duration = Duration::from_secs(10);
 
-/// After this many failed starts a definition is given up: one may be chance, two may have one
-/// cause that has passed. With the pauses between starts, a program that exits at once is given up
-/// after about a second.
+/// Failed starts after which a revision fails; one or two may be transient. With restart backoff, a
+/// process that exits immediately reaches this in about a second.
 const FAILED_STARTS: u32 = 3;
 
-/// What is added to the problem of a revision that differs from a good one only in its settings.
+/// Hint appended when a failed revision differs from a working one only in its settings.
 pub(super) const SETTINGS_ADVICE: &str = "; the definition is one that worked, so look at the settings that changed since: `maelctl cfg ls`";
 
-/// What was observed of the current definition.
+/// Observed startup state of the current revision.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Observation {
-    /// For how long it has been tried: since its first instance or failed start, or since an instance
-    /// was last ready.
+    /// Time since its first instance or failed start, or since an instance was last ready.
     pub tried: Duration,
-    /// For how long one of its instances has been ready; `None` if none is.
+    /// Time one of its instances has been ready; `None` if none is.
     pub ready: Option<Duration>,
-    /// Its failed starts on all nodes.
+    /// Failed starts across all nodes.
     pub failures: u32,
-    /// Why the last start failed.
+    /// Error of the last failed start.
     pub problem: Option<String>,
-    /// The fingerprints of the instances that serve at this moment.
+    /// The fingerprints of the instances currently serving.
     pub serving: BTreeSet<String>,
 }
 
-/// What to record of the current revision.
+/// The outcome to record for the current revision, and any rollback.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Decision {
     pub outcome: Outcome,
-    /// The revision to go back to.
+    /// The rollback target.
     pub back_to: Option<u32>,
 }
 
-/// Decides on revision `number`, which is the current one. `None` if there is nothing new to record.
-/// `is_other` says whether a revision differs from the current one in more than its settings: a
-/// rollback does not restore settings.
+/// Evaluates the current revision, `number`. Returns `None` if there is nothing new to record.
+/// `is_other` tests whether a revision differs from it in more than settings, which a rollback does
+/// not restore.
 pub fn decide(
     all: &Revisions,
     number: u32,
@@ -64,7 +61,7 @@ pub fn decide(
         } => {
             let is_setting = match back_to.and_then(|to| all.get(to)) {
                 Some(good) => !is_other(good),
-                // There was never another definition, and instances of it serve.
+                // This is the only revision, and older instances of it are serving.
                 None => all.iter().count() == 1 && !observed.serving.is_empty(),
             };
             if is_setting {
@@ -80,20 +77,17 @@ pub fn decide(
 enum Verdict {
     /// The outcome is known already.
     Settled,
-    /// Too early to say.
+    /// The outcome is still pending.
     Open,
-    /// It works.
     Healthy,
-    /// It does not work.
     Failed {
         problem: String,
-        /// The revision to go back to, if rollbacks are enabled and an earlier revision worked.
+        /// The rollback target, if rollbacks are enabled and an earlier revision worked.
         back_to: Option<u32>,
     },
 }
 
-/// Judges revision `number`, which is the current one. A rollback that fails is not rolled back
-/// again.
+/// Evaluates the current revision, `number`. A failed rollback is not rolled back again.
 fn judge(
     all: &Revisions,
     number: u32,
@@ -151,7 +145,7 @@ mod tests {
 
     const DEADLINE: Duration = Duration::from_secs(60);
 
-    /// Two definitions, of which the first one served.
+    /// A history of two revisions, the first of which served successfully.
     fn two() -> Revisions {
         let mut all = Revisions::first("a".into(), Wall(1));
         all.mark(1, Outcome::Healthy);

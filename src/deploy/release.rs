@@ -24,8 +24,8 @@ use crate::deploy::Revision;
 use crate::model::Component;
 use crate::model::trial::TRIAL_MAX;
 
-/// How long all components must be ready for a release to be done. Many programs start and answer, but
-/// exit when they first need something that is missing.
+/// Time all components must stay ready before a release completes. Many applications start and
+/// respond, then exit on first use of a missing dependency.
 pub const STEADY: Duration = Duration::from_secs(3);
 
 /// How many earlier releases are kept, with their definitions and images.
@@ -34,20 +34,20 @@ const HISTORY_MAX: usize = 9;
 /// A project, as the registry stores it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Project {
-    /// The latest release, whatever has become of it.
+    /// The latest release, regardless of outcome.
     pub release: Release,
     /// Earlier releases, newest first.
     pub history: Vec<Release>,
     pub members: Members,
 }
 
-/// What the releases of a project have put, or are about to. Nothing else is ever changed or removed in
-/// its name.
+/// Resources that a project's releases have created or are about to. A project never modifies or
+/// removes anything else.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Members {
     pub components: BTreeSet<ComponentName>,
     pub sources: BTreeSet<SourceName>,
-    /// Each as `COMPONENT/NAME`.
+    /// Setting keys, as `COMPONENT/NAME`.
     pub settings: BTreeSet<String>,
 }
 
@@ -62,10 +62,9 @@ impl Members {
 /// One attempt to bring a project into a new state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Release {
-    /// Grows with each release of the project.
+    /// Sequence number within the project.
     pub number: u32,
-    /// Random. It tells releases apart that began at the same time, and names the rows with the
-    /// definitions.
+    /// Random ID. Distinguishes concurrent releases, and keys the rows that hold the definitions.
     pub id: u64,
     pub began: Wall,
     /// The node that executes it while it is live and can write. Initially the one that received it.
@@ -80,9 +79,9 @@ pub struct Release {
     pub stage: Stage,
     /// Whether all nodes have confirmed its lock. Only releases with jobs request that.
     pub is_locked: bool,
-    /// The components that it has changed.
+    /// Components changed so far.
     pub put: BTreeSet<ComponentName>,
-    /// The jobs that have run for it, and succeeded.
+    /// Jobs that completed successfully for this release.
     pub ran: BTreeSet<ComponentName>,
     /// Once it is done, the fingerprints of the revisions that it has introduced.
     pub revisions: BTreeMap<ComponentName, String>,
@@ -106,14 +105,14 @@ pub enum KeepReason {
 #[serde(rename_all = "kebab-case")]
 pub enum Stage {
     Rolling,
-    /// The components in [`Release::put`] are to get back what they had.
+    /// The components in [`Release::put`] are being rolled back.
     GoingBack(Problem),
     Done,
-    /// The components have back what they had.
+    /// The rollback is complete.
     Failed(Problem),
 }
 
-/// Why a release was given up.
+/// The reason a release was aborted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Problem {
     pub component: Option<ComponentName>,
@@ -129,34 +128,34 @@ impl fmt::Display for Problem {
     }
 }
 
-/// One component of a release, as the node that carries it out sees it now.
+/// Observed state of one component of a release.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Part {
-    /// It is changed only when these are ready, or have run.
+    /// Dependencies that must be ready, or have run, before this component changes.
     pub after: BTreeSet<ComponentName>,
-    /// Whether its definition or settings are others than those of the release.
+    /// Whether its current definition or settings differ from the release's.
     pub differs: bool,
-    /// Whether it is a job that has to run for this release.
+    /// Whether the component is a job that must run for this release.
     pub runs: bool,
     pub health: Health,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Health {
-    /// Its instances start, or its job has not ended.
+    /// Instances are starting, or the job has not finished.
     Pending,
     Ready,
     Failed(String),
 }
 
-/// What the node that carries out a release has to do.
+/// An action for the release controller to execute.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Step {
     /// Set [`Release::is_locked`] if every live node names this release as the lock holder.
     Lock,
     /// Write the component, and add it to [`Release::put`] in the same edit.
     Put(ComponentName),
-    /// Run the job, unless it runs already.
+    /// Run the job, unless it is already running.
     Run(ComponentName),
     /// Add the job to [`Release::ran`].
     Ran(ComponentName),
@@ -164,7 +163,7 @@ pub enum Step {
     Finish,
     /// Enter [`Stage::GoingBack`].
     GiveUp(Problem),
-    /// Write what these components had before, and enter [`Stage::Failed`].
+    /// Restore these components' previous definitions, and enter [`Stage::Failed`].
     Restore(BTreeSet<ComponentName>, Problem),
 }
 
@@ -232,12 +231,13 @@ impl Release {
             .then_some(KeepReason::Data)
     }
 
-    /// Identifies the run of a job, so that a node that takes over finds it.
+    /// A deterministic delivery id for the job, so another node can find it after failover.
     pub fn delivery(&self, job: &ComponentName) -> String {
         format!("release/{:016x}/{job}", self.id)
     }
 
-    /// The steps that are due. `ready_since` is the caller's memory of since when all parts are ready.
+    /// Returns the steps that are due. `ready_since` is caller-held state: the time at which all
+    /// components became ready.
     pub fn next(
         &self,
         parts: &BTreeMap<ComponentName, Part>,
@@ -275,7 +275,8 @@ impl Release {
         parts.iter().filter_map(step).collect()
     }
 
-    /// Whether all that comes before a component is done, also by way of components that do not change.
+    /// Whether all transitive dependencies are done, including those reached through unchanged
+    /// components.
     fn may_begin(&self, name: &ComponentName, parts: &BTreeMap<ComponentName, Part>) -> bool {
         let (mut seen, mut open) = (BTreeSet::new(), vec![name]);
         while let Some(next) = open.pop() {
@@ -285,8 +286,8 @@ impl Release {
         seen.into_iter().all(|one| self.is_done(one, parts))
     }
 
-    /// Whether the release has no more to do for a component. One that it does not change is not waited
-    /// for: the release may be what repairs the project.
+    /// Whether a component needs no further work. Unchanged components are not awaited, because
+    /// this release may be the fix for them.
     fn is_done(&self, name: &ComponentName, parts: &BTreeMap<ComponentName, Part>) -> bool {
         parts.get(name).is_none_or(|part| {
             if part.differs {
@@ -370,19 +371,20 @@ impl Project {
             .min_by_key(|(_, one)| (!one.release.is_locked, one.release.id))
     }
 
-    /// Merges copies that were written at the same time; their order does not matter.
+    /// Merges concurrently written siblings, independently of their order.
     ///
-    /// One release wins. Each side has written components too, and of those the registry keeps the later
-    /// ones, whichever side they are from. So the release is open again until one node has compared them all.
+    /// One release wins. Components are merged separately by last-writer-wins and may come from
+    /// either side, so the release is reopened until a node has reconciled them all.
     pub fn merge(copies: impl IntoIterator<Item = Self>) -> Option<Self> {
         let mut copies = Vec::from_iter(copies);
         copies.sort_by_cached_key(|one| {
             let Release { number, id, .. } = one.release;
-            // Whoever has given up has the last word.
+            // An aborted sibling wins over others of the same release.
             let is_given_up = matches!(one.release.stage, Stage::GoingBack(_) | Stage::Failed(_));
             (number, id, is_given_up, serde_json::to_vec(one).ok())
         });
-        // Equal copies are no conflict for the registry, so no write of the same value would resolve them.
+        // The registry treats equal siblings as no conflict, so rewriting the same value would
+        // never resolve them.
         copies.dedup();
         let mut merged = copies.pop()?;
         let release = &mut merged.release;
@@ -406,7 +408,7 @@ impl Project {
     }
 }
 
-/// The names in a circle of components that each come after the next. `None` if there is no circle.
+/// Returns the names blocked by a dependency cycle, or `None` if the graph is acyclic.
 pub fn circle<N: Ord + Clone>(after: &BTreeMap<N, BTreeSet<N>>) -> Option<Vec<N>> {
     let mut left: BTreeSet<&N> = after.keys().collect();
     loop {

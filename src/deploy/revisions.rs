@@ -1,8 +1,7 @@
-//! The definitions that a component had, newest last: what `history` shows and `undo` goes back to.
+//! A component's revision history, newest last, as used by `history` and `undo`.
 //!
-//! They are one row of the registry. Copies that were written at the same time are merged by
-//! keeping the revisions of both, so that no definition is lost. Which one is current is not said
-//! here but by the component's own row.
+//! Stored as one registry row. Concurrent writes merge by union, so no definition is lost. The
+//! component's own row determines the current revision.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -14,29 +13,28 @@ use serde_json::Value;
 use crate::base::time::Wall;
 use crate::model::trial::TRIAL_MAX;
 
-/// How many revisions are kept, including the current one. People go back by one or two, and
-/// Kubernetes keeps as many. At about 1 KiB each, the row stays small enough to be sent to all
-/// nodes with every change.
+/// History limit, including the current revision; the same number as in Kubernetes. At about 1 KiB
+/// per revision, the row stays small enough to replicate on every change.
 pub const KEPT: usize = 10;
 
-/// Why a definition became the current one.
+/// The cause of a new revision.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ChangeReason {
-    /// A user wrote it.
+    /// Created by a user's write.
     Put,
-    /// A user went back to it.
+    /// A user rolled back to it.
     Undo {
         /// The revision that had this definition before.
         to: u32,
     },
-    /// The definition before it failed.
+    /// Automatic rollback after the previous revision failed.
     Rollback {
         /// The revision that failed.
         of: u32,
         /// The revision that had this definition before.
         to: u32,
-        /// How it failed.
+        /// The failure message.
         problem: String,
     },
 }
@@ -53,22 +51,22 @@ impl fmt::Display for ChangeReason {
     }
 }
 
-/// How the rollout of a revision ended. The order matters: if copies disagree, the greater value wins.
+/// Result of a revision's rollout. Variant order matters: the greater value wins a merge.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Outcome {
-    /// Its instances did not become ready.
+    /// The revision's instances did not become ready.
     Failed { problem: String },
-    /// An instance of it served for a while.
+    /// An instance of the revision has served long enough to count as healthy.
     Healthy,
-    /// It has passed its trial: its answers are no worse than those of the revision before.
+    /// Passed its bake: the error rate is no worse than the previous revision's.
     Proven,
-    /// It has failed its trial.
+    /// Failed its bake.
     Errors { problem: String },
 }
 
 impl Outcome {
-    /// Why the revision does not work.
+    /// Returns the failure message, if any.
     pub fn problem(&self) -> Option<&String> {
         match self {
             Self::Failed { problem } | Self::Errors { problem } => Some(problem),
@@ -80,11 +78,11 @@ impl Outcome {
 /// One definition in the history of a component.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Revision {
-    /// Grows with each change.
+    /// Increases with each change.
     pub number: u32,
-    /// Covers everything that needs a new instance when it changes.
+    /// Hash of everything whose change requires new instances.
     pub fingerprint: String,
-    /// When it became the current definition, in milliseconds since 1970.
+    /// Time it became current, in Unix milliseconds.
     at: u64,
     pub why: ChangeReason,
     /// `None` until the outcome is known.
@@ -96,30 +94,30 @@ pub struct Revision {
 }
 
 impl Revision {
-    /// When it became the current definition.
+    /// Returns the time it became current.
     pub fn at(&self) -> Wall {
         Wall(self.at)
     }
 
-    /// Whether it has served, and has not failed its trial.
+    /// Whether it has served and has not failed its bake.
     pub fn is_healthy(&self) -> bool {
         matches!(self.outcome, Some(Outcome::Healthy | Outcome::Proven))
     }
 
-    /// Whether its instances did not start.
+    /// Whether the revision's instances failed to start.
     pub fn has_failed(&self) -> bool {
         matches!(self.outcome, Some(Outcome::Failed { .. }))
     }
 
-    /// Whether it has failed its trial.
+    /// Whether it failed its bake.
     pub fn has_errors(&self) -> bool {
         matches!(self.outcome, Some(Outcome::Errors { .. }))
     }
 }
 
-/// The revisions that are kept.
+/// A bounded revision history.
 ///
-/// Invariant: the numbers grow.
+/// Invariant: revision numbers are increasing.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Revisions {
     revisions: Vec<Revision>,
@@ -154,15 +152,14 @@ impl Revisions {
             .map_or(1, |last| last.number.saturating_add(1))
     }
 
-    /// Reads a row; `None` if this release cannot read it.
+    /// Decodes a row. Returns `None` if this version cannot read it.
     pub fn parse(bytes: &[u8]) -> Option<Self> {
         let read: Self = serde_json::from_slice(bytes).ok()?;
         Some(Self::merge([read]))
     }
 
-    /// Merges copies that were written at the same time. Different revisions with the same number
-    /// are all kept, and the later ones get new numbers, so that nodes with the same copies agree
-    /// on the numbers.
+    /// Merges concurrently written siblings. Distinct revisions with the same number are all kept,
+    /// and the later ones are renumbered deterministically.
     pub fn merge(copies: impl IntoIterator<Item = Self>) -> Self {
         let mut all: Vec<Revision> = copies.into_iter().flat_map(|copy| copy.revisions).collect();
         all.sort_by(|a, b| (a.number, a.at, &a.fingerprint).cmp(&(b.number, b.at, &b.fingerprint)));
@@ -178,7 +175,7 @@ impl Revisions {
                 });
             if let Some((_, known)) = same {
                 known.outcome = known.outcome.take().max(revision.outcome);
-                // Any choice is fine, if all nodes make the same.
+                // Any deterministic tie-break will do.
                 let text = |doc: &Option<Value>| doc.as_ref().map(Value::to_string);
                 if text(&known.doc) < text(&revision.doc) {
                     known.doc = revision.doc;
@@ -215,9 +212,9 @@ impl Revisions {
         }
     }
 
-    /// Adds the definition that replaces `current`, and returns its number. Keeps the document of
-    /// `current`, because the component's row is about to be overwritten. It may have changed since its
-    /// revision began: a change that replaces no instance, such as of their number, is no revision.
+    /// Appends the revision that replaces `current`, and returns its number. Also saves the
+    /// document of `current`, whose row is about to be overwritten. That document may have changed,
+    /// because edits that replace no instances, such as scaling, create no revision.
     pub fn push(
         &mut self,
         current: (&str, &Value),
@@ -251,8 +248,8 @@ impl Revisions {
         }
     }
 
-    /// Records the outcome of the revision with this fingerprint, which is about to be replaced: a rollback
-    /// says that it failed. If its instances serve, it is good enough to go back to.
+    /// Records the outcome of the revision about to be replaced. A rollback marks it as failed.
+    /// Otherwise, if it is serving, it becomes a valid rollback target.
     pub fn conclude(&mut self, fingerprint: &str, why: &ChangeReason, serves: bool) {
         if let ChangeReason::Rollback { of, problem, .. } = why {
             let problem = problem.clone();
@@ -271,8 +268,8 @@ impl Revisions {
         }
     }
 
-    /// Records the outcome of a revision. Returns false if the revision is unknown, or if its
-    /// recorded outcome is as great or greater.
+    /// Records the outcome of a revision. Returns false if the revision is unknown or already has
+    /// an outcome of equal or higher precedence.
     pub fn mark(&mut self, number: u32, outcome: Outcome) -> bool {
         let found = self
             .revisions
@@ -286,8 +283,8 @@ impl Revisions {
         true
     }
 
-    /// Whether the answers of a revision that has been the current one for `age` are still judged. A first
-    /// revision has nothing to be compared with.
+    /// Whether a revision that has been current for `age` is still baking. A first revision never
+    /// bakes, as it has no baseline.
     pub fn is_on_trial(&self, number: u32, age: Duration) -> bool {
         let is_open = |one: &Revision| matches!(one.outcome, None | Some(Outcome::Healthy));
         age < TRIAL_MAX
@@ -312,8 +309,8 @@ impl Revisions {
             .find(|revision| revision.fingerprint == fingerprint)
     }
 
-    /// The revision that `undo` goes back to: the newest one before `number` whose document is known,
-    /// that did not fail, and that `is_other` accepts: a revision may differ only in its settings.
+    /// Returns the `undo` target: the newest revision before `number` that has a document, did not
+    /// fail and passes `is_other`, which excludes settings-only changes.
     pub fn before(&self, number: u32, is_other: impl Fn(&Revision) -> bool) -> Option<&Revision> {
         // Revisions that were undone are not ancestors, so that a second undo goes further back.
         let (mut ancestors, mut newest) = (BTreeSet::new(), number);
@@ -332,8 +329,8 @@ impl Revisions {
             .find(|revision| is_other(revision))
     }
 
-    /// The revision that a rollback goes back to: the newest one before `number` that has another
-    /// definition and has served, or is in `serving`.
+    /// Returns the rollback target: the newest revision before `number` with a different definition
+    /// that is healthy or in `serving`.
     pub fn good_before(&self, number: u32, serving: &BTreeSet<String>) -> Option<&Revision> {
         self.others_before(number).find(|revision| {
             let serves = serving.contains(&revision.fingerprint) && !revision.has_errors();
@@ -341,8 +338,8 @@ impl Revisions {
         })
     }
 
-    /// The newest revision before `number` that has another definition, one of these fingerprints, and has not
-    /// failed its trial.
+    /// Returns the newest revision before `number` that has a different definition, is in
+    /// `fingerprints` and did not fail its bake.
     pub fn newest_before(&self, number: u32, fingerprints: &BTreeSet<String>) -> Option<&Revision> {
         self.others_before(number)
             .find(|one| fingerprints.contains(&one.fingerprint) && !one.has_errors())

@@ -1,4 +1,4 @@
-//! How far the rollout of the current definition is, from what all nodes report of their instances.
+//! Computes rollout progress from all nodes' instance reports.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +20,7 @@ pub struct InstanceReport<'a> {
 }
 
 impl InstanceReport<'_> {
-    /// Whether the instance answers events, if necessary after a thaw.
+    /// Whether the instance can handle events, possibly after a thaw.
     pub fn serves(&self) -> bool {
         matches!(self.state, InstanceState::Ready | InstanceState::Frozen)
     }
@@ -32,23 +32,23 @@ pub struct StartFailure<'a> {
     pub node: NodeId,
     /// The fingerprint of the definition that was to be started.
     pub fingerprint: &'a str,
-    /// How many starts of that definition failed in a row.
+    /// Consecutive failed starts of that definition.
     pub count: u32,
     pub phase: Phase,
     pub problem: &'a str,
 }
 
-/// The instances on one node.
+/// Rollout progress on one node.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct NodeProgress {
     /// Instances of the current definition that serve, or are frozen.
     pub ready: u32,
     /// Instances of the current definition that are starting.
     pub starting: u32,
-    /// Instances of other definitions that still take events. Those that only finish their events
-    /// do not hold up the rollout.
+    /// Instances of other definitions that still accept events. Draining instances do not block the
+    /// rollout.
     pub old: u32,
-    /// Why the last start of the current definition failed.
+    /// Error of the current definition's last failed start.
     pub problem: Option<String>,
 }
 
@@ -64,17 +64,16 @@ pub enum State {
     Rolling,
     /// New instances fail to start; more attempts follow.
     Failing,
-    /// The definition was given up, and there is no working one to go back to, or rollbacks are
-    /// disabled.
+    /// The revision failed, and there is no rollback target or rollbacks are disabled.
     Failed,
-    /// The previous definition was given up, and one that worked is the current one again.
+    /// The previous revision failed, and a working one was restored.
     RolledBack,
     /// An operator has stopped the component, so no instance is to start.
     Stopped,
 }
 
 impl State {
-    /// Whether the state will not change by waiting.
+    /// Whether this is a terminal state.
     pub fn is_final(self) -> bool {
         match self {
             Self::Done | Self::Failed | Self::RolledBack | Self::Stopped => true,
@@ -83,8 +82,8 @@ impl State {
     }
 }
 
-/// Counts the instances on each node and derives the state of the rollout of `revision`, the
-/// current one. `min`: how many instances are always kept; `None` if the component is stopped.
+/// Counts instances per node and derives the rollout state of the current `revision`. `min` is the
+/// minimum instance count, or `None` if the component is stopped.
 pub fn progress<'a>(
     revision: &Revision,
     min: Option<u32>,
@@ -200,7 +199,7 @@ mod tests {
             &[instance(1, "new", Ready), instance(2, "old", Ready)],
             &[],
         );
-        // It finishes its events, which may be an upload of an hour.
+        // Draining may take long, e.g. for an hour-long upload.
         check(
             State::Done,
             new,

@@ -1,5 +1,4 @@
-//! Observes the rollouts whose outcome is open: for how long each definition has been tried, and what
-//! the nodes report of it.
+//! Tracks pending rollouts: each revision's elapsed startup time, and the nodes' reports about it.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,35 +9,33 @@ use crate::deploy::evaluate::Observation;
 use crate::deploy::status::{InstanceReport, StartFailure};
 use crate::model::instance::InstanceState;
 
-/// How often rollouts are checked. Three failed starts take about a second, and nobody notices
-/// another half.
+/// Rollout poll interval. Three failed starts take about a second, so another half is negligible.
 pub const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The rollouts whose outcome is open.
+/// Tracks rollouts whose outcome is pending.
 #[derive(Debug, Default)]
 pub struct Trials {
     open: BTreeMap<ComponentName, Trial>,
-    /// Since when this node knows what the others do, as it was last seen.
+    /// Last observed time since which the cluster view has been up to date.
     current_since: Option<Mono>,
 }
 
-/// What was observed of a component while the outcome of its rollout is open.
+/// Observed state of one pending rollout.
 #[derive(Debug)]
 struct Trial {
     fingerprint: String,
-    /// For how long it has been tried since an instance of it was last ready, without the time in which
-    /// its image was fetched: a large image over a thin line is no failure. A fetch that gets no bytes
-    /// ends by itself.
+    /// Time since an instance was last ready. Excludes image pulls, because a large image on a slow
+    /// link is not a failure. Stalled pulls have their own timeout.
     tried: Duration,
-    /// The last check.
+    /// Time of the last check.
     at: Mono,
-    /// An instance that is ready, and since when.
+    /// A ready instance and the time it was first seen ready.
     ready: Option<(String, Mono)>,
 }
 
 impl Trials {
-    /// Whether this node stood still, and does not know yet what the others did. They may have finished
-    /// what is open here, and time in which nothing was observed does not count.
+    /// Whether this node stalled and its cluster view is still stale. A stall resets all tracking:
+    /// peers may have finished the rollouts, and unobserved time must not count.
     pub fn are_outdated(&mut self, current_since: Option<Mono>) -> bool {
         let stood_still = self.current_since.is_some() && current_since != self.current_since;
         if stood_still {
@@ -48,13 +45,13 @@ impl Trials {
         stood_still && current_since.is_none()
     }
 
-    /// Forgets the rollouts of all other components.
+    /// Retains only the rollouts of components that pass `is_kept`.
     pub fn retain(&mut self, is_kept: impl Fn(&ComponentName) -> bool) {
         self.open.retain(|name, _| is_kept(name));
     }
 
-    /// Adds what the nodes report of a component, whose current definition has this fingerprint.
-    /// `None` if no node has tried to start that definition yet.
+    /// Updates a component's rollout from node reports. Returns `None` if no node has tried to
+    /// start the definition with this fingerprint yet.
     pub fn observe<'a>(
         &mut self,
         name: &ComponentName,
@@ -100,7 +97,7 @@ impl Trials {
         trial.ready = known.or_else(|| Some(((*ready.first()?).to_owned(), now)));
         let passed = now.since(std::mem::replace(&mut trial.at, now));
         if trial.ready.is_some() {
-            // The instances of a job come and go, and none serves long enough to end the trial.
+            // Job instances are short-lived, and none serves long enough to settle the rollout.
             trial.tried = Duration::ZERO;
         } else if !is_fetched {
             trial.tried += passed;
@@ -116,7 +113,7 @@ mod tests {
     use super::*;
     use crate::base::id::NodeId;
 
-    /// For how many seconds a definition has been tried whose only instance is in this state.
+    /// Observes a single instance in `state`, and returns the seconds counted towards the deadline.
     fn tried(trials: &mut Trials, state: InstanceState, second: u64) -> u64 {
         let instance = InstanceReport {
             node: NodeId(1),
