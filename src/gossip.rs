@@ -58,7 +58,7 @@ const LONG_STALL: Duration = Duration::from_secs(1);
 /// How long gossip is discarded after a long stall, while the socket buffer drains.
 const DRAIN_TIME: Duration = Duration::from_millis(100);
 
-/// What this node believes of a member.
+/// A member's state in the local view.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 #[derive(strum::Display)]
@@ -66,16 +66,17 @@ const DRAIN_TIME: Duration = Duration::from_millis(100);
 #[cfg_attr(feature = "client", derive(utoipa::ToSchema), schema(as = NodeState))]
 pub enum State {
     Alive,
-    /// It does not answer this node, and still has time to do so. Other nodes take it for alive.
+    /// Unresponsive to this node, but within the suspicion timeout. Other nodes still consider it
+    /// alive.
     Suspect,
-    /// It was declared dead. Only a later incarnation brings it back.
+    /// Declared dead. Only a higher incarnation revives it.
     Down,
-    /// It announced that it leaves.
+    /// Left gracefully.
     Left,
 }
 
 impl State {
-    /// Whether it counts as running: a suspect may only be slow.
+    /// Whether the member counts as live. Suspects do, since they may merely be slow.
     pub fn is_live(self) -> bool {
         match self {
             Self::Alive | Self::Suspect => true,
@@ -90,51 +91,51 @@ pub struct Member {
     /// Its latest incarnation.
     pub peer: Peer,
     pub state: State,
-    /// When it entered this state, by our clock.
+    /// Local time at which it entered this state.
     pub since: Mono,
 }
 
 /// A change of the membership.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Event {
-    /// New, or back in a later incarnation (perhaps without a `Down` of the earlier one).
+    /// A member joined, or rejoined with a higher incarnation (possibly without a preceding
+    /// `Down`).
     Up(Peer),
-    /// Does not answer this node.
+    /// A member stopped responding to this node.
     Suspect(Peer),
-    /// Answers this node again.
+    /// A suspected member responded again.
     Trusted(Peer),
-    /// Was declared dead.
+    /// A member was declared dead.
     Down(Peer),
-    /// Announced that it leaves.
+    /// A member left gracefully.
     Left(Peer),
-    /// The others had declared this node dead, or knew a later start of it. This is its new
-    /// identity.
+    /// This node's new identity, after peers declared it dead or reported a later start of it.
     Renewed(Peer),
     /// A node with our id runs at another address and started no earlier than this one: the data
     /// directory was copied. The caller must stop this node and report it.
     Usurped { by: Peer },
-    /// True: more than a third of the members vanished at once. False: enough of them came back, or
-    /// the wait was long enough.
+    /// Mass failure state changed. True when over a third of the members fail at once; false when
+    /// enough return or the timeout expires.
     Frozen(bool),
 }
 
-/// What the caller is to do.
+/// An action or event for the caller to handle.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Output {
     /// Send a datagram; it may be lost.
     Send {
-        /// Whoever answers at this address must prove the node id.
+        /// The recipient, which must authenticate with this node ID.
         to: Peer,
-        /// At most 1,161 of them.
+        /// Payload of at most 1,161 bytes.
         bytes: Bytes,
     },
     Event(Event),
 }
 
-/// How the connection to a node ended.
+/// The reason a peer connection closed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Evidence {
-    /// It timed out or was closed. Inconclusive, because the network may be at fault.
+    /// The connection timed out or was closed. Inconclusive, because the network may be at fault.
     Closed,
     /// The port is unreachable, or a stateless reset arrived: the process is probably gone.
     Refused,
@@ -142,10 +143,10 @@ pub enum Evidence {
     Leaving,
 }
 
-/// Why a packet was refused.
+/// The reason a packet was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BadPacket {
-    /// Not a packet of membership, or one of a later release.
+    /// Not a membership packet, or from a newer version.
     #[error(transparent)]
     Malformed(#[from] WireError),
     #[error("the packet has {0} bytes; the limit is {PACKET_MAX}")]
@@ -157,9 +158,9 @@ pub enum BadPacket {
     /// The packet claims to come from another node.
     #[error("node {from} sent a packet that says it is from {claimed}")]
     Sender {
-        /// The node that the packet names.
+        /// The sender claimed in the packet.
         claimed: NodeId,
-        /// The node that sent it.
+        /// The authenticated sender.
         from: NodeId,
     },
     /// The node was removed from the cluster.
@@ -167,9 +168,9 @@ pub enum BadPacket {
     Banned(NodeId),
 }
 
-/// The membership as one node sees it. Pass in what arrives, call [`Membership::handle_timeout`] at
-/// the time of [`Membership::poll_timeout`], and after each call take all outputs from
-/// [`Membership::poll_output`].
+/// The membership state machine. Feed it incoming datagrams, call [`Membership::handle_timeout`] at
+/// the deadline from [`Membership::poll_timeout`], and drain [`Membership::poll_output`] after each
+/// call.
 pub struct Membership {
     swim: Swim,
     members: MemberList,
@@ -205,7 +206,7 @@ impl fmt::Debug for Membership {
 }
 
 impl Membership {
-    /// A node that knows no other member yet.
+    /// Creates a membership with no other members.
     pub fn new(me: Peer, mut rng: Rng, now: Mono) -> Self {
         Self {
             swim: Swim::new(me.plain(), rng.child("swim")),
@@ -236,10 +237,10 @@ impl Membership {
         self.step(now, |this| this.start_join(peer.plain()));
     }
 
-    /// Handles a datagram from an authenticated node. Never panics, whatever the bytes.
+    /// Handles a datagram from an authenticated node. Never panics on any input.
     ///
     /// # Errors
-    /// Why the packet was rejected. The membership remains usable.
+    /// The packet was rejected. The membership remains usable.
     pub fn handle_datagram(
         &mut self,
         from: NodeId,
@@ -295,7 +296,7 @@ impl Membership {
         self.banned.contains(&node)
     }
 
-    /// When to call [`Self::handle_timeout`]. `None` once this node has left.
+    /// Returns the next deadline for [`Self::handle_timeout`], or `None` once this node has left.
     pub fn poll_timeout(&self) -> Option<Mono> {
         match self.phase {
             Phase::Running => {
@@ -356,7 +357,7 @@ impl Membership {
         self.members.neighbours(self.me().node)
     }
 
-    /// How many other members are alive or suspect.
+    /// Returns the number of other members that are alive or suspect.
     pub fn alive_count(&self) -> usize {
         self.members.live_count()
     }

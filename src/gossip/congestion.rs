@@ -11,7 +11,7 @@ use foca::ProbeNumber;
 
 use crate::base::time::Mono;
 
-/// For how many probes late acks are still measured.
+/// Number of recent probes for which late acks are still measured.
 const HISTORY: usize = 16;
 
 /// The estimate is the median of this many answered probes, so one stalled peer does not affect it.

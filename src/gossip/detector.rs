@@ -29,13 +29,13 @@ const RTT_MAX: Duration = Duration::from_secs(1);
 /// in 13 probes, and the whole cluster would gossip about it.
 const PROBE_RETRIES: u32 = 4;
 
-/// The rounds in which a suspect can refute.
+/// Suspicion timeout: the number of rounds a suspect has to refute.
 const SUSPICION_ROUNDS: u32 = 14;
 
-/// The same if its host reports that the port is closed.
+/// Suspicion timeout in rounds if the suspect's host reports the port as closed.
 const PORT_CLOSED_ROUNDS: u32 = 2;
 
-/// The same while this node's own connectivity is in doubt. Six is Lifeguard's multiplier.
+/// Suspicion timeout in rounds while local connectivity is in doubt. Six is Lifeguard's multiplier.
 const ISOLATED_ROUNDS: u32 = 6 * SUSPICION_ROUNDS;
 
 /// An isolated node has many suspects, so it notifies each only once in this many rounds.
@@ -48,7 +48,7 @@ const ISOLATION_THRESHOLD: u32 = 3;
 /// Bounds the traffic that another node's member list can trigger.
 const REPORTED_MAX: usize = 32;
 
-/// Why a member is suspected, from the weakest evidence to the strongest.
+/// The cause of a suspicion, ordered from weakest to strongest evidence.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Cause {
     /// Another node's member list has it as down.
@@ -82,7 +82,8 @@ pub(super) struct Detector {
     pub(super) rtt: BTreeMap<NodeId, Duration>,
     pub(super) congestion: Congestion,
     token: TimerToken,
-    /// When foca evaluates its probe and starts the next. Deferred while `probe` is pending.
+    /// Deadline at which foca evaluates its probe and starts the next. Deferred while `probe` is
+    /// pending.
     next_probe: Option<Mono>,
     probe: Option<Probe>,
     suspicions: BTreeMap<NodeId, Suspicion>,
@@ -288,8 +289,8 @@ impl Membership {
         }
     }
 
-    /// After how many rounds a suspect is declared down, and who is told. A node that may be the
-    /// faulty one itself must not have healthy members evicted everywhere.
+    /// Returns the suspicion timeout in rounds, and whether the verdict is gossiped. A node that
+    /// may itself be faulty must not get healthy members evicted cluster-wide.
     fn suspicion_timeout(&self, suspicion: &Suspicion) -> (u32, Scope) {
         let is_healthy = suspicion.has_connectivity && !self.detector.is_isolated();
         // No other member can prove connectivity, and gossip would stay queued until it is stale.

@@ -1,7 +1,7 @@
-//! Notices that so many members vanished at once that the cause is more likely this node or the
-//! network.
+//! Detects mass failure: so many members lost at once that the local node or the network is the
+//! likelier cause.
 //!
-//! Knows only counts. While frozen, the caller pauses placement and continues to route.
+//! While frozen, the caller pauses placement but keeps routing.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -18,7 +18,7 @@ const FREEZE_MAX: Duration = Duration::from_secs(60);
 #[derive(Debug, Default)]
 pub(super) struct MassFailure {
     losses: VecDeque<Mono>,
-    /// The number of members before the loss, and how long to wait for their return.
+    /// Member count before the loss, and the freeze deadline.
     frozen: Option<(usize, Mono)>,
 }
 

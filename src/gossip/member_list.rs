@@ -9,10 +9,10 @@ use crate::base::hash::Hash64;
 use crate::base::id::NodeId;
 use crate::base::time::Mono;
 
-/// How long members that are down or left are retained.
+/// Retention period for members that are down or left.
 const RETENTION: Duration = Duration::from_hours(24);
 
-/// How many of them are retained; the oldest expire first.
+/// Maximum number of departed members retained; the oldest expire first.
 pub(super) const DEPARTED_MAX: usize = 4096;
 
 /// Invariant: contains neither this node nor a banned one.

@@ -88,7 +88,7 @@ impl foca::Codec<Peer> for Codec {
     }
 }
 
-/// Writes a node id as a number: as a text, as everywhere else, it would take twice the bytes.
+/// Serializes a node ID as an integer. The usual string form would take twice the bytes.
 pub(super) mod node_id {
     use serde::{Deserialize as _, Deserializer, Serialize as _, Serializer};
 

@@ -1,6 +1,4 @@
-//! The identity of a member, and which of two members with one node id is the later one.
-//!
-//! Knows neither packets nor time.
+//! Member identity, and the ordering of incarnations that share a node ID.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -13,13 +11,13 @@ use crate::base::id::NodeId;
 /// One incarnation of a node. Two peers with the same node id are ordered: see [`Peer::wins_over`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Peer {
-    /// Read from the data directory.
+    /// Persistent node ID from the data directory.
     #[serde(with = "node_id")]
     pub node: NodeId,
-    /// Where it listens. The scope and flow of an IPv6 address are not sent, and are 0.
+    /// Listen address. The IPv6 scope ID and flow info are not transmitted and are 0.
     pub address: SocketAddr,
-    /// When the process started: a persisted counter that grows with every start, roughly in
-    /// milliseconds since 1970.
+    /// Start epoch: a persisted counter that increases on every start, roughly in Unix
+    /// milliseconds.
     pub start: u64,
     /// Starts at 0 with the process, and grows each time the other nodes had declared it dead.
     /// Distinct from the incarnation number inside foca, which refutes suspicions.
@@ -45,7 +43,7 @@ impl Peer {
         }
     }
 
-    /// Without the parts of the address that are not sent.
+    /// Strips the IPv6 scope ID and flow info, which are not transmitted.
     pub(super) fn plain(mut self) -> Self {
         self.address = SocketAddr::new(self.address.ip(), self.address.port());
         self
@@ -71,9 +69,8 @@ impl foca::Identity for Peer {
     }
 }
 
-/// Whether a process that introduces itself with the ID of a node is another one than the process that
-/// is known: it was started at another time, and does not use the same port. Both are given by their start
-/// and by where their packets come from. The known process keeps the ID as long as it answers.
+/// Whether two claims to a node ID come from different processes: both start epoch and source
+/// address differ. The known process keeps the ID as long as it responds.
 pub fn is_another(known: (u64, SocketAddr), new: (u64, SocketAddr)) -> bool {
     known.0 != new.0 && known.1 != new.1
 }

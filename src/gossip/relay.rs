@@ -13,7 +13,7 @@ use super::{BadPacket, Membership, Output, Peer};
 use crate::base::id::NodeId;
 use crate::base::time::Mono;
 
-/// How many recent senders are remembered as relay candidates.
+/// Number of recent senders kept as relay candidates.
 const RECENT_MAX: usize = 8;
 
 /// How long a direct packet counts as proof of a direct path.
@@ -23,7 +23,7 @@ const RECENT_TTL: Duration = Duration::from_secs(1);
 pub(super) struct Routes {
     /// The senders of the latest direct packets, most recent first.
     recent: VecDeque<(NodeId, Mono)>,
-    /// The relay of each member that is heard only indirectly.
+    /// The relay for each member that is reachable only indirectly.
     relays: BTreeMap<NodeId, NodeId>,
 }
 

@@ -1,44 +1,42 @@
-//! Decides when what is sent to a node goes through a third one, because there is no direct way.
+//! Decides when to relay traffic through a third node because there is no direct path.
 //!
-//! A state machine without IO, one for each node: `transport/relay.rs` looks for the third node and
-//! copies the bytes, and `simulations/chaos` does the same in its simulated network. All times are
-//! the uptime of the process, from a monotonic clock.
+//! A sans-IO state machine per peer. `transport/relay.rs` discovers relays and forwards the bytes;
+//! `simulations/chaos` does the same on its simulated network. Times are monotonic process uptime.
 
 use std::time::Duration;
 
 use crate::base::id::NodeId;
 
-/// After this time a relay is looked for again: it may have lost its connection, or
-/// be farther away than another one.
+/// TTL of a relay search result. The relay may have lost its connection, or a closer one may exist.
 const KEPT: Duration = Duration::from_secs(5);
 
-/// After this time without a search, the next failure of the network is another one.
+/// Time without a search after which the next failure counts as a new outage.
 const FAILURE: Duration = Duration::from_secs(60);
 
-/// How long after its start a process may look for a relay for a call. A search costs many handshakes,
-/// and when a cluster starts, no node reaches all others at once.
+/// Startup period in which RPCs trigger no relay search. A search costs many handshakes, and peers
+/// are not all reachable while a cluster boots.
 const CALL_PATIENCE: Duration = Duration::from_secs(10);
 
-/// What is sent.
+/// The class of traffic to route.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Traffic {
-    /// The stream of a request, for which a client waits.
+    /// A forwarded client request.
     Request,
-    /// A call of this node itself: its status, or a vote.
+    /// An internal RPC, such as a status update or a vote.
     Call,
 }
 
-/// Where it goes.
+/// Routing decision for a peer without a direct path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Way {
     Through(NodeId),
-    /// First find out who reaches the node, and report it to [`Detour::handle_search`].
+    /// Search for a relay first, and pass the result to [`Detour::handle_search`].
     Search,
-    /// Nobody reaches it.
+    /// No relay is available.
     None,
 }
 
-/// What is known of the way to one node.
+/// Relay selection state for one peer.
 #[derive(Debug, Default)]
 pub struct Detour {
     search: Option<Search>,
@@ -48,12 +46,12 @@ pub struct Detour {
 struct Search {
     ended: Duration,
     relay: Option<NodeId>,
-    /// The operator was told that nobody reaches the node.
+    /// Whether the peer was already reported as unreachable.
     is_reported: bool,
 }
 
 impl Detour {
-    /// Where to send something that the node does not receive directly.
+    /// Selects a route for traffic that cannot be sent directly.
     pub fn way(&self, traffic: Traffic, now: Duration) -> Way {
         match self.current(now) {
             Some(search) => search.relay.map_or(Way::None, Way::Through),
@@ -62,15 +60,14 @@ impl Detour {
         }
     }
 
-    /// Whether requests go through another node now.
+    /// Whether requests are currently relayed.
     pub fn is_in_use(&self, now: Duration) -> bool {
         self.current(now)
             .is_some_and(|search| search.relay.is_some())
     }
 
-    /// Takes the result of a search. Returns whether to tell the operator that the node is out of
-    /// reach: once in each failure, and not after the first search, because membership gives up a dead
-    /// node before the second one.
+    /// Records a search result. Returns whether to report the peer as unreachable: once per outage,
+    /// and only from the second search, by which time membership has declared a dead node down.
     pub fn handle_search(&mut self, relay: Option<NodeId>, now: Duration) -> bool {
         let before = self.search.filter(|before| now < before.ended + FAILURE);
         let was_reported = before.is_some_and(|before| before.is_reported);
@@ -84,7 +81,7 @@ impl Detour {
         is_reported && !was_reported
     }
 
-    /// The relay has no way any more.
+    /// Invalidates the relay after it loses its path to the peer.
     pub fn handle_lost(&mut self) {
         self.search = None;
     }

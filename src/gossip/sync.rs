@@ -1,8 +1,8 @@
-//! Joining, leaving and anti-entropy: members exchange their full lists when they join, and when the
-//! digests in their acks show that gossip has missed an update.
+//! Joining, leaving and anti-entropy: members exchange their full lists on join, and when the
+//! digests in their acks show that gossip missed an update.
 //!
-//! A list never proves a death, because after a partition each side lists the other as down. The
-//! member is told instead, so that it rejoins in a new incarnation.
+//! A list never proves a failure, because after a partition each side lists the other as down. The
+//! member is notified instead, so that it rejoins with a new incarnation.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -21,7 +21,7 @@ use crate::base::time::Mono;
 const JOIN_RETRY: Duration = Duration::from_millis(200);
 const JOIN_ATTEMPTS: u32 = 6;
 
-/// How many members a leaving node tells directly, how often, and at what interval.
+/// Fanout, number of rounds and interval of leave announcements.
 const LEAVE_FANOUT: usize = 64;
 const LEAVE_ROUNDS: u8 = 3;
 const LEAVE_INTERVAL: Duration = Duration::from_millis(10);
@@ -39,7 +39,7 @@ const CHURN_INTERVALS: u32 = 6;
 /// Four member lists per second and peer.
 const LIST_COST: u32 = TOKENS_MAX / 4;
 
-/// How many of the most recently departed members a list includes.
+/// Maximum number of recently departed members included in a list.
 const LISTED_DEPARTED_MAX: usize = 256;
 
 /// Attempts per second of the whole cluster to reach one down member.
@@ -56,7 +56,7 @@ struct Join {
 pub(super) struct AntiEntropy {
     pub(super) is_informed: bool,
     pub(super) last_change: Mono,
-    /// When this node last started a sync or saw a matching digest.
+    /// Time of the last sync or matching digest.
     last_sync: Mono,
     joins: BTreeMap<NodeId, Join>,
     /// The duplicate of this node that was last reported.
@@ -186,7 +186,7 @@ impl Membership {
         match known.filter(|member| member.peer == peer) {
             Some(ours) if ours.state.is_live() == theirs.is_live() => {}
             Some(_) if theirs != State::Left => {
-                // Both sides tell it, because only one of them may be able to reach it.
+                // Both sides notify the member, because only one of them may be able to reach it.
                 if self.take_tokens(peer.node, 1) {
                     self.send_sync(peer, SyncKind::Push, [Entry::down(peer)]);
                 }
@@ -228,7 +228,7 @@ impl Membership {
         is_duplicate
     }
 
-    /// Tells a peer our current identity and our entry for it.
+    /// Sends a peer our current identity and our entry for it.
     pub(super) fn send_correction(&mut self, to: Peer) {
         if self.take_tokens(to.node, 1) {
             self.send_sync(to, SyncKind::Push, self.swim.get(to.node));
