@@ -1,7 +1,7 @@
-//! What users define and what nodes report, as types that only hold valid values. Each value is
-//! parsed once, and every refusal names the field, the value and what is allowed.
+//! Domain model: user definitions and node reports, as types that hold only valid values. Each
+//! value is parsed once, and every validation error names the field, the value and what is allowed.
 //!
-//! Knows nothing of files, sockets or the registry.
+//! Performs no I/O.
 
 pub mod address;
 pub mod alert;
@@ -36,9 +36,9 @@ pub use component::Component;
 pub use invalid::{FieldError, Invalid, Refusal};
 pub use source::Source;
 
-/// The largest definition in bytes of its canonical JSON. Every node stores every definition, and a
-/// change sends it whole. 256 KiB is the size of an event that hosted event buses accept; a
-/// thousand definitions of that size take a quarter of a gigabyte on each node.
+/// Maximum size of a definition's canonical JSON in bytes. Every node stores every definition, and
+/// changes replicate it whole. 256 KiB matches the event size limit of hosted event buses; a
+/// thousand such definitions take a quarter of a gigabyte per node.
 pub const DOCUMENT_MAX: usize = 256 * 1024;
 
 /// Adds an error if a definition is larger than [`DOCUMENT_MAX`].

@@ -1,7 +1,4 @@
-//! The syntax of hosts, path prefixes and request targets, and the canonical form in which each is
-//! compared.
-//!
-//! Knows nothing of routes or requests.
+//! Parsing and canonicalization of hosts, path prefixes and request targets.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
@@ -16,8 +13,8 @@ const TARGET_FORM: &str = "a path such as /tasks/clean?all=1: starts with /, per
 /// The longest host name and the longest label in it, in bytes (RFC 1035).
 const HOST_MAX: usize = 253;
 const LABEL_MAX: usize = 63;
-/// The longest path in bytes. Common servers refuse request lines beyond 8 KiB; a quarter of that
-/// leaves room for what the client adds after a prefix.
+/// Maximum path length in bytes. Common servers reject request lines over 8 KiB; a quarter of that
+/// leaves headroom for the rest of the URL.
 const PATH_MAX: usize = 2048;
 
 /// Parses the host of a route. The result is in lower case and has no trailing dot. IPv6 is

@@ -1,4 +1,4 @@
-//! The kinds of problems that the nodes find, and the alerts that tell of them.
+//! Problem kinds and alert definitions.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -8,18 +8,18 @@ use strum::{Display, EnumString, VariantArray};
 
 use crate::base::time::Wall;
 
-/// A problem that only one node can notice, as that node reports it to the others.
+/// A problem that only one node can detect, as reported to its peers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LocalProblem {
     pub kind: ProblemKind,
     /// The name of the component, event source or node.
     pub subject: String,
     pub since: Wall,
-    /// The details at that time, as sentences.
+    /// Human-readable details at the time of detection.
     pub text: String,
 }
 
-/// What is wrong.
+/// The category of a problem.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[cfg_attr(feature = "client", derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
@@ -28,17 +28,17 @@ pub struct LocalProblem {
 pub enum ProblemKind {
     /// Instances of a component crash, or do not start.
     Crash,
-    /// A new revision failed, whether or not it was taken back.
+    /// A new revision failed, whether or not it was rolled back.
     Rollback,
     /// The last run of a schedule failed.
     FailedRun,
-    /// A planned run of a schedule has not taken place.
+    /// A scheduled run did not happen.
     MissingRun,
-    /// A component fails far more requests than usual.
+    /// A component's error rate is far above its baseline.
     Errors,
-    /// A component answers far more slowly than usual.
+    /// A component's latency is far above its baseline.
     Slow,
-    /// A queue fills, or cannot be read.
+    /// A queue has a growing backlog, or cannot be polled.
     Queue,
     /// Messages went to a dead-letter queue.
     DeadLetter,
@@ -46,35 +46,35 @@ pub enum ProblemKind {
     Node,
     /// The disk of a node is nearly full.
     Disk,
-    /// The clock of a node differs from those of the others.
+    /// A node's clock is skewed relative to its peers.
     Clock,
-    /// A certificate cannot be ordered or renewed, or one of a user ends soon.
+    /// A certificate cannot be issued or renewed, or a user-supplied one expires soon.
     Certificate,
 }
 
-/// What the receiver of an alert takes.
+/// The notification format that an alert receiver accepts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "client", derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 #[derive(Display, EnumString, VariantArray)]
 #[strum(serialize_all = "kebab-case")]
 pub enum AlertFormat {
-    /// An incoming webhook of Slack or Mattermost.
+    /// A Slack or Mattermost incoming webhook.
     Slack,
-    /// A topic of ntfy.
+    /// An ntfy topic.
     Ntfy,
-    /// The API of Prometheus Alertmanager.
+    /// The Prometheus Alertmanager API.
     Alertmanager,
     /// The JSON that Alertmanager sends to webhooks.
     Webhook,
-    /// Mail through the `sendmail` of the node.
+    /// Email through the node's `sendmail`.
     Mail,
     /// A GET each minute while no problem is open.
     Heartbeat,
 }
 
 impl AlertFormat {
-    /// The format that a URL suggests.
+    /// Infers the format from a URL.
     pub fn of(url: &str) -> Self {
         let authority = url.split('/').nth(2).unwrap_or_default();
         match authority.rsplit('@').next().unwrap_or_default() {
@@ -94,9 +94,9 @@ impl AlertFormat {
 pub struct Alert {
     pub format: AlertFormat,
     pub on: BTreeSet<ProblemKind>,
-    /// For how long problems are collected for one message.
+    /// Window in which problems are batched into one notification.
     pub wait: Duration,
-    /// For how long a problem must be gone until it is over.
+    /// Time a problem must stay absent before it is resolved.
     pub quiet: Duration,
 }
 

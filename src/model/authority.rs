@@ -1,14 +1,14 @@
-//! A certificate authority as a token names it: by its Ed25519 public key. Whoever has the token can verify the
-//! certificates of that authority, without having its certificate.
+//! A certificate authority identified by its Ed25519 public key, as embedded in tokens. A token
+//! holder can verify the CA's certificates without the CA certificate.
 
-/// The name of each authority of the admin API.
+/// Common name of every admin API CA.
 pub const API: &str = "maelstrom admin API";
 
-/// The certificates of the admin API are for all names below this one. The first label says which authority the client
-/// trusts.
+/// Parent domain of the admin API's wildcard certificates. The first label identifies the CA that
+/// the client trusts.
 pub const API_DOMAIN: &str = "api.maelstrom";
 
-/// The public key of an authority.
+/// A certificate authority's public key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Authority(pub [u8; 32]);
 
@@ -37,7 +37,7 @@ impl Authority {
         [&head, &name.as_bytes()[..length.into()]].concat()
     }
 
-    /// The name for which a client asks the admin API, if it trusts this authority.
+    /// Returns the admin API server name (SNI) for clients that trust this CA.
     pub fn api_name(&self) -> String {
         format!("a{}.{API_DOMAIN}", hex::encode(&self.0[..8]))
     }

@@ -1,7 +1,5 @@
-//! Blobs: what a project brings to the cluster, such as configuration files and the layers of images.
-//! Each is named by the SHA-256 digest of its bytes, so it never changes and any copy is as good as another.
-//!
-//! Knows nothing of where a blob is stored.
+//! Content-addressed blobs that a project uploads, such as configuration files and image layers.
+//! Each is identified by its SHA-256 digest, so it is immutable and all replicas are equivalent.
 
 use std::fmt;
 use std::str::FromStr;
@@ -11,10 +9,10 @@ use serde::{Deserialize, Serialize};
 use crate::model::component::{Component, PullPolicy, VolumeKind, Workload};
 use crate::model::invalid::Refusal;
 
-/// The name of the only top-level entry, a file or a folder, in the archive of a mount of type `files`.
+/// Name of the single top-level file or directory in the archive of a `files` mount.
 pub const CONTENT: &str = "content";
 
-/// The folder that has a folder for each volume, in an archive of volumes.
+/// Top-level directory of a volume archive, with one subdirectory per volume.
 pub const VOLUMES: &str = "volumes";
 
 /// The largest [`Manifest`] in bytes. An image has at most 127 layers of 74 bytes each.
@@ -26,7 +24,7 @@ pub const MANIFEST_MAX: u64 = 64 * 1024;
 pub struct Digest(pub [u8; 32]);
 
 impl Digest {
-    /// The 64 digits.
+    /// Returns the 64 hexadecimal digits.
     pub fn hex(&self) -> String {
         hex::encode(self.0)
     }
@@ -74,12 +72,12 @@ impl fmt::Debug for Digest {
     }
 }
 
-/// The blobs of an image. As JSON it is a blob itself, whose digest stands for the image.
+/// Lists an image's blobs. Stored as a JSON blob itself, whose digest identifies the image.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Manifest {
     /// The configuration of the image, as Docker writes it.
     pub config: Digest,
-    /// Tar archives, the lowest first.
+    /// Layer tar archives, base layer first.
     pub layers: Vec<Digest>,
 }
 
@@ -89,10 +87,10 @@ impl Manifest {
     }
 }
 
-/// What a definition names. It is of use only with all its blobs.
+/// An image or archive referenced by a definition. Usable only when all its blobs are present.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Artifact {
-    /// The digest of its [`Manifest`].
+    /// An image, by the digest of its [`Manifest`].
     Image(Digest),
     /// The digest of a tar archive.
     Archive(Digest),
@@ -106,7 +104,7 @@ impl Artifact {
 }
 
 impl Component {
-    /// What its instances need from the blob store.
+    /// Returns the artifacts that instances need from the blob store.
     pub fn artifacts(&self) -> Vec<Artifact> {
         let image = match &self.workload {
             Workload::Image(image) if image.pull == PullPolicy::Cluster => image.pinned.as_deref(),

@@ -1,7 +1,6 @@
-//! Settings (`cfg`): their names, the components that they belong to, and the form in which an
-//! instance gets them.
+//! Settings (`cfg`): names, scopes and delivery to instances.
 //!
-//! Knows nothing of how a value is stored, nor of who may read it.
+//! Storage and access control are handled elsewhere.
 
 use std::fmt;
 use std::str::FromStr;
@@ -10,13 +9,12 @@ use std::sync::Arc;
 use crate::base::id::ComponentName;
 use crate::model::invalid::Refusal;
 
-/// The longest name in bytes. Variables of large frameworks have up to 80
-/// (`SPRING_DATASOURCE_HIKARI_...`). With the name of a component in front, a name still fits a key
-/// of the registry.
+/// Maximum name length in bytes. Large frameworks use up to 80 (`SPRING_DATASOURCE_HIKARI_...`).
+/// Still fits a registry key when prefixed with a component name.
 pub const NAME_MAX: usize = 120;
 
-/// The longest value in bytes. A row of the registry holds 64 KiB, of which version, nonce, tag and
-/// lengths take some 40 bytes; a round number is easier to remember.
+/// Maximum value size in bytes: the 64 KiB row limit minus about 40 bytes for version, nonce, tag
+/// and lengths, rounded down.
 pub const VALUE_MAX: usize = 63 * 1024;
 
 /// The variable that holds the directory of an instance's settings files.
@@ -25,7 +23,7 @@ pub const DIRECTORY: &str = "MAELSTROM_CFG";
 /// The prefix of the environment variables that Maelstrom sets.
 const OURS: &str = "MAELSTROM_";
 
-/// What a name may consist of, for errors.
+/// Allowed name syntax, for error messages.
 const FORM: &str = "[A-Za-z_][A-Za-z0-9_.-]*, not starting with MAELSTROM_";
 
 /// Checks the name of an environment variable that a user sets.
@@ -125,7 +123,7 @@ impl CfgKey {
         })
     }
 
-    /// The arguments that name it on the command line of `maelctl cfg`.
+    /// The `maelctl cfg` arguments that identify this setting.
     pub fn flags(&self) -> String {
         match &self.component {
             Some(component) => format!("{} --component {component}", self.name),
@@ -143,15 +141,15 @@ impl fmt::Display for CfgKey {
     }
 }
 
-/// The form in which an instance gets a setting.
+/// The way a setting is exposed to an instance.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Delivery {
     /// An environment variable of this name.
     Variable(String),
-    /// A file that the instance may only read.
+    /// A read-only file.
     File {
-        /// An absolute path, which only a container can have, or the name of a file in the
-        /// directory that the variable [`DIRECTORY`] holds.
+        /// An absolute path (containers only), or a file name in the directory given by the
+        /// [`DIRECTORY`] variable.
         path: String,
         /// A variable that holds the path of the file.
         variable: Option<String>,
@@ -168,7 +166,7 @@ impl Delivery {
     }
 }
 
-/// A setting that a component uses, and its form.
+/// A component's reference to a setting, with its delivery method.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct CfgUse {
     /// The component's own setting of this name, or else the global one.
@@ -240,7 +238,7 @@ pub(in crate::model) fn check_path(text: &str) -> Result<String, Refusal> {
 #[derive(Clone, PartialEq, Eq)]
 pub struct SettingValue {
     pub to: Delivery,
-    /// For a variable, text without zero bytes.
+    /// The value. For an environment variable, UTF-8 without NUL bytes.
     pub value: Arc<[u8]>,
 }
 
@@ -258,12 +256,12 @@ pub struct NotTextError {
 }
 
 impl SettingValue {
-    /// Adapts a value to its form. A variable loses the line feeds at its end, as with
-    /// `$(cat FILE)` in a shell, and must be text.
+    /// Prepares a value for delivery. For a variable it must be text, and trailing newlines are
+    /// stripped as by `$(cat FILE)`.
     ///
     /// # Errors
-    /// The value is not text. The message continues a sentence about the setting and shows nothing
-    /// of the value.
+    /// The value is not text. The message is meant to follow the setting's name, and never includes
+    /// the value.
     pub fn new(to: Delivery, value: &[u8]) -> Result<Self, NotTextError> {
         let value = match &to {
             Delivery::File { .. } => value,

@@ -1,7 +1,5 @@
-//! A component: the program that a user deploys. `component/fields.rs` has an entry for each field:
-//! its name in documents, what is allowed, and its default.
-//!
-//! Knows nothing of events, nodes or instances.
+//! The component definition: a workload that a user deploys. `component/fields.rs` declares each
+//! field's document name, allowed values and default.
 
 use std::collections::BTreeMap;
 use std::num::{NonZeroU16, NonZeroU32};
@@ -48,63 +46,62 @@ pub struct Component {
     /// Unique in the cluster.
     pub name: ComponentName,
     pub workload: Workload,
-    /// Not part of the definition: the registry has them in a row of their own.
+    /// Operator overrides, stored in a separate registry row from the definition.
     pub orders: Orders,
-    /// The node to which it is bound. Not part of the definition: the cluster finds it.
+    /// Node binding, resolved by the cluster rather than set in the definition.
     pub home: Option<Arc<Home>>,
-    /// The last moves of its volumes. Not part of the definition either.
+    /// The latest move of each volume. Not part of the definition.
     pub moves: Vec<Arc<VolumeMove>>,
-    /// The volumes that its image declares. Not part of the definition: the cluster learns of them when
-    /// an instance starts. [`Self::kept_image_volumes`] are the ones that it uses.
+    /// Volumes declared by the image, discovered when an instance starts. Not part of the
+    /// definition. [`Self::kept_image_volumes`] returns those that persist.
     pub image_volumes: Vec<Volume>,
-    /// Whether its author has set `instances.max`, and `restart`. Their defaults change when the volumes
-    /// of the image become known.
+    /// Whether `instances.max` and `restart` were set explicitly. Their defaults change once the
+    /// image's volumes are known.
     is_max_set: bool,
     is_restart_set: bool,
     pub kind: Kind,
-    /// The part of a function that handles events, such as `app.handler`.
+    /// A function's entry point, such as `app.handler`.
     pub handler: Option<String>,
-    /// How long a function may take for one event, from the moment when it has the event.
+    /// A function's timeout per event, measured from when it receives the event.
     pub event_timeout: Duration,
-    /// The form in which a function gets HTTP requests.
+    /// Payload format of HTTP requests to a function.
     pub events: EventFormat,
-    /// The component that gets the asynchronous events at which a function has failed.
+    /// The component that receives a function's failed asynchronous events.
     pub dead_letter: Option<ComponentName>,
-    /// The port on which an instance listens, as the field says it; see [`Component::named_port`].
+    /// The explicitly configured listen port; see [`Component::named_port`].
     pub port: Option<NonZeroU16>,
-    /// Whether an instance gets its port in the variable `PORT`. If not, and if no port is named, its main
-    /// port is the first one that it opens.
+    /// Whether instances receive their port in `PORT`. If not, and no port is configured, the first
+    /// port opened is the main port.
     pub port_variable: bool,
-    /// Further ports that callers may reach.
+    /// Additional ports exposed to callers.
     pub expose: Vec<NonZeroU16>,
-    /// What callers send to the main port, as the field says it; see [`Component::speaks_http`].
+    /// The explicitly configured protocol of the main port; see [`Component::speaks_http`].
     pub protocol: Option<Protocol>,
     /// The components that its instances may call, ordered by name.
     pub uses: Vec<Use>,
-    /// The environment of each instance. Names that start with `MAELSTROM_` are reserved and
-    /// refused.
+    /// Environment variables. The `MAELSTROM_` prefix is reserved.
     pub env: BTreeMap<String, String>,
     /// The settings that each instance gets. The component's own settings are given to it without
     /// being listed here.
     pub cfg: Vec<CfgUse>,
-    /// Memory in bytes that the plan sets aside for one instance.
+    /// Memory in bytes that placement reserves per instance.
     pub memory_reserve: u64,
     /// Memory in bytes above which an instance is killed; never below the reserve.
     pub memory_limit: Option<u64>,
-    /// Processor time in thousandths of a core.
+    /// CPU limit in millicores.
     pub cpu: Option<NonZeroU32>,
-    /// Events that one instance handles at once. More of them wait in the queue.
+    /// Maximum concurrent events per instance. Excess events are queued.
     pub concurrency: NonZeroU32,
     /// Events per instance at which scaling adds another instance; never above `concurrency`.
     pub concurrency_target: NonZeroU32,
-    /// How many WebSockets and event streams each instance may have beside its requests.
+    /// Maximum WebSockets and event streams per instance, in addition to requests.
     pub connections: NonZeroU32,
     pub affinity: Affinity,
     /// The format of the access log; `None` if there is none.
     pub access_log: Option<AccessLog>,
-    /// Whether the node takes the bodies of slow clients, so that they keep no instance busy.
+    /// Whether the node buffers bodies, so that slow clients do not tie up instances.
     pub buffer: bool,
-    /// Whether each node that may run it has one instance, or runs it once if it is a job.
+    /// Whether every eligible node runs one instance, or one run in the case of a job.
     pub is_global: bool,
     /// Instances that are kept even when idle.
     pub min_instances: u32,
@@ -114,8 +111,8 @@ pub struct Component {
     pub max_per_node: NonZeroU32,
     /// Whether two instances may run at once. A singleton has a maximum of one.
     pub singleton: Singleton,
-    /// Idle time until an instance is frozen; `None` never freezes. For a function it is zero or
-    /// `None`, because the function says itself when it is idle.
+    /// Idle time until an instance is frozen; `None` never freezes. Zero or `None` for functions,
+    /// which signal idleness themselves.
     pub freeze_after: Option<Duration>,
     /// Idle time until an instance is stopped.
     pub idle_timeout: Duration,
@@ -124,16 +121,17 @@ pub struct Component {
     /// Time from the arrival of a request to the last byte of the response head, queue and cold
     /// start included.
     pub request_timeout: Duration,
-    /// Events that may wait for a permit.
+    /// Maximum number of events queued for a permit.
     pub queue_limit: u32,
     /// The largest request body in bytes; `None` for no limit.
     pub max_body: Option<u64>,
     pub health: Health,
-    /// The job that runs before a changed definition takes effect. If it fails, nothing changes.
+    /// A pre-deploy job that runs before a changed definition takes effect. If it fails, the change
+    /// is aborted.
     pub before: Option<ComponentName>,
     /// Whether a changed component starts new instances before it stops old ones.
     pub restart_order: RestartOrder,
-    /// How a change is rolled out to the nodes.
+    /// Rollout strategy.
     pub rollout: Rollout,
     pub volumes: Vec<Volume>,
     /// Container network; `None` for the runtime's default.
@@ -148,57 +146,57 @@ pub struct Component {
 }
 
 impl Component {
-    /// Whether each instance of this service has the default limit of events: nobody has said that
-    /// it cannot handle more.
+    /// Whether this is a service with the default concurrency limit, which is treated as a soft
+    /// limit.
     pub fn may_exceed_concurrency(&self) -> bool {
         self.kind == Kind::Service && self.concurrency == fields::usual_concurrency(self.kind)
     }
 
-    /// The time between the signal that asks an instance to stop and the kill.
+    /// Returns the grace period between the stop signal and SIGKILL.
     pub fn stop_grace(&self) -> Duration {
         let usual = self.kind.usual_grace();
         self.stop.grace.unwrap_or(usual)
     }
 
-    /// The port on which an instance listens, from `port` or from `PORT` in `env`. `None`: a program
-    /// gets a free port in `PORT`, and a container uses the port that its image exposes, else 8080.
+    /// Returns the listen port from `port`, or from `PORT` in `env`. If `None`, a process gets a
+    /// free port in `PORT`, and a container uses its image's exposed port or 8080.
     pub fn named_port(&self) -> Option<NonZeroU16> {
         fields::named_port(self.kind, self.port, &self.env)
     }
 
-    /// Idle time until its node freezes an instance. A function is frozen by its supervisor, which
-    /// knows when it is idle.
+    /// Returns the idle time after which the node freezes an instance. Functions are frozen by
+    /// their supervisor instead.
     pub fn freezes_after(&self) -> Option<Duration> {
         self.freeze_after.filter(|_| self.kind == Kind::Service)
     }
 }
 
-/// What a component does with an event.
+/// A component's execution model.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 #[derive(IntoStaticStr, VariantArray)]
 #[strum(serialize_all = "kebab-case")]
 #[cfg_attr(feature = "client", derive(utoipa::ToSchema), schema(as = ComponentKind))]
 pub enum Kind {
-    /// A server that answers HTTP requests for as long as it runs.
+    /// A long-running HTTP server.
     #[default]
     Service,
-    /// A command that is started for one event and runs to its end.
+    /// A command that runs to completion for each event.
     Job,
-    /// A program made for AWS Lambda, which asks for one event after the other.
+    /// An AWS Lambda function, which polls the Runtime API for events.
     Function,
-    /// A program that finds its work by itself and has no port, such as a consumer of a queue.
+    /// A background process without a port, such as a queue consumer.
     Worker,
 }
 
-/// The name of a component as AWS writes that of a function.
+/// Formats a component name as a Lambda function ARN.
 pub fn function_arn(name: &ComponentName) -> String {
     format!("arn:aws:lambda:us-east-1:000000000000:function:{name}")
 }
 
 impl Kind {
-    /// How long an instance may take to end after the time for its event is over. The supervisor gives a
-    /// job SIGTERM then, and SIGKILL 10 s later.
+    /// Grace period for an instance to exit after its event times out. The supervisor sends a job
+    /// SIGTERM, then SIGKILL 10 s later.
     pub const fn end_grace(self) -> Duration {
         match self {
             Self::Job => Duration::from_secs(11),
@@ -206,8 +204,8 @@ impl Kind {
         }
     }
 
-    /// The time to stop if nobody set it. A worker finishes what it has begun; systemd gives such programs
-    /// a minute and a half. Others get Docker's default.
+    /// Default stop grace period. Workers get longer to finish their work (systemd allows 90 s);
+    /// other kinds use Docker's default.
     const fn usual_grace(self) -> Duration {
         Duration::from_secs(match self {
             Self::Worker => 60,
@@ -215,8 +213,8 @@ impl Kind {
         })
     }
 
-    /// How often a failed event that nobody waits for is tried again, unless its source says so. AWS does
-    /// it for functions; others may not be safe to repeat.
+    /// Default retry count for failed asynchronous events. Functions are retried as on AWS; other
+    /// kinds may not be idempotent.
     pub const fn usual_retries(self) -> u32 {
         match self {
             Self::Function => 2,
@@ -225,7 +223,7 @@ impl Kind {
     }
 }
 
-/// The form in which a function gets HTTP requests; each is that of an AWS service.
+/// AWS payload format of HTTP requests to a function.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, IntoStaticStr, VariantArray)]
 #[strum(serialize_all = "kebab-case")]
 pub enum EventFormat {
@@ -243,7 +241,7 @@ pub enum EventFormat {
     Alb,
 }
 
-/// What an instance runs.
+/// The image or command that an instance runs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[expect(
     clippy::large_enum_variant,
@@ -251,7 +249,7 @@ pub enum EventFormat {
 )]
 pub enum Workload {
     Image(Image),
-    /// A program that runs on the node itself.
+    /// A process that runs directly on the host.
     Command(Command),
 }
 
@@ -260,14 +258,14 @@ pub enum Workload {
 pub struct Image {
     /// `[registry/]name[:tag][@digest]`.
     pub reference: String,
-    /// The digest to which the tag resolved when the component was put. `None` if that could not be
-    /// found out, or if the reference itself has a digest.
+    /// Digest that the tag resolved to at deploy time. `None` if resolution failed or the reference
+    /// already has a digest.
     pub pinned: Option<String>,
     /// Replaces the image's command if not empty.
     pub command: Vec<String>,
-    /// Replaces the image's entrypoint if not empty. One empty word removes it.
+    /// Overrides the image's entrypoint if non-empty. A single empty string clears it.
     pub entrypoint: Vec<String>,
-    /// Whether Docker's own init process runs in front of the image's.
+    /// Whether to run Docker's init process as PID 1.
     pub init: bool,
     pub pull: PullPolicy,
     /// The login for a registry that requires one.
@@ -288,22 +286,22 @@ impl std::fmt::Debug for Credentials {
     }
 }
 
-/// When an image is fetched.
+/// Image pull policy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, IntoStaticStr, VariantArray)]
 #[strum(serialize_all = "kebab-case")]
 pub enum PullPolicy {
-    /// Before every start.
+    /// Pull before every start.
     Always,
-    /// If the node does not have it.
+    /// Pull if the image is not present on the node.
     #[default]
     Missing,
     /// Never; a missing image fails the start.
     Never,
-    /// If the node does not have it, from the blob store of the cluster. `pinned` is its manifest there.
+    /// Load from the cluster's blob store if not present. `pinned` is the manifest digest.
     Cluster,
 }
 
-/// A program on the node.
+/// A command that runs directly on the host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Command {
     /// The program and its arguments; never empty. A program without `/` is looked up in `PATH`.
@@ -314,27 +312,27 @@ pub struct Command {
     pub user: Option<User>,
 }
 
-/// How an instance is checked for readiness and health.
+/// Readiness and liveness check configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Health {
     /// The path that must answer a `GET` with 2xx or 3xx. `None`: an accepted connection is enough.
     pub path: Option<String>,
-    /// The `Host` header of that request. `None`: the host under which clients reach the component.
+    /// `Host` header of the check. `None` uses the host of the component's route.
     pub host: Option<String>,
-    /// Other headers of that request, with their names in lower case.
+    /// Additional headers of the check, with lowercase names.
     pub headers: BTreeMap<String, String>,
-    /// The command that checks a worker or a service: exit code 0 means that it is healthy. Without one,
-    /// a worker is healthy as long as it runs. One empty word also turns off the check of the image.
+    /// Health check command for a worker or service; exit code 0 means healthy. Without one, a
+    /// running worker is healthy. A single empty string also disables the image's check.
     pub command: Vec<String>,
     /// The time between two checks of a ready instance.
     pub interval: Duration,
-    /// How long one check may take.
+    /// Timeout per check.
     pub timeout: Duration,
     /// Consecutive failures after which the instance is replaced.
     pub failures: NonZeroU32,
 }
 
-/// The host of requests to a component without a route. Frameworks allow it in development mode.
+/// The default `Host` for a component without a route. Frameworks allow it in development mode.
 pub const LOCALHOST: &str = "localhost";
 
 impl Health {
@@ -344,8 +342,8 @@ impl Health {
             .is_some_and(|program| !program.is_empty())
     }
 
-    /// The host for requests that this node makes itself: Django, Rails and others answer 400 or 403 to
-    /// one that they do not know. `route` is a host under which clients reach the component.
+    /// Returns the `Host` for node-originated requests. Django, Rails and others reject unknown
+    /// hosts with 400 or 403. `route` is the host of one of the component's routes.
     pub fn host_or<'a>(&'a self, route: Option<&'a str>) -> &'a str {
         self.host.as_deref().or(route).unwrap_or(LOCALHOST)
     }
@@ -355,33 +353,33 @@ impl Health {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, IntoStaticStr, VariantArray)]
 #[strum(serialize_all = "kebab-case")]
 pub enum RestartOrder {
-    /// The new instance is ready before the old one stops: no gap.
+    /// The new instance is ready before the old one stops, so there is no downtime.
     #[default]
     StartFirst,
-    /// The old one stops first: never two at once.
+    /// The old instance stops first, so the two never overlap.
     StopFirst,
 }
 
-/// Whether a client gets the same instance again, as long as that lives.
+/// Session affinity: whether a client sticks to one instance for that instance's lifetime.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, IntoStaticStr, VariantArray)]
 #[strum(serialize_all = "kebab-case")]
 pub enum Affinity {
-    /// Once an answer shows that it concerns this client alone.
+    /// Sticky once a response turns out to be client-specific.
     #[default]
     Auto,
-    /// From its first request on.
+    /// Sticky from the first request.
     Cookie,
-    /// Never.
+    /// No affinity.
     None,
 }
 
-/// The format of the lines of an access log.
+/// Access log format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, IntoStaticStr, VariantArray)]
 #[strum(serialize_all = "kebab-case")]
 pub enum AccessLog {
-    /// With the names that Caddy uses.
+    /// JSON with Caddy's field names.
     Json,
-    /// That of Apache and nginx.
+    /// The combined log format of Apache and nginx.
     Combined,
 }
 
@@ -392,15 +390,15 @@ pub enum Singleton {
     /// Any number of instances may run.
     #[default]
     No,
-    /// Never two instances. One runs only with a lease from more than half of the known nodes, and
-    /// the next one starts only when the last one is known to be gone.
+    /// At most one instance. It needs a lease from a majority of the known nodes, and starts only
+    /// once the previous instance is known to be gone.
     Strict,
-    /// One instance is wanted. Two may run for a moment when a node is cut off or an instance is
-    /// replaced.
+    /// One instance is desired. Two may overlap briefly during a network partition or a
+    /// replacement.
     BestEffort,
 }
 
-/// How a change is rolled out.
+/// Rollout strategy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Rollout {
     pub order: RolloutOrder,
@@ -409,8 +407,8 @@ pub struct Rollout {
     /// Time from the first start of a new definition until one of its instances must be ready.
     /// After that, the definition has failed.
     pub deadline: Duration,
-    /// For how long at least the answers of a new definition are judged, and an old instance stays as a standby.
-    /// Zero turns both off.
+    /// Minimum bake time, during which a new revision's responses are evaluated and an old instance
+    /// stays on standby. Zero disables both.
     pub trial: Duration,
 }
 
@@ -420,10 +418,10 @@ pub struct Rollout {
 pub enum RolloutOrder {
     /// All nodes at once.
     Parallel,
-    /// One node after the other.
+    /// One node at a time.
     Series,
-    /// One node first and, once it works, all others at once. A broken definition affects one node,
-    /// and a good one takes the time of two starts on any number of nodes.
+    /// One canary node first, then all others at once. A broken definition affects one node, and a
+    /// good one takes two startup times regardless of cluster size.
     SeriesFirst,
 }
 
@@ -436,23 +434,24 @@ pub struct Volume {
     /// Absolute path in the instance.
     pub target: String,
     pub read_only: bool,
-    /// For tmpfs its mount options, such as `size=64m,exec`. For a path of the host [`CREATE`]. Usually empty.
+    /// Mount options, usually empty: e.g. `size=64m,exec` for tmpfs, or [`CREATE`] for a bind
+    /// mount.
     pub options: String,
 }
 
-/// The option of a path of the host that is created as a folder if it is missing.
+/// Bind mount option: create the host directory if it is missing.
 pub const CREATE: &str = "create";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, IntoStaticStr, VariantArray)]
 #[strum(serialize_all = "kebab-case")]
 pub enum VolumeKind {
-    /// A path of the host.
+    /// A bind mount of a host path.
     Bind,
     /// A named volume of the container runtime.
     Volume,
     /// A file system in memory.
     Tmpfs,
-    /// A file or folder from the blob store, which cannot be changed.
+    /// A read-only file or directory from the blob store.
     Files,
 }
 
@@ -465,12 +464,11 @@ pub struct LogOptions {
     pub options: BTreeMap<String, String>,
 }
 
-/// How an instance is asked to stop.
+/// Graceful shutdown configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Stop {
-    /// Such as `SIGTERM`.
+    /// The stop signal, such as `SIGTERM`.
     pub signal: String,
-    /// The time between the signal and the kill; `None` for the usual one, see
-    /// [`Component::stop_grace`].
+    /// Grace period before SIGKILL; `None` for the default, see [`Component::stop_grace`].
     pub grace: Option<Duration>,
 }

@@ -1,4 +1,4 @@
-//! A condition on the labels of a node, as components state it: `zone=a` or `disk!=hdd`.
+//! Placement constraints on node labels, such as `zone=a` or `disk!=hdd`.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -7,14 +7,14 @@ use std::str::FromStr;
 use super::Refusal;
 use crate::base::id::NodeId;
 
-/// The longest key and the longest value of a label in bytes. Docker's and Kubernetes' are shorter,
-/// and a hundred of this length still fit into the status of a node.
+/// Maximum length of a label key or value in bytes. More than Docker and Kubernetes allow, and a
+/// hundred such labels still fit in a node's status.
 pub const LABEL_MAX: usize = 128;
 
-/// The label with the name of the node, which every node has. Its ID counts as well.
+/// Built-in label holding the node name. Constraints on it also match the node ID.
 pub const NODE: &str = "node";
 
-/// The label with the ID of the node. Only placement knows it.
+/// Label holding the node ID. Internal to placement.
 pub const NODE_ID: &str = "node/id";
 
 /// A condition on the labels of a node.
@@ -33,7 +33,7 @@ impl Constraint {
         (is(&self.key) || (self.key == NODE && is(NODE_ID))) == self.equal
     }
 
-    /// The condition that only this node meets.
+    /// Creates a constraint that matches only `node`.
     #[must_use]
     pub fn on(node: NodeId) -> Self {
         Self {
@@ -43,7 +43,7 @@ impl Constraint {
         }
     }
 
-    /// Whether it names the only node that will do, as `node=NAME`.
+    /// Whether this pins a single node with `node=NAME`.
     pub fn names_node(&self) -> bool {
         self.key == NODE && self.equal
     }
@@ -79,7 +79,7 @@ fn refuse(problem: &str) -> Refusal {
     )
 }
 
-/// Whether a text can be the key or the value of a node's label.
+/// Whether a string is a valid node label key or value.
 pub fn is_word(text: &str) -> bool {
     let inner = |b: u8| b.is_ascii_alphanumeric() || b"._/-".contains(&b);
     (1..=LABEL_MAX).contains(&text.len()) && text.bytes().all(inner)

@@ -1,6 +1,4 @@
 //! The kinds of events that the event log records.
-//!
-//! Knows nothing of where and when they happen.
 
 use serde::{Deserialize, Serialize};
 
@@ -13,45 +11,45 @@ use serde::{Deserialize, Serialize};
 pub enum EventKind {
     /// An instance is being started.
     Starting,
-    /// An instance takes events, or an event source works again.
+    /// An instance became ready, or an event source recovered.
     Ready,
     /// An instance that ran before the daemon started was adopted.
     Adopted,
-    /// An instance takes no new events and finishes those it has.
+    /// An instance stopped accepting events and is finishing in-flight ones.
     Draining,
-    /// An instance stops because it now belongs on another node, or starts because another node is
-    /// gone.
+    /// An instance stopped because it was rescheduled, or started as failover for a lost node.
     Moved,
-    /// An instance without requests is not stopped: it uses the processor, or is the standby of a trial.
+    /// An instance without requests was kept running, because it uses CPU or is the standby during
+    /// a bake.
     Kept,
     /// An instance was stopped.
     Stopped,
-    /// An instance ended on its own.
+    /// An instance exited unexpectedly.
     Crashed,
     /// A start or an event source failed (a run of a schedule, reading a queue), or a node cannot
     /// find its cluster.
     Failed,
-    /// A request was refused, because it is larger than its component allows, or a limit has met a client.
+    /// A request was rejected as too large, or a client hit a limit.
     Refused,
     /// A definition or a setting was created or changed.
     Put,
     /// A definition, a setting or a node was removed.
     Removed,
-    /// An event source was switched on, or a component started that was stopped.
+    /// An event source was enabled, or a stopped component was started.
     Enabled,
-    /// An event source was switched off, or a component stopped until it is started again.
+    /// An event source was disabled, or a component was stopped.
     Disabled,
     /// Instances are being replaced after a change of the definition.
     Rollout,
-    /// A new definition works.
+    /// A rollout succeeded.
     RolledOut,
-    /// A new definition does not work.
+    /// A rollout failed.
     RolloutFailed,
-    /// A new definition failed, and the previous one is in force again.
+    /// A rollout failed and the previous definition was restored.
     RolledBack,
-    /// A component fails far more requests than usual.
+    /// A component's error rate is far above its baseline.
     Errors,
-    /// A component answers far more slowly than usual.
+    /// A component's latency is far above its baseline.
     Slow,
     /// A node has started, or is back.
     Up,
@@ -59,21 +57,21 @@ pub enum EventKind {
     Down,
     /// A node has left.
     Left,
-    /// A node is to hand over all its work.
+    /// A node was set to drain.
     Drain,
-    /// A node is to get no new instances.
+    /// A node was cordoned and gets no new instances.
     Cordon,
-    /// A node is to work normally again.
+    /// A node was returned to normal operation.
     Uncordon,
-    /// A node has removed logs before their time, because its disk has no room.
+    /// A node pruned logs early because of disk pressure.
     Pruned,
-    /// A program listens on every address of its node, where other machines reach it.
+    /// A process listens on the wildcard address and is reachable from other hosts.
     Exposed,
     /// A user runs a command in an instance.
     Exec,
-    /// A user has done something that changes no definition, such as purging a queue.
+    /// A user action that changes no definition, such as purging a queue.
     Action,
-    /// A kind that only a later release knows.
+    /// A kind introduced by a newer version.
     #[serde(other)]
     Unknown,
 }

@@ -1,6 +1,5 @@
-//! Why an event was not answered by a component, and in which phase. Each event source translates a
-//! failure into its own terms (a status code, a message left on the queue); nothing here knows of
-//! either.
+//! Event delivery failures and the phase in which they occur. Each event source maps a failure to
+//! its own protocol, e.g. a status code or leaving a message on the queue.
 
 use std::time::Duration;
 
@@ -8,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::base::id::ComponentName;
 
-/// An error and its causes in one line.
+/// Formats an error and its source chain on one line.
 pub fn with_causes(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut source = error.source();
@@ -20,7 +19,7 @@ pub fn with_causes(error: &dyn std::error::Error) -> String {
     text
 }
 
-/// How far an event got.
+/// The delivery phase that an event has reached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 #[derive(strum::Display)]
@@ -33,13 +32,13 @@ pub enum Phase {
     Pull,
     /// The instance is being created and started.
     Start,
-    /// The instance runs and is not ready yet.
+    /// The instance is running but not yet ready.
     Ready,
     /// The event was handed to the instance.
     Handler,
 }
 
-/// Why an event was not answered. Every message tells the user what to do next.
+/// An event delivery failure. Each message suggests a next step to the user.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Failure {
     /// No event source matches.
@@ -56,24 +55,23 @@ pub enum Failure {
     )]
     QueueFull {
         component: ComponentName,
-        /// Which bound was reached, with its value.
+        /// The limit that was reached, with its value.
         what: String,
-        /// When to try again.
+        /// Suggested delay before retrying.
         retry_after: Duration,
     },
-    /// The deadline passed. State: if the phase is `Handler` the component may have acted on the
-    /// event.
+    /// The deadline expired. In phase `Handler`, the component may have processed the event.
     #[error(
         "component {component} did not answer within {limit:?}: the deadline passed in phase {phase}"
     )]
     Deadline {
         component: ComponentName,
-        /// The phase in which the time ran out.
+        /// The phase in which the timeout expired.
         phase: Phase,
-        /// The whole time that was allowed.
+        /// The total timeout.
         limit: Duration,
     },
-    /// No instance could be started. State: the event was not handed to an instance.
+    /// No instance could be started. The event was not delivered.
     #[error("component {component} could not be started (phase {phase}): {reason}")]
     NotStarted {
         component: ComponentName,
@@ -82,43 +80,41 @@ pub enum Failure {
         reason: String,
         /// The last lines that the instance wrote, oldest first.
         log: Vec<String>,
-        /// When the next start will be tried.
+        /// Time until the next start attempt.
         retry_after: Duration,
     },
-    /// This node has no memory for an instance. State: the event was not handed to an instance.
+    /// This node lacks the memory for an instance. The event was not delivered.
     #[error(
         "not enough memory for an instance of component {component}: it needs {reserve}, and this \
          node has {left} of {capacity} left; `maelctl explain comp {component}` shows all nodes"
     )]
     NoRoom {
         component: ComponentName,
-        /// What an instance reserves, formatted for people.
+        /// Memory reservation per instance, formatted for display.
         reserve: String,
-        /// What no instance reserves.
+        /// Unreserved memory.
         left: String,
-        /// What instances on this node may reserve in total.
+        /// Total allocatable memory of this node.
         capacity: String,
     },
-    /// No instance of the component is on this node, and it cannot run one. State: the event was
-    /// not handed to an instance.
+    /// This node has no instance of the component and cannot run one. The event was not delivered.
     #[error(
         "no node can run component {component}: {reason}; `maelctl explain comp {component}` shows \
          all nodes"
     )]
     Nowhere {
         component: ComponentName,
-        /// What the nodes lack, in words.
+        /// Description of the unmet placement requirements.
         reason: String,
     },
     /// The node is stopping.
     #[error("this node is stopping; try again in a moment")]
     Draining,
-    /// The instance failed while it had the event.
+    /// The instance failed while handling the event.
     #[error("instance of component {component} failed: {reason}")]
     Upstream {
         component: ComponentName,
-        /// Whether any byte of the event had been sent: if not, it may be given to another
-        /// instance.
+        /// Whether any bytes were sent. If not, the event can be retried on another instance.
         sent: bool,
         reason: String,
     },
@@ -126,16 +122,15 @@ pub enum Failure {
     #[error("the request body is larger than {limit} bytes, the max_body of component {component}")]
     BodyTooLarge {
         component: ComponentName,
-        /// In bytes.
+        /// The limit in bytes.
         limit: u64,
     },
-    /// The client broke off the body, or sent an invalid one. State: the component may have
-    /// received a part of it.
+    /// The client sent a truncated or invalid body. The component may have received part of it.
     #[error(
         "the request body is incomplete or invalid, so component {0} did not get the whole request"
     )]
     BrokenBody(ComponentName),
-    /// The node that had the event is gone. State: the component may have acted on the event.
+    /// The node handling the event was lost. The component may have processed the event.
     #[error(
         "component {component} gave no answer: the node that had the request was lost: {reason}"
     )]
@@ -143,11 +138,11 @@ pub enum Failure {
         component: ComponentName,
         reason: String,
     },
-    /// The component is stopped. State: the event was not handed to an instance.
+    /// The component is stopped. The event was not delivered.
     #[error("component {0} is stopped; `maelctl start {0}` starts it")]
     Stopped(ComponentName),
-    /// An operator stopped the instance that had the event. State: the component may have acted on
-    /// the event, and must not get it again.
+    /// An operator terminated the instance handling the event. The event may have been processed,
+    /// and must not be retried.
     #[error("component {0} gave no answer: an operator stopped the instance that had the event")]
     Ended(ComponentName),
 }

@@ -25,14 +25,14 @@ use crate::base::id::ComponentName;
 use crate::model::schema::FieldType;
 use crate::model::units::{format_bytes, format_duration};
 
-/// Which fields a document has.
+/// Selects the fields to serialize.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::model) enum Part {
-    /// All of them.
+    /// All fields.
     All,
-    /// Those that differ from their defaults.
+    /// Fields that differ from their defaults.
     Set,
-    /// Of these, the ones on which running instances depend.
+    /// Non-default fields that running instances depend on.
     Instance,
 }
 
@@ -70,7 +70,8 @@ macro_rules! fields {
         $(..$inner:ident: $inner_type:ident,)*
     }) => {
         impl $type {
-            /// After an error, continues with the default, to find further errors.
+            /// Parses the fields. An invalid field falls back to its default, so that all errors
+            /// are collected.
             pub(in crate::model) fn read(
                 $($($given: $given_type,)+)?
                 object: &$crate::model::reader::Object<'_>,
@@ -95,7 +96,7 @@ macro_rules! fields {
                 doc: &mut serde_json::Map<String, serde_json::Value>,
             ) {
                 let Self { $($($given,)+)? $($member,)+ $($inner,)* .. } = self.clone();
-                // Not written, but a default may depend on them.
+                // These members are not serialized, but defaults may depend on them.
                 $($(let _ = &$given;)+)?
                 $(
                     if part.has(fields!(@live $($live)?), &$member, &fields!(@default $($default)?)) {
@@ -147,7 +148,7 @@ macro_rules! fields {
 }
 pub(in crate::model) use fields;
 
-/// A type with a few values, each with its name in documents.
+/// An enum whose values have names in documents.
 pub(in crate::model) trait Choice:
     Copy + PartialEq + VariantArray + Into<&'static str>
 {
@@ -165,7 +166,7 @@ pub(in crate::model) trait Choice:
     }
 }
 
-/// How a value is written in documents.
+/// Converts a value to its document representation.
 pub(in crate::model) trait Written {
     fn written(&self) -> Value;
 
@@ -203,7 +204,7 @@ impl Written for Duration {
     }
 }
 
-/// All of these numbers are amounts of bytes.
+/// Every `u64` field is a byte size.
 impl Written for u64 {
     fn written(&self) -> Value {
         format_bytes(*self).into()
@@ -258,7 +259,7 @@ pub(in crate::model) mod tests {
 
     use super::*;
 
-    /// A field of a generated document, which is sometimes given.
+    /// Strategy for an optional field of a generated document.
     pub(in crate::model) type Given = BoxedStrategy<Option<(&'static str, Value)>>;
 
     pub(in crate::model) fn given<T: Serialize + Debug + 'static>(

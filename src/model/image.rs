@@ -1,6 +1,4 @@
-//! The syntax of image references, as the OCI distribution defines it.
-//!
-//! Knows nothing of registries on the network, nor of how an image is pulled.
+//! Parses image references according to the OCI distribution grammar.
 
 use std::fmt;
 use std::net::Ipv6Addr;
@@ -9,19 +7,18 @@ use crate::model::invalid::Refusal;
 
 const FORM: &str = "[registry[:port]/]name[:tag][@digest] in lower case, such as nginx:1.27 or host:5000/team/api:v2";
 
-/// The longest name including the registry, as in the distribution's reference parser.
+/// Maximum name length including the registry, as in the OCI reference parser.
 const NAME_MAX: usize = 255;
-/// The longest tag, from the same parser.
+/// Maximum tag length, as in the OCI reference parser.
 const TAG_MAX: usize = 128;
 
-/// How the tags begin under which nodes keep the images that they fetched by their digest.
+/// Prefix of the tags that retain images pulled by digest.
 const KEPT: &str = "maelstrom-";
 
-/// How many digits of the digest follow. With the 12 that Docker shows, somebody could compute another image that gets
-/// the same tag.
+/// Number of digest digits in a retention tag. Docker's usual 12 would allow a crafted collision.
 const KEPT_DIGITS: usize = 32;
 
-/// The parts of an image reference. `Display` puts them together again.
+/// A parsed image reference. `Display` reassembles it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ImageRef {
     /// Host with port if given; `None` for the runtime's default registry.
@@ -31,7 +28,7 @@ pub struct ImageRef {
     /// `latest` if neither a tag nor a digest is given, so that one image is pulled and never all
     /// tags.
     pub tag: Option<String>,
-    /// Such as `sha256:...`.
+    /// Content digest, such as `sha256:...`.
     pub digest: Option<String>,
 }
 
@@ -89,8 +86,8 @@ impl ImageRef {
         })
     }
 
-    /// The name as Docker lists it: short for images of its own registry, and without a tag if there
-    /// is a digest.
+    /// Normalizes the reference as Docker lists it: Docker Hub prefixes are dropped, as is the tag
+    /// if there is a digest.
     #[must_use]
     pub fn listed(mut self) -> Self {
         let is_default =
@@ -105,8 +102,8 @@ impl ImageRef {
         self
     }
 
-    /// The tag under which a node keeps this image after it fetched it by its digest. Without a tag,
-    /// `docker image prune` would remove it as soon as its component sleeps.
+    /// Returns the retention tag for an image pulled by digest. Without a tag, `docker image prune`
+    /// would remove it once its component scales to zero.
     pub fn kept(self) -> Option<Self> {
         let digest = self.digest.as_ref()?;
         let digits = digest.split_once(':')?.1.get(..KEPT_DIGITS)?;
@@ -118,7 +115,7 @@ impl ImageRef {
         })
     }
 
-    /// Whether the tag is one of [`Self::kept`].
+    /// Whether the tag was produced by [`Self::kept`].
     pub fn is_kept(&self) -> bool {
         let digits = self.tag.as_ref().and_then(|tag| tag.strip_prefix(KEPT));
         digits.is_some_and(|digits| {
@@ -143,8 +140,7 @@ impl fmt::Display for ImageRef {
     }
 }
 
-/// Whether the first part of a path is a host, by the rule of the distribution, which Docker
-/// follows.
+/// Whether the first path segment is a registry host, by Docker's rule.
 fn names_host(first: &str) -> bool {
     first == "localhost"
         || first.contains(['.', ':'])

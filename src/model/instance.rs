@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// What an instance uses of its machine.
+/// Resource usage of an instance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Usage {
-    /// Processor time so far, that of child processes that have ended included.
+    /// Cumulative CPU time, including exited child processes.
     pub processor: Duration,
-    /// Bytes of memory, without what the system could take back at once.
+    /// Memory in bytes, excluding immediately reclaimable pages.
     pub memory: u64,
 }
 
@@ -20,17 +20,17 @@ pub struct Usage {
 #[derive(strum::Display)]
 #[strum(serialize_all = "kebab-case")]
 pub enum InstanceState {
-    /// Its image is being pulled.
+    /// The image is being pulled.
     Pulling,
-    /// It is being created, or runs but is not ready yet.
+    /// Being created, or running but not ready yet.
     Starting,
-    /// It takes events.
+    /// Accepting events.
     Ready,
-    /// It keeps its memory and gets no processor time; the next event thaws it.
+    /// Paused with its memory retained. The next event thaws it.
     Frozen,
-    /// It takes no new events and finishes those it has.
+    /// Finishing in-flight events and accepting no new ones.
     Draining,
-    /// It was asked to stop.
+    /// Shutting down.
     Stopping,
 }
 

@@ -1,14 +1,12 @@
-//! The errors in a definition, field by field, worded so that a user can correct them.
-//!
-//! Knows nothing of any particular field.
+//! Per-field validation errors, worded so that users can correct them.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// One field that was refused.
+/// A validation error for one field.
 ///
-/// Invariant: no text in it holds a value that was declared secret.
+/// Invariant: never contains a secret value.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "client", derive(utoipa::ToSchema))]
 pub struct FieldError {
@@ -16,7 +14,7 @@ pub struct FieldError {
     pub field: String,
     /// The given value as JSON, shortened; `***` if it is secret, empty if there is none.
     pub value: String,
-    /// Continues a sentence that starts with the value.
+    /// Description of the problem, phrased to follow the value.
     pub problem: String,
     pub allowed: String,
 }
@@ -31,8 +29,8 @@ impl fmt::Display for FieldError {
     }
 }
 
-/// A definition was refused as a whole, and nothing was stored. Holds every error of the document
-/// and is never empty. The JSON is the list of [`FieldError`]s; the text has one line for each.
+/// All validation errors of a rejected definition; never empty. Nothing was stored. Serializes as a
+/// list of [`FieldError`]s and displays as one line per error.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Invalid(pub Vec<FieldError>);
@@ -51,11 +49,11 @@ impl fmt::Display for Invalid {
 
 impl std::error::Error for Invalid {}
 
-/// A text was refused by a syntax check, which does not know the field that holds the text.
+/// A validation error for a value, not yet associated with a field.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{problem}; allowed: {allowed}")]
 pub struct Refusal {
-    /// Continues a sentence that starts with the text.
+    /// Description of the problem, phrased to follow the value.
     pub problem: String,
     pub allowed: String,
 }

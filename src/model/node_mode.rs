@@ -1,20 +1,19 @@
-//! What an operator wants of a node: that it works, that it keeps what it has, or that it is
-//! emptied.
+//! Operator-set node modes: active, cordoned or draining.
 
 use serde::{Deserialize, Serialize};
 
-/// The mode that an operator has set for a node. It stays in force after a restart.
+/// A node's operator-set mode. Persists across restarts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 #[cfg_attr(feature = "client", derive(utoipa::ToSchema))]
 #[derive(strum::Display)]
 #[strum(serialize_all = "kebab-case")]
 pub enum NodeMode {
-    /// Takes all work.
+    /// Accepts all work.
     #[default]
     Active,
     /// Keeps its instances, and gets no new ones.
     Cordoned,
-    /// Takes no new work, and hands over what it has.
+    /// Accepts no new work and migrates existing work to other nodes.
     Draining,
 }

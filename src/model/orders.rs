@@ -1,34 +1,33 @@
-//! What operators have ordered for a component beside its definition: that it is stopped, or that its
-//! instances end.
+//! Operator overrides for a component: stop it, or terminate its instances.
 //!
-//! Kept apart from the definition, so that a deploy at the same moment does not undo an order.
+//! Stored separately from the definition, so that a concurrent deploy cannot undo them.
 
 use serde::{Deserialize, Serialize};
 
 use crate::base::time::Wall;
 use crate::model::volume_move::Access;
 
-/// The orders for one component. They stay in force after a restart.
+/// Operator overrides for one component. They persist across restarts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Orders {
-    /// Nothing of it runs until it is started again.
+    /// Whether the component is stopped until explicitly started.
     #[serde(default)]
     pub is_stopped: bool,
-    /// When its instances were last ordered to end. A later order has a later time.
+    /// Time of the latest request to terminate all instances. Strictly increasing.
     #[serde(default)]
     pub ended: Wall,
-    /// What the moves of its volumes allow on this node. Each node works that out for itself.
+    /// This node's volume access, derived locally from volume moves.
     #[serde(skip)]
     pub access: Access,
 }
 
 impl Orders {
-    /// Reads the copies of one row that were written at the same time, the latest first. `None` is a
-    /// deletion. What any of them orders is in force, because it was acknowledged: the latest end, and the
-    /// stop of a component whatever else was ordered meanwhile.
+    /// Merges concurrently written siblings, given newest first; `None` is a tombstone. Every
+    /// acknowledged override is honored: the latest termination time wins, and a stop wins over a
+    /// concurrent start.
     pub fn read<'a>(copies: impl IntoIterator<Item = Option<&'a [u8]>>) -> Option<Self> {
         let mut copies = copies.into_iter();
-        // A copy that cannot be read is of a later release.
+        // An undecodable sibling comes from a newer version.
         let parse = |bytes: &[u8]| serde_json::from_slice::<Self>(bytes).unwrap_or_default();
         let latest = parse(copies.next()??);
         let others = copies.flatten().map(parse);
@@ -39,7 +38,7 @@ impl Orders {
         }))
     }
 
-    /// The same, with the order that all instances end that run now.
+    /// Returns a copy that terminates all currently running instances.
     #[must_use]
     pub fn end(self, now: Wall) -> Self {
         Self {

@@ -1,6 +1,6 @@
-//! Reads an untrusted document field by field and collects every error with its path.
+//! Parses an untrusted document field by field, collecting every error with its path.
 //!
-//! Knows nothing of any particular field. The value of a secret field never gets into an error.
+//! Secret values never appear in errors.
 
 use std::borrow::Cow;
 use std::cell::RefCell;
@@ -17,12 +17,10 @@ use crate::model::spelling::{ALIASES, SHORT, foreign_name};
 use crate::model::units::{format_bytes, format_duration, parse_bytes, parse_duration};
 use crate::model::{shell_words, suggest};
 
-/// How many errors of a document are kept: more than a person reads at once, and a bound on the
-/// cost of a hostile document.
+/// Maximum errors reported per document. Bounds the cost of hostile input.
 const ERRORS_MAX: usize = 100;
 
-/// How many characters of a value or key an error shows: a line of a terminal, with room for the
-/// sentence around it.
+/// Maximum characters of a value or key shown in an error, so that it fits a terminal line.
 const SHOWN: usize = 60;
 
 /// Shown in place of a secret.
@@ -70,7 +68,7 @@ impl Errors {
     }
 }
 
-/// Reads a document. Returns what `read` makes of it, or else all errors.
+/// Parses a document with `read`, returning the result or all errors.
 pub(in crate::model) fn read<T>(
     doc: &Value,
     read: impl FnOnce(&Object<'_>, &mut Errors) -> Option<T>,
@@ -85,7 +83,7 @@ pub(in crate::model) fn read<T>(
     errors.finish(parsed)
 }
 
-/// An object of the document. The fields that are read are the known ones.
+/// A document object. Tracks which fields are read, in order to detect unknown ones.
 #[derive(Debug)]
 pub(in crate::model) struct Object<'a> {
     path: &'a str,
@@ -94,8 +92,8 @@ pub(in crate::model) struct Object<'a> {
 }
 
 impl<'a> Object<'a> {
-    /// The field `NAME` or `GROUP.NAME`, also if it is given in its short form or under its other
-    /// name. Null counts as missing.
+    /// Returns the field `NAME` or `GROUP.NAME`, resolving short forms and aliases. Null counts as
+    /// missing.
     pub(in crate::model) fn get(&self, name: &'static str) -> Field<'a> {
         let field = self.at(name);
         self.known.borrow_mut().push(name);
@@ -111,7 +109,7 @@ impl<'a> Object<'a> {
         }
     }
 
-    /// The same without the other name, only to refuse the field: it does not become known.
+    /// Looks up a field without resolving aliases or marking it as known. For error reporting only.
     pub(in crate::model) fn at(&self, name: &'a str) -> Field<'a> {
         let (path, value) = match name.split_once('.') {
             None => (name, self.map.get(name)),
@@ -203,7 +201,7 @@ pub(in crate::model) struct Field<'a> {
 }
 
 impl<'a> Field<'a> {
-    /// The same field, but no error shows its value.
+    /// Marks the field as secret, redacting its value in errors.
     pub(in crate::model) fn secret(self) -> Self {
         Self {
             secret: true,
@@ -243,7 +241,7 @@ impl<'a> Field<'a> {
         e.add(path, self.shown(), Refusal::new(problem, allowed));
     }
 
-    /// What `read` makes of an object. `None` if the field is missing or is not an object.
+    /// Parses a nested object with `read`. Returns `None` if the field is missing or not an object.
     pub(in crate::model) fn object<T>(
         &self,
         e: &mut Errors,
@@ -257,7 +255,7 @@ impl<'a> Field<'a> {
             known: RefCell::default(),
         };
         if !value.is_object() {
-            // This tells which fields there are.
+            // Dry run to collect the field names for the error.
             read(&object, &mut Errors::default());
             self.refuse(e, "is not an object", object_of(&object.names(None)));
             return None;
@@ -272,7 +270,7 @@ impl<'a> Field<'a> {
         parsed
     }
 
-    /// What `read` makes of the field, if it is given.
+    /// Parses the field with `read`, if present.
     pub(in crate::model) fn with<T>(
         &self,
         e: &mut Errors,
@@ -298,7 +296,7 @@ impl<'a> Field<'a> {
         list.iter().enumerate().map(to_field).collect()
     }
 
-    /// A text, number or boolean, as text: YAML reads `10` and `yes` as the latter two.
+    /// Reads a string, number or boolean as a string, since YAML types unquoted `10` and `yes`.
     pub(in crate::model) fn scalar(&self, e: &mut Errors) -> Option<Cow<'a, str>> {
         let value = self.value?;
         let text = match (value.as_str(), value.is_number() || value.is_boolean()) {
@@ -316,7 +314,7 @@ impl<'a> Field<'a> {
         Some(text)
     }
 
-    /// A text that no error shows.
+    /// Reads a string that is redacted in errors.
     pub(in crate::model) fn secret_text(&self, e: &mut Errors) -> Option<String> {
         self.clone().secret().scalar(e).map(Cow::into_owned)
     }
@@ -333,7 +331,7 @@ impl<'a> Field<'a> {
             .ok()
     }
 
-    /// Parses the text of a field that must be given.
+    /// Parses a required field.
     pub(in crate::model) fn required<T>(
         &self,
         e: &mut Errors,
@@ -346,14 +344,15 @@ impl<'a> Field<'a> {
         self.parsed(e, parse)
     }
 
-    /// A whole number in a range.
+    /// Parses an integer within `range`.
     pub(in crate::model) fn whole<T: FromStr>(
         &self,
         e: &mut Errors,
         range: RangeInclusive<u32>,
     ) -> Option<T> {
         self.parsed(e, |text| {
-            // 50.0 is 50: some YAML writers have only one kind of number.
+            // Accept 50.0 as 50, because some YAML emitters do not distinguish integers from
+            // floats.
             let digits = text.strip_suffix(".0").unwrap_or(text);
             let plain = !digits.is_empty() && digits.bytes().all(|b| b.is_ascii_digit());
             let fits = plain && digits.parse().is_ok_and(|number| range.contains(&number));
@@ -369,7 +368,7 @@ impl<'a> Field<'a> {
         })
     }
 
-    /// A duration in a range.
+    /// Parses a duration within `range`.
     pub(in crate::model) fn duration(
         &self,
         e: &mut Errors,
@@ -381,7 +380,7 @@ impl<'a> Field<'a> {
         })
     }
 
-    /// An amount of bytes in a range.
+    /// Parses a byte size within `range`.
     pub(in crate::model) fn bytes(
         &self,
         e: &mut Errors,
@@ -412,7 +411,7 @@ impl<'a> Field<'a> {
         self.parsed(e, |text| choose(text, &Vec::from_iter(T::choices())))
     }
 
-    /// `None` for the given word, or else what `read` makes of the field.
+    /// Maps the keyword `word` to `None`, and parses anything else with `read`.
     pub(in crate::model) fn unless<T>(
         &self,
         e: &mut Errors,
@@ -426,7 +425,7 @@ impl<'a> Field<'a> {
         read(self, e).map(Some)
     }
 
-    /// A command line: a text that is split as a shell does, or a list of words.
+    /// Parses a command line: a string with shell-style splitting, or a list of arguments.
     pub(in crate::model) fn command_line(&self, e: &mut Errors) -> Option<Vec<String>> {
         if self.value?.is_array() {
             let items = self.items(e, "");
@@ -445,7 +444,8 @@ impl<'a> Field<'a> {
         line
     }
 
-    /// Names with values: an object, or a list of `NAME=VALUE`. No error shows a value.
+    /// Parses key-value pairs from an object or a list of `NAME=VALUE`. Values are redacted in
+    /// errors.
     pub(in crate::model) fn pairs(
         &self,
         e: &mut Errors,
@@ -493,7 +493,7 @@ impl<'a> Field<'a> {
         Some(pairs)
     }
 
-    /// The value as errors show it.
+    /// The value as displayed in error messages.
     fn shown(&self) -> String {
         let Some(value) = self.value else {
             return String::new();
@@ -511,7 +511,7 @@ impl<'a> Field<'a> {
     }
 }
 
-/// The value of one of a few words, in any case.
+/// Looks up a keyword case-insensitively.
 pub(in crate::model) fn choose<T: Copy>(text: &str, words: &[(&str, T)]) -> Result<T, Refusal> {
     let found = words
         .iter()
@@ -524,7 +524,7 @@ pub(in crate::model) fn choose<T: Copy>(text: &str, words: &[(&str, T)]) -> Resu
     })
 }
 
-/// Refuses a value outside of the range: below it with the first problem, above it with the other.
+/// Rejects a value outside `range`, with the message `below` or `above`.
 fn within<T: PartialOrd + Copy>(
     value: T,
     range: &RangeInclusive<T>,
@@ -539,7 +539,8 @@ fn within<T: PartialOrd + Copy>(
     Err(Refusal::new(problem, allowed))
 }
 
-/// A text as JSON, shortened. What is between `://` and the last `@` may be a login and is hidden.
+/// Formats a truncated JSON string, masking possible URL credentials between `://` and the last
+/// `@`.
 fn shorten(text: &str) -> String {
     let mut text = Cow::Borrowed(text);
     if let Some((scheme, rest)) = text.split_once("://")
@@ -556,7 +557,7 @@ fn shorten(text: &str) -> String {
 
 /// The path of a field in an object. The name is shortened, and its control characters are escaped.
 fn join(path: &str, name: &str) -> String {
-    // The fast path for our own names, which are nearly all.
+    // Fast path for plain top-level names, the common case.
     if path.is_empty()
         && (1..=SHOWN).contains(&name.len())
         && name.bytes().all(|byte| byte.is_ascii_graphic())

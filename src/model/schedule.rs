@@ -1,7 +1,6 @@
-//! The syntax of schedules and time zone names: whether a text is valid, and its canonical form.
+//! Parsing and canonicalization of schedules and time zone names.
 //!
-//! Knows nothing of the clock: `schedule::times` decides when a schedule fires, from what is parsed
-//! here.
+//! `schedule::times` computes the firing times.
 
 mod fields;
 
@@ -21,7 +20,7 @@ const FORM: &str = "5 fields (minute hour day month weekday), 6 with seconds fir
 /// The shortest interval of `@every`. One second is also the finest step of the 6-field form.
 const EVERY_MIN: Duration = Duration::from_secs(1);
 
-/// The words that stand for whole schedules.
+/// Cron macros and their expansions.
 const WORDS: [(&str, &str); 7] = [
     ("@yearly", "0 0 1 1 *"),
     ("@annually", "0 0 1 1 *"),

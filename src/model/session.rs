@@ -1,35 +1,31 @@
-//! What `maelctl exec` and the supervisor of its command say to each other. The nodes between them copy
-//! the bytes.
+//! Sans-IO wire protocol between `maelctl exec` and its command's supervisor. Intermediate nodes
+//! only relay bytes.
 //!
-//! The client is silent until [`Frame::Started`]. It closes its side after [`Frame::Exit`], or whenever it
-//! wants the command to end. The other side closes when nothing of the session is left.
-//!
-//! Does no IO, and knows nothing of instances.
+//! The client sends nothing before [`Frame::Started`]. It closes its side after [`Frame::Exit`], or
+//! earlier to terminate the command. The server closes once the session is cleaned up.
 
 use std::time::Duration;
 
 use bytes::{Buf as _, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 
-/// The most bytes of input or output in one frame: half of what a pipe holds.
+/// Maximum frame payload in bytes: half a pipe buffer.
 pub const CHUNK: usize = 32 * 1024;
 
-/// How many frames of input the client may send that are not [`Frame::Taken`] yet. The supervisor has
-/// room for them, so it still sees the end of the session if the command reads no input.
+/// Flow control window: the maximum input frames not yet acknowledged by [`Frame::Taken`]. The
+/// supervisor can buffer them all, so it detects a close even if the command reads no input.
 pub const WINDOW: usize = 16;
 
-/// How often each side sends [`Frame::Alive`].
+/// Interval at which each side sends [`Frame::Alive`].
 pub const HEARTBEAT: Duration = Duration::from_secs(5);
 
-/// After this time without a frame, the other side counts as gone. A laptop that changes its network is
-/// back sooner.
+/// Idle timeout, long enough for a laptop to switch networks.
 pub const SILENCE: Duration = Duration::from_secs(60);
 
-/// How long a node may take to start a command. It may have to pull an image first.
+/// Timeout for starting a command, including any image pull.
 pub const START_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// The bytes in front of each frame, as in Docker's streams: its kind, three zeros, and the length of
-/// the rest.
+/// Frame header size. As in Docker's streams: kind, three zero bytes and payload length.
 pub const HEAD: usize = 8;
 
 /// A command to run in an instance.
@@ -37,11 +33,11 @@ pub const HEAD: usize = 8;
 #[cfg_attr(feature = "client", derive(utoipa::ToSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct Exec {
-    /// The program and its arguments. Without them: bash, or else sh.
+    /// The program and its arguments. Defaults to bash, falling back to sh.
     pub command: Vec<String>,
-    /// Run it in a new instance, which gets no events and is removed afterwards.
+    /// Run the command in a temporary instance, which receives no events and is removed afterwards.
     pub new: bool,
-    /// Run it in a terminal of this size.
+    /// Allocate a TTY of this size.
     pub terminal: Option<TerminalSize>,
     /// The value of the variable `TERM`.
     pub term: Option<String>,
@@ -58,26 +54,26 @@ pub struct TerminalSize {
 /// One message of a session.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Frame {
-    /// From the client. An empty one is the end of the input.
+    /// Client stdin data. An empty payload means EOF.
     Input(Bytes),
-    /// Also all that is written to a terminal.
+    /// Standard output, or all output when using a terminal.
     Stdout(Bytes),
     Stderr(Bytes),
     /// The exit code of the command, after all its output.
     Exit(u8),
-    /// From the client.
+    /// The client's terminal was resized.
     Resize(TerminalSize),
-    /// The command has got one frame of input.
+    /// Acknowledges one input frame.
     Taken,
-    /// From both sides.
+    /// Heartbeat, sent by both sides.
     Alive,
-    /// The first frame to the client, if the supervisor runs.
+    /// The supervisor started. Always the first frame to the client.
     Started,
-    /// The only frame to the client, if the supervisor does not run: a sentence that says why.
+    /// The supervisor failed to start, with the reason. No other frame is sent.
     Failed(String),
 }
 
-/// Bytes that are not a frame.
+/// The received bytes are not a valid frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the other side has sent something that is not part of a session")]
 pub struct Malformed;
@@ -104,10 +100,11 @@ impl Frame {
         }
     }
 
-    /// Takes the next frame, if it is complete. One of a later release counts as [`Self::Alive`].
+    /// Decodes the next frame, if complete. Unknown kinds from newer versions decode as
+    /// [`Self::Alive`].
     ///
     /// # Errors
-    /// The frame is too long, or does not have the length of its kind.
+    /// The frame is too long, or has the wrong length for its kind.
     pub fn take(received: &mut BytesMut) -> Result<Option<Self>, Malformed> {
         let Some((&[kind, _, _, _, length @ ..], rest)) = received.split_first_chunk::<HEAD>()
         else {

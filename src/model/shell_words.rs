@@ -1,6 +1,4 @@
-//! Splits a command line into words as a shell does, but runs no shell.
-//!
-//! Knows nothing of components; expands and runs nothing.
+//! Shell-style word splitting, without expansion or execution.
 
 use crate::model::invalid::Refusal;
 
@@ -51,7 +49,8 @@ pub fn split(line: &str) -> Result<Vec<String>, Refusal> {
     Ok(words)
 }
 
-/// Whether `(NAME)` follows a `$`. The node fills that in from a setting, and no program has such a name.
+/// Whether `(NAME)` follows a `$`. This is a setting reference that the node expands, not command
+/// substitution.
 fn names_setting(mut rest: impl Iterator<Item = char>) -> bool {
     rest.next() == Some('(')
         && rest.next().is_some_and(|first| first.is_ascii_uppercase())

@@ -1,8 +1,6 @@
-//! An event source: what makes events for a component. Each kind has a file here that describes its
-//! section of the document, and a line in `triggers!`. A worker makes its events: a
-//! [`SourceWorker`](crate::source::worker::SourceWorker) that `Daemon::build` lists.
-//!
-//! Knows nothing of which components exist, nor of how events are received.
+//! Event source definitions. Each kind has a submodule for its document section and an entry in
+//! `triggers!`. Events are produced by a [`SourceWorker`](crate::source::worker::SourceWorker)
+//! registered in `Daemon::build`.
 
 use serde_json::{Map, Value, json};
 
@@ -41,7 +39,7 @@ pub struct Source {
     pub name: SourceName,
     /// The component that gets the events.
     pub component: ComponentName,
-    /// A disabled source is kept, but makes no events.
+    /// A disabled source is kept but produces no events.
     pub enabled: bool,
     pub trigger: Trigger,
 }
@@ -94,7 +92,7 @@ impl Source {
         })
     }
 
-    /// The port that it opens on every node.
+    /// Returns the port that an enabled TCP source opens on every node.
     pub fn tcp_port(&self) -> Option<u16> {
         let Trigger::Tcp(tcp) = &self.trigger else {
             return None;
@@ -102,13 +100,12 @@ impl Source {
         tcp.listen.filter(|_| self.enabled).map(u16::from)
     }
 
-    /// The canonical document: what differs from the defaults. Equal sources give equal documents,
-    /// however they were written.
+    /// Returns the canonical document, which omits defaults. Equal sources give equal documents.
     pub fn to_doc(&self) -> Value {
         self.part(Part::Set)
     }
 
-    /// The document with all defaults, for showing to people.
+    /// Returns the document with all defaults, for display.
     pub fn with_defaults(&self) -> Value {
         self.part(Part::All)
     }
@@ -124,19 +121,19 @@ impl Source {
     }
 }
 
-/// One kind of trigger: the object under its name in the document.
+/// The document section for one kind of trigger.
 trait Section {
     /// The name of the kind, and of the field that holds it.
     const NAME: &'static str;
 
-    /// Adds an error for each contradiction between its fields.
+    /// Adds an error for each cross-field conflict.
     fn check(&self, _object: &Object<'_>, _e: &mut Errors) {}
 }
 
 /// Defines [`Trigger`] with a variant for each kind.
 macro_rules! triggers {
     ($($(#[$doc:meta])* $kind:ident,)+) => {
-        /// What makes the events of a source.
+        /// The kind and configuration of an event source.
         #[derive(Debug, Clone, PartialEq, Eq)]
         pub enum Trigger {
             $($(#[$doc])* $kind($kind),)+

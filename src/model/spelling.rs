@@ -1,6 +1,6 @@
-//! Other ways to write a field: short forms, second names, and the names that other programs use.
+//! Alternative field spellings: short forms, aliases and names from other tools.
 
-/// Objects that may be written as a single value, and the field that the value stands for.
+/// Objects that have a scalar shorthand, and the field that the scalar sets.
 pub const SHORT: &[(&str, &str)] = &[
     ("image", "reference"),
     ("memory", "reserve"),
@@ -10,7 +10,7 @@ pub const SHORT: &[(&str, &str)] = &[
     ("rollout", "order"),
 ];
 
-/// Fields with a second name. Only one of the two may be given.
+/// Field aliases. A field and its alias are mutually exclusive.
 pub const ALIASES: &[(&str, &str)] = &[
     ("instances.min", "min"),
     ("instances.max", "max"),
@@ -20,8 +20,8 @@ pub const ALIASES: &[(&str, &str)] = &[
     ("credentials.password", "image.password"),
 ];
 
-/// Our name for a field of a compose file or of the earlier Maelstrom, where the spelling is too
-/// different for a suggestion.
+/// Maps a field name from Compose or the original Maelstrom to ours, where edit distance would not
+/// find it.
 pub(in crate::model) fn foreign_name<'k>(name: &str, known: &[&'k str]) -> Option<&'k str> {
     let ours = match name {
         "environment" | "environment_variables" => "env",

@@ -1,17 +1,14 @@
-//! Finds the known name that a misspelt one was meant to be.
-//!
-//! Knows nothing of what the names stand for.
+//! "Did you mean" suggestions based on edit distance.
 
-/// The largest edit distance at which two names still count as the same. Two allows one slip in
-/// each half of a compound name; with three, most short names would match each other.
+/// Maximum edit distance. Two allows one typo in each half of a compound name; with three, most
+/// short names would match each other.
 const DISTANCE_MAX: usize = 2;
 
-/// Longer words are not compared: the longest existing name has 60 bytes, and the work grows with
-/// the square.
+/// Maximum input length. The comparison is quadratic, and no name exceeds 60 bytes.
 const LENGTH_MAX: usize = 80;
 
-/// The name that `word` was most likely meant to be: at most two edits away, and with at most half
-/// of its characters changed. Case does not matter. Of equally near names the first wins.
+/// Returns the name closest to `word`, ignoring case: at most two edits away, with at most half of
+/// its characters changed. The first name wins ties.
 pub fn nearest<'a>(word: &str, names: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     if word.len() > LENGTH_MAX {
         return None;

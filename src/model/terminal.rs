@@ -1,11 +1,11 @@
-//! Makes text from elsewhere safe to show on a terminal.
+//! Sanitizes untrusted text for terminal output.
 
 use std::borrow::Cow;
 
 /// Removes colours, and escapes characters that could move the cursor or reorder text on a terminal
 /// (`\u{1b}`). Tabs stay.
 pub fn sanitized(text: &str) -> Cow<'_, str> {
-    // Bidirectional controls can make a line read like another one.
+    // Bidirectional control characters can be used to spoof text.
     let bad = |c: char| {
         (c.is_control() && c != '\t')
             || matches!(c, '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
@@ -30,8 +30,7 @@ pub fn sanitized(text: &str) -> Cow<'_, str> {
     Cow::Owned(out)
 }
 
-/// What follows the code for a colour or a style, such as `ESC [ 1 ; 31 m`, with which the text
-/// begins.
+/// Strips a leading ANSI SGR sequence, such as `ESC [ 1 ; 31 m`.
 fn without_colour(text: &str) -> Option<&str> {
     let code = text.strip_prefix("\u{1b}[")?;
     let is_number = |c: char| c.is_ascii_digit() || matches!(c, ';' | ':');

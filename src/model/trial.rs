@@ -1,51 +1,51 @@
-//! The trial of a new revision: what a node reports of its answers, and when failures are too many.
+//! Bake time of a new revision: per-node reports and error thresholds.
 //!
-//! `rollout::answers` decides by the reports of all nodes. `docs/monitoring.md` gives the rule and its reasons.
+//! `deploy::analysis` evaluates the reports of all nodes. `docs/monitoring.md` explains the rule.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// Fewer failures may be chance.
+/// Minimum failure count that is considered significant.
 const FAILED_LEAST: f64 = 5.0;
 
-/// A smaller share of failures is no reason to act.
+/// Minimum error ratio that is considered elevated.
 const SHARE_LEAST: f64 = 0.05;
 
-/// How many times the usual share of failures is too much.
+/// Multiple of the baseline error ratio that is considered elevated.
 const FACTOR: f64 = 3.0;
 
-/// So many clients that got errors are more than one stubborn client.
+/// Number of distinct failing clients needed to rule out a single misbehaving client.
 pub const CLIENTS: usize = 3;
 
-/// So many last answers show an outage that began before a release, if three of them failed.
+/// Window of recent responses in which three failures indicate an outage that predates the release.
 pub const LAST_ANSWERS: u64 = 20;
 
-/// A trial with some failures lasts for so many answers, but for [`TRIAL_MAX`] at most.
+/// Number of responses that a bake with failures collects, unless [`TRIAL_MAX`] expires first.
 pub const TRIAL_ANSWERS: u64 = 100;
 pub const TRIAL_MAX: Duration = Duration::from_secs(24 * 3600);
 
-/// Whether the share of failures is high, also compared with the usual one.
+/// Whether the error ratio is high, both absolutely and relative to the baseline.
 pub fn is_unusual(failed: u64, all: u64, usual_share: f64) -> bool {
     failed > 0 && failed as f64 >= all as f64 * SHARE_LEAST.max(FACTOR * usual_share)
 }
 
-/// The same, and they are too many to be chance.
+/// Whether the error ratio is elevated and the failure count is significant.
 pub fn is_too_many(failed: u64, all: u64, usual_share: f64) -> bool {
     is_unusual(failed, all, usual_share)
         && failed as f64 >= FAILED_LEAST + FACTOR * usual_share * all as f64
 }
 
-/// The answers of a revision.
+/// Response counts of a revision.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Tally {
-    /// Answers with a status below 500.
+    /// Responses with a status below 500.
     pub good: u64,
     pub failed: u64,
     /// Hashes of the first [`CLIENTS`] clients whose requests failed.
     pub clients: BTreeSet<u16>,
-    /// How many of the failed requests the standby got, and how many of those it failed too.
+    /// Failed requests retried on the standby, and how many of those failed again.
     pub asked: u64,
     pub failed_too: u64,
 }
@@ -56,50 +56,50 @@ impl Tally {
     }
 }
 
-/// How a component has answered before.
+/// A component's baseline response counts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Usual {
     pub answers: u64,
     pub failed: u64,
-    /// How many of the [`LAST_ANSWERS`] failed.
+    /// Failures among the most recent [`LAST_ANSWERS`] responses.
     pub last_failed: u64,
 }
 
 impl Usual {
-    /// The share of failures. Without answers it is 1 %.
+    /// Returns the smoothed error ratio, with a prior of 1 %.
     pub fn share(&self) -> f64 {
         (self.failed as f64 + 1.0) / (self.answers as f64 + 100.0)
     }
 }
 
-/// How far the trial on one node is. Its time begins with the first answer.
+/// Bake progress on one node, timed from the first response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Stage {
-    /// Caches fill and pools connect: failures count only if nothing succeeds.
+    /// Warm-up of caches and connection pools: failures count only if nothing succeeds.
     #[default]
     WarmUp,
     Counting,
-    /// It has lasted so long that the failures of one client count, if nothing has succeeded.
+    /// Running long enough that a single client's failures count, if nothing has succeeded.
     Long,
     Over,
 }
 
-/// What a node reports of the trial of the current revision.
+/// A node's bake report for the current revision.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct TrialReport {
     /// The fingerprint of the revision.
     pub version: String,
     pub stage: Stage,
     pub tally: Tally,
-    /// The fingerprint of the revision that is the measure, and its answers. Empty if the node has not run one.
+    /// Fingerprint of the baseline revision. Empty if the node has not run one.
     pub before: String,
     pub usual: Usual,
 }
 
 impl TrialReport {
-    /// Whether an owner that knows `self` must be told of `now`: the first failures count one by one, and then
-    /// changes of more than an eighth.
+    /// Whether `now` differs enough from `self` to be republished. Small counts are reported on
+    /// every change, larger ones on changes of more than an eighth.
     pub fn differs(&self, now: &Self) -> bool {
         let counts =
             |Self { tally, .. }: &Self| [tally.good, tally.failed, tally.asked, tally.failed_too];

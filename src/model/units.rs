@@ -1,15 +1,12 @@
-//! Durations and amounts of bytes as people write them, and the canonical form in which they are
-//! written back.
-//!
-//! Knows nothing of the fields that hold them, nor of their bounds.
+//! Parsing and canonical formatting of human-readable durations and byte sizes.
 
 use std::time::Duration;
 
 use crate::model::invalid::Refusal;
 
-/// What a duration looks like, for errors.
+/// Duration syntax, for error messages.
 pub const DURATION_FORM: &str = "a number with unit ms, s, m, h or d, such as 10s";
-/// What an amount of bytes looks like, for errors.
+/// Byte size syntax, for error messages.
 pub const BYTES_FORM: &str = "a number with unit B, KiB, MiB, GiB, TiB (powers of 1024) or KB, MB, GB, TB (powers of 1000), such as 128MiB";
 
 /// Milliseconds of each unit, largest first: the order in which they must be written. A day is 24
@@ -35,7 +32,7 @@ const BYTE_UNITS: [(&str, u64); 9] = [
     ("B", 1),
 ];
 
-/// The most digits on each side of the decimal point: 18 always fit a `u64`.
+/// Maximum digits on each side of the decimal point; 18 always fit a `u64`.
 const DIGITS: usize = 18;
 
 /// Parses `1h30m`, `250ms`, `1.5s` or a bare number of seconds. Units go from large to small, each
@@ -80,8 +77,8 @@ pub fn parse_duration(text: &str) -> Result<Duration, Refusal> {
     Ok(Duration::from_millis(total))
 }
 
-/// Formats a duration so that equal ones look equal: `1h30m`, `5m`, `250ms`, `0s`. Fractions of a
-/// millisecond are dropped; [`parse_duration`] never returns any.
+/// Formats a duration canonically: `1h30m`, `5m`, `250ms`, `0s`. Truncates to milliseconds, the
+/// precision of [`parse_duration`].
 pub fn format_duration(duration: Duration) -> String {
     let mut rest = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
     if rest == 0 {
@@ -140,8 +137,7 @@ fn is_binary(name: &str, unit: &str) -> bool {
             .is_some_and(|start| start.eq_ignore_ascii_case(unit))
 }
 
-/// Formats an amount of bytes without loss and so that equal ones look equal, in the unit that
-/// gives the smallest whole number.
+/// Formats a byte size canonically and losslessly, in the unit that gives the smallest integer.
 pub fn format_bytes(bytes: u64) -> String {
     if bytes == 0 {
         return "0B".to_owned();
@@ -155,13 +151,13 @@ pub fn format_bytes(bytes: u64) -> String {
     format!("{}{}", best.0, best.1)
 }
 
-/// Formats an amount of bytes for people, with one decimal: `18.8GiB`.
+/// Formats a byte size for display, with one decimal: `18.8GiB`.
 pub fn round_bytes(bytes: u64) -> String {
     const UNITS: [&str; 5] = ["KiB", "MiB", "GiB", "TiB", "PiB"];
     if bytes < 1024 {
         return format!("{bytes}B");
     }
-    // Tenths of the unit, so that no float rounds them up.
+    // Use integer tenths to avoid floating-point rounding up.
     let mut tenths = u128::from(bytes) * 10 / 1024;
     let mut unit = 0;
     while tenths >= 10 * 1024 && unit + 1 < UNITS.len() {
@@ -205,8 +201,8 @@ fn split_number(text: &str) -> Option<((&str, &str), &str)> {
         .then_some(((whole, part), rest))
 }
 
-/// Multiplies a decimal number. Returns the whole part of the result, and whether nothing was lost.
-/// `None` if it does not fit.
+/// Multiplies a decimal by `factor`. Returns the integer part and whether the result is exact, or
+/// `None` on overflow.
 fn scale((whole, part): (&str, &str), factor: u64) -> Option<(u64, bool)> {
     let factor = u128::from(factor);
     let (part, power) = match part {

@@ -1,11 +1,9 @@
-//! The last move of a volume to another node, and what it allows each node to do with its copy.
+//! State of a volume's latest move between nodes, and the access it grants each node.
 //!
-//! The node that has the volume, the *source*, writes each stage to its own disk before it acts on it. So
-//! it always knows whether it still has the volume. The *target* takes no data before it knows that its
-//! copy is stale, and uses the copy only when it learns that the move is done. No node relies on news that
-//! may come late, and therefore a move needs no quorum and no clock.
-//!
-//! Knows nothing of how data are copied.
+//! The *source* persists each stage before acting on it, so it always knows whether it still owns
+//! the volume. The *target* accepts data only after its copy is marked stale, and uses the copy
+//! only after seeing the move complete. Safety does not depend on replication delay, so a move
+//! needs neither a quorum nor a clock.
 
 use std::collections::BTreeSet;
 
@@ -17,19 +15,19 @@ use crate::base::mutants::{self, Bug};
 /// The last move of one volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeMove {
-    /// Higher than that of each earlier move of the volume.
+    /// Sequence number, increasing with each move of the volume.
     pub number: u64,
     pub from: NodeId,
     pub to: NodeId,
     pub stage: Stage,
-    /// Why it failed.
+    /// The failure reason.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
-    /// The nodes that have an old or an incomplete copy, or had one.
+    /// The nodes that hold or once held a stale or partial copy.
     pub stale: BTreeSet<NodeId>,
 }
 
-/// How far a move is, in the order of time.
+/// Stages of a move, in chronological order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Stage {
@@ -37,24 +35,25 @@ pub enum Stage {
     Preparing,
     /// The instances stop, and then the data are copied.
     Copying,
-    /// The source still has the volume.
+    /// The move failed and the volume remains on the source node.
     Failed,
-    /// The target has the volume.
+    /// The move completed and the volume is on the target node.
     Done,
 }
 
-/// Whether a node may mount a volume. Of several volumes, the greatest value counts.
+/// Whether a node may mount a volume. Across several volumes, the most restrictive (greatest) value
+/// applies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub enum Access {
     #[default]
     Open,
-    /// Not now, because it is copied from this node. Events wait for the end of that.
+    /// Temporarily denied while the volume is copied from this node. Events are queued meanwhile.
     Paused,
-    /// No, because the data are on another node.
+    /// Denied, because the current data is on another node.
     Stale,
 }
 
-/// Why a move cannot begin.
+/// A failed precondition for starting a move.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Obstacle {
     #[error("is being moved already")]
@@ -64,17 +63,17 @@ pub enum Obstacle {
 }
 
 impl VolumeMove {
-    /// Reads the copies of one row that were written at the same time. The one that is furthest counts.
+    /// Resolves concurrently written siblings. The most advanced one wins.
     pub fn read<'a>(copies: impl IntoIterator<Item = &'a [u8]>) -> Option<Self> {
         let copies = copies.into_iter();
         let moves = copies.filter_map(|bytes| serde_json::from_slice::<Self>(bytes).ok());
         moves.max_by_key(|one| (one.number, one.stage))
     }
 
-    /// The move that follows `last`. Only node `from` may write it.
+    /// Starts the move that follows `last`. Only node `from` may write it.
     ///
     /// # Errors
-    /// That node does not have the volume at its disposal.
+    /// A move is in progress, or `from` does not own the volume.
     pub fn begin(last: Option<&Self>, from: NodeId, to: NodeId) -> Result<Self, Obstacle> {
         match last {
             Some(last) if last.is_under_way() => Err(Obstacle::UnderWay),
@@ -90,7 +89,8 @@ impl VolumeMove {
         }
     }
 
-    /// The next stage: after the target is prepared, and after its copy is durable.
+    /// Returns the next stage. Call once the target is prepared, and again once its copy is
+    /// durable.
     #[must_use]
     pub fn advanced(&self) -> Self {
         let mut next = self.clone();
@@ -112,7 +112,7 @@ impl VolumeMove {
         next
     }
 
-    /// Gives the volume back to the source, unless the move has ended.
+    /// Marks an in-progress move as failed, leaving the volume with the source.
     #[must_use]
     pub fn failed(&self, problem: &str) -> Self {
         let mut next = self.clone();
@@ -134,13 +134,13 @@ impl VolumeMove {
         }
     }
 
-    /// Whether a node has to end the move, or to carry it out.
+    /// Whether `node` is responsible for executing or aborting the move.
     pub fn is_moved_by(&self, node: NodeId) -> bool {
         self.is_under_way() && self.from == node
     }
 
-    /// Whether a node has to claim a home that is on node `home`: a put has written it somewhere that did
-    /// not know of the move.
+    /// Whether `node` must take over a binding that points to the stale node `home`, written by a
+    /// put that had not seen the move.
     pub fn corrects(&self, node: NodeId, home: NodeId) -> bool {
         !self.is_under_way() && self.holder() == node && self.stale.contains(&home)
     }

@@ -1,7 +1,5 @@
-//! Calls between components: whom a component calls and by which name, and which port of a callee a
-//! connection reaches.
-//!
-//! Knows nothing of addresses or sockets, nor of which components exist.
+//! Service mesh configuration: a component's dependencies, their host names, and port mapping to
+//! callees.
 
 use std::collections::BTreeSet;
 use std::num::NonZeroU16;
@@ -16,36 +14,37 @@ use crate::model::fields::{Choice, Written};
 use crate::model::invalid::Refusal;
 use crate::model::reader::{Errors, Field};
 
-/// The most components that one may call. The largest of 98 real compose files has 57 services.
+/// Maximum dependencies per component. The largest of 98 real Compose files has 57 services.
 const USES_MAX: usize = 100;
 
-/// The most ports in `expose`. Each may take a socket in every caller.
+/// Maximum ports in `expose`. Each may need a socket in every caller.
 const EXPOSE_MAX: usize = 32;
 
-/// A component that another one calls.
+/// A service mesh dependency on another component.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Use {
-    /// The host name under which the caller knows it.
+    /// The host name that the caller uses for it.
     pub name: String,
     pub component: ComponentName,
-    /// Ports at which the caller looks for it, such as those in its configuration files.
+    /// Ports that the caller connects to, such as those in its configuration files.
     pub ports: Vec<NonZeroU16>,
 }
 
-/// What callers send to the main port of a component.
+/// The protocol of a component's main port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, IntoStaticStr, VariantArray)]
 #[strum(serialize_all = "kebab-case")]
 pub enum Protocol {
-    /// Bytes. A connection stays with one instance.
+    /// Raw TCP. Each connection is pinned to one instance.
     Tcp,
-    /// Requests, each of which may go to another instance.
+    /// HTTP, load-balanced per request.
     Http,
 }
 
 impl Choice for Protocol {}
 
 impl Use {
-    /// `DB` for `db`, and `MY_API` for `my-api`: the variables of a program are `DB_HOST` and `DB_PORT`.
+    /// Returns the prefix of the `_HOST` and `_PORT` variables: `DB` for `db`, `MY_API` for
+    /// `my-api`.
     pub fn variable_prefix(&self) -> String {
         self.name.to_ascii_uppercase().replace(['-', '.'], "_")
     }
@@ -70,19 +69,18 @@ impl Use {
 }
 
 impl Component {
-    /// Whether its instances are in the network of their node, and not each in one of its own.
+    /// Whether instances use host networking rather than their own network namespace.
     pub fn uses_host_network(&self) -> bool {
         matches!(self.workload, Workload::Command(_)) || self.network.as_deref() == Some("host")
     }
 
-    /// The port of the node on which each instance listens, if it is always the same one.
+    /// Returns the fixed host port that instances listen on, if any.
     pub fn host_port(&self) -> Option<NonZeroU16> {
         fixed_port(&self.workload, self.named_port(), &self.network)
     }
 
-    /// The port of an instance that a caller reaches who connects to `port`. `None` is the main port, on
-    /// which the instance gets its requests. In the network of a node, other ports than those in
-    /// `expose` belong to other programs, and no caller reaches them.
+    /// Maps the port that a caller dialed to an instance port. `None` means the main port. With
+    /// host networking, ports not in `expose` belong to other processes and are never reached.
     pub fn port_for_caller(&self, port: u16) -> Option<u16> {
         let is_named = self.named_port().map(|named| named.get() == port);
         let is_exposed = self.expose.iter().any(|exposed| exposed.get() == port);
@@ -91,7 +89,7 @@ impl Component {
         (is_other && is_named != Some(true)).then_some(port)
     }
 
-    /// Whether calls to its main port are requests. A health check with a path shows that they are.
+    /// Whether the main port speaks HTTP. A health check path implies that it does.
     pub fn speaks_http(&self) -> bool {
         match self.protocol {
             Some(protocol) => protocol == Protocol::Http,
@@ -99,7 +97,7 @@ impl Component {
         }
     }
 
-    /// The ports that its definition names.
+    /// The ports declared in the component's definition.
     pub fn declared_ports(&self) -> impl Iterator<Item = u16> {
         let main = self.named_port().or_else(|| self.host_port());
         let all = main.into_iter().chain(self.expose.iter().copied());
@@ -139,7 +137,7 @@ fn parse(text: &str) -> Result<Use, Refusal> {
     let (name, component) = text.split_once('=').unwrap_or((text, text));
     let component = component_name(component)?;
     let is_inner = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b"-_.".contains(&b);
-    // Resolvers take a name of digits for an address.
+    // Resolvers parse an all-numeric name as an IP address.
     let is_name = name.len() <= 253
         && name.bytes().all(is_inner)
         && name.bytes().any(|b| b.is_ascii_lowercase())

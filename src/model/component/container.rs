@@ -1,7 +1,5 @@
-//! The options of a container that Maelstrom only passes on to Docker, such as its user and its
-//! capabilities. They have the names and the forms of a compose file.
-//!
-//! Knows nothing of what exists on a node.
+//! Container options passed through to Docker, such as user and capabilities. Names and syntax
+//! follow Compose.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -12,7 +10,7 @@ use crate::model::fields::fields;
 use crate::model::invalid::Refusal;
 use crate::model::reader::{Errors, Field};
 
-/// What is not set is left to the image and to Docker.
+/// Container options. Unset ones use the image's or Docker's defaults.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Container {
     /// `USER` or `USER:GROUP`, by name or number.
@@ -20,32 +18,32 @@ pub struct Container {
     /// The working directory.
     pub cwd: Option<String>,
     pub hostname: Option<String>,
-    /// Whether the files of the image cannot be changed.
+    /// Whether the root filesystem is read-only.
     pub read_only: bool,
-    /// Whether it has all capabilities and all devices of its node.
+    /// Whether the container gets all capabilities and host devices.
     pub privileged: bool,
-    /// Whether it may mount the socket of the engine, or the data directory of its node.
+    /// Whether the container may mount the Docker socket or the node's data directory.
     pub host_access: bool,
     /// Names of Linux capabilities, such as `NET_ADMIN`.
     pub cap_add: Vec<String>,
     pub cap_drop: Vec<String>,
-    /// Such as `no-new-privileges`.
+    /// Security options, such as `no-new-privileges`.
     pub security_opt: Vec<String>,
-    /// For each resource, such as `nofile`, a text that [`ulimit`] reads.
+    /// Limits by resource, such as `nofile`, in the syntax of [`ulimit`].
     pub ulimits: BTreeMap<String, String>,
     pub sysctls: BTreeMap<String, String>,
     /// The size of `/dev/shm` in bytes.
     pub shm_size: Option<u64>,
-    /// The most processes and threads.
+    /// Maximum number of processes and threads.
     pub pids_limit: Option<NonZeroU32>,
-    /// Lines for its hosts file, each as `NAME:ADDRESS`.
+    /// Extra `/etc/hosts` entries, as `NAME:ADDRESS`.
     pub extra_hosts: Vec<String>,
     /// Devices of the node, each as `PATH:PATH_INSIDE:PERMISSIONS`.
     pub devices: Vec<String>,
 }
 
 impl Container {
-    /// The fields that a program cannot have: all but `cwd` and `user`.
+    /// Container-only fields: all except `cwd` and `user`.
     pub(super) const FIELDS: [&str; 13] = [
         "host_access",
         "hostname",
@@ -101,11 +99,11 @@ fields! { Container {
     sysctls: "sysctls" pairs(|key| values::key(key, "a name"), |_| Ok(())) = BTreeMap::new(),
     /// Size of /dev/shm, such as 256MiB
     #[flag(Containers, 16, "SIZE")]
-    // A page at least; a smaller amount is a number whose unit was forgotten.
+    // At least one page; a smaller value suggests a missing unit.
     shm_size: "shm_size" bytes(4096..=1 << 40),
     /// Maximum number of processes and threads
     #[flag(Containers, 17, "N")]
-    // The largest process ID of Linux.
+    // Linux's maximum PID.
     pids_limit: "pids_limit" whole(1..=4_194_304),
     /// Line for its hosts file
     #[flag(Containers, 18, "NAME:ADDRESS", long = "add-host")]
@@ -115,7 +113,7 @@ fields! { Container {
     devices: "devices" with(|field, e| list(field, e, device)) = Vec::new(),
 }}
 
-/// Reads a list in which the order means nothing.
+/// Reads an unordered list, sorting and deduplicating it.
 fn list(
     field: &Field<'_>,
     e: &mut Errors,
@@ -153,10 +151,10 @@ fn resource(text: &str) -> Result<String, Refusal> {
     (known.map(str::to_owned)).ok_or_else(|| Refusal::new("is not a resource", ALL))
 }
 
-/// The soft and the hard limit in `LIMIT` or `SOFT:HARD`. -1 stands for no limit.
+/// Parses `LIMIT` or `SOFT:HARD` into soft and hard limits. -1 means unlimited.
 ///
 /// # Errors
-/// The text is anything else, or the soft limit is above the hard one.
+/// The input is malformed, or the soft limit exceeds the hard limit.
 pub fn ulimit(text: &str) -> Result<(i64, i64), Refusal> {
     let (soft, hard) = text.split_once(':').unwrap_or((text, text));
     match (soft.parse(), hard.parse()) {

@@ -1,6 +1,6 @@
-//! A component as a document: parsed, written, changed, compared, and hashed.
+//! Parsing, serialization, patching, diffing and hashing of component documents.
 //!
-//! The fields are described in `fields.rs`.
+//! The fields are declared in `fields.rs`.
 
 use std::collections::BTreeMap;
 
@@ -37,13 +37,12 @@ impl Component {
     /// Parses a definition.
     ///
     /// # Errors
-    /// All errors of the document: first those of single fields, in their order, then
-    /// contradictions.
+    /// All validation errors: per-field errors in field order, then cross-field conflicts.
     pub fn parse(name: &ComponentName, doc: &Value) -> Result<Self, Invalid> {
         Self::parse_with(name, doc, &[])
     }
 
-    /// The same for a component whose image declares these volumes: the defaults depend on them.
+    /// Parses a definition given the volumes that its image declares, which affect the defaults.
     ///
     /// # Errors
     /// As [`Self::parse`].
@@ -92,15 +91,15 @@ impl Component {
         component
     }
 
-    /// The canonical document: what differs from the defaults. Equal components give equal
-    /// documents, however they were written. Changing one value in it contradicts nothing, which
-    /// can happen in the full document: a new maximum may contradict the old default of `per_node`.
+    /// Returns the canonical document, which omits defaults. Equal components give equal documents.
+    /// It is safer to edit than the full document, where a new maximum could conflict with the old
+    /// default of `per_node`.
     ///
-    /// `instances.max` and `restart` also stay if their author has set them to their defaults, which may
-    /// change by themselves.
+    /// Explicit `instances.max` and `restart` are kept even at their defaults, because those
+    /// defaults can change.
     ///
-    /// It contains `credentials.password`, which the daemon encrypts before. [`Self::redacted`] is for showing to
-    /// people.
+    /// Includes `credentials.password`, which the daemon encrypts beforehand. Use
+    /// [`Self::redacted`] for display.
     pub fn to_doc(&self) -> Value {
         let mut doc = self.part(Part::Set);
         if self.is_max_set {
@@ -112,8 +111,8 @@ impl Component {
         Value::Object(doc)
     }
 
-    /// The document with all defaults, for showing to people: `***` stands for the password, and is
-    /// refused as a definition.
+    /// Returns the document with all defaults, for display. The password is masked as `***`, which
+    /// parsing rejects.
     pub fn redacted(&self) -> Value {
         let mut doc = self.part(Part::All);
         if matches!(self.workload, Workload::Command(_)) {
@@ -139,10 +138,10 @@ impl Component {
         doc
     }
 
-    /// What [`Self::redacted`] has shown, without the defaults: short enough to be edited, and put
-    /// again. `None` if this version cannot read it.
+    /// Strips defaults from the output of [`Self::redacted`], for editing and resubmitting. Returns
+    /// `None` if this version cannot parse it.
     pub fn brief(name: &ComponentName, shown: &Value) -> Option<Value> {
-        // The placeholder is no password, and would be refused.
+        // Parsing would reject the mask, so substitute it temporarily.
         const READABLE: &str = "-";
         let mut doc = shown.clone();
         let is_masked = replace_password(&mut doc, MASK, READABLE);
@@ -153,8 +152,8 @@ impl Component {
         Some(brief)
     }
 
-    /// Replaces `***` in a new definition, which its author has from [`Self::redacted`], by the
-    /// password of this one for the same user.
+    /// Replaces the `***` mask from [`Self::redacted`] in `doc` with this definition's password, if
+    /// the username matches.
     pub fn unmask(&self, doc: &mut Value) {
         let Workload::Image(Image {
             credentials: Some(login),
@@ -180,22 +179,23 @@ impl Component {
         doc
     }
 
-    /// A hash of what a running instance depends on: the definition, as far as it differs from the
-    /// defaults, and the mark of its settings. So a release with a new field replaces no instance.
-    /// The hash is the same in every build, so that adopted instances are recognised.
+    /// Hashes everything that a running instance depends on: non-default fields and the settings
+    /// hash. Adding a field in a new version therefore replaces no instances. The hash is stable
+    /// across builds, so that adopted instances are recognized.
     pub fn fingerprint(&self, settings: Option<&str>) -> String {
         let mut doc = self.part(Part::Instance);
         doc.extend(settings.map(|mark| ("cfg".to_owned(), mark.into())));
         if self.kind == Kind::Worker {
-            // To the program it is the same as a service, which may have turned out to be a worker.
+            // Hash workers like services, because a running service may be reclassified as a
+            // worker.
             doc.remove("kind");
         }
         if self.singleton == Singleton::Strict {
-            // Its instance has a guard, which is started with it.
+            // A strict singleton's fencing watchdog starts with the instance.
             doc.insert("singleton".to_owned(), true.into());
         }
         if self.kind == Kind::Function {
-            // The process that hands out its events is started with it, and gets these values then.
+            // A function's supervisor receives these values only at startup.
             let set = self.to_doc();
             for field in ["/concurrency/limit", "/idle/freeze", "/max_body"] {
                 let value = set.pointer(field).cloned();
@@ -215,7 +215,8 @@ impl Component {
         relabelled.fingerprint(None) != old.fingerprint(None) || self.cfg != old.cfg
     }
 
-    /// This service as a worker, with the same fingerprint. `None` if its definition is that of a server.
+    /// Converts a service to a worker with the same fingerprint. Returns `None` if it is explicitly
+    /// defined as a server.
     pub fn as_worker(&self) -> Option<Self> {
         let is_callee = self.protocol.is_some() || !self.expose.is_empty();
         let is_server = self.port.is_some() || self.health.path.is_some() || is_callee;
@@ -234,7 +235,7 @@ impl Component {
         if let (Some(fields), Some(changes)) = (doc.as_object_mut(), changes.as_object())
             && changes.contains_key("image")
         {
-            // The digest belongs to the image that is replaced.
+            // The pinned digest belongs to the previous image.
             fields.remove("pinned");
             fields.retain(|name, value| name != "pull" || value != "cluster");
         }
@@ -242,13 +243,13 @@ impl Component {
         doc
     }
 
-    /// How another definition differs from this one: the paths of the values that are removed, and
-    /// of those that are added or changed.
+    /// Diffs against `new`. Returns the paths of removed values, and those of added or changed
+    /// values.
     pub fn differences(&self, new: &Self) -> (Vec<String>, Vec<String>) {
         let flat = |component: &Self| {
             let mut all = BTreeMap::new();
             flatten(String::new(), &component.to_doc(), &mut all);
-            // It follows from the image.
+            // Derived from the image.
             all.remove("pinned");
             all
         };
@@ -265,7 +266,7 @@ impl Component {
     }
 }
 
-/// Replaces this password by another one. Returns whether the document had it.
+/// Replaces the password if it equals `before`. Returns whether it did.
 fn replace_password(doc: &mut Value, before: &str, after: &str) -> bool {
     let password = doc.pointer_mut("/credentials/password");
     let password = password.filter(|password| *password == before);

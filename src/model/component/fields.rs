@@ -1,7 +1,7 @@
-//! The fields of a component: where each stands in the document, what is allowed, and its default,
-//! with the reasons. `docs/components.md` repeats the values; a test compares them.
+//! Component fields: document paths, allowed values and defaults, with rationale. A test keeps
+//! `docs/components.md` in sync.
 //!
-//! The next file to read is `rules.rs`: which values contradict each other.
+//! Cross-field validation is in `rules.rs`.
 
 use std::collections::BTreeMap;
 use std::num::{NonZeroU16, NonZeroU32};
@@ -19,49 +19,49 @@ use crate::model::component::{
 use crate::model::fields::{Choice, Written as _, fields};
 use crate::model::{address, source};
 
-/// Port of a container if neither the component nor its image names one: the one that the earlier
-/// Maelstrom documented, and the usual one of unprivileged servers.
+/// Default container port if neither component nor image specifies one. Matches the original
+/// Maelstrom and most unprivileged servers.
 pub const PORT: u16 = 8080;
 
-/// The variable in which an instance finds its port.
+/// Environment variable that holds an instance's port.
 pub const PORT_VARIABLE: &str = "PORT";
 
-/// Timeouts: with less, timers and networks decide the outcome and not the program. No start takes
-/// a day.
+/// Allowed range of timeouts. Below it, timer and network jitter dominate; no startup takes a day.
 const TIMEOUTS: RangeInclusive<Duration> =
     Duration::from_millis(10)..=Duration::from_secs(24 * 3600);
 
-/// Idle times: with less, an instance would be frozen and thawed between two requests of one page.
-/// To keep instances longer than a year, there is `instances.min`.
+/// Allowed range of idle times. Below it, an instance would freeze and thaw within one page load.
+/// Beyond a year, use `instances.min`.
 const IDLE: RangeInclusive<Duration> =
     Duration::from_millis(100)..=Duration::from_secs(365 * 24 * 3600);
 
 const HOUR: Duration = Duration::from_secs(3600);
 
-/// No machine that is sold has more memory, so a larger amount has a wrong unit.
+/// Upper bound on memory. It exceeds any available machine, so larger values indicate a wrong unit.
 const MEMORY_MAX: u64 = 64 << 40;
 
-/// The usual reserve: the smallest and default size of the earlier Maelstrom and of Lambda.
+/// Default memory reservation: the minimum and default size in Lambda and the original Maelstrom.
 const MEMORY: u64 = 128 << 20;
 
-/// The most instances: 100 on each of 1,000 nodes, the largest cluster that is simulated.
+/// Maximum instance count: 100 on each of 1,000 nodes, the largest simulated cluster.
 pub(super) const INSTANCES: u32 = 100_000;
 
-/// Instances of a job that nobody gave an event to are of no further use: another event would start a
-/// new one just as fast.
+/// Idle timeout of job instances that never received an event. Short, because starting a new one is
+/// just as fast.
 const JOB_IDLE: Duration = Duration::from_secs(10);
 
-/// Asks an instance to stop, unless its image names another signal.
+/// Default stop signal, unless the image specifies another.
 pub const STOP_SIGNAL: &str = "SIGTERM";
 
-/// The longest start of an instance if nobody set it.
+/// Default start timeout.
 pub const START_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// How long a function may take for one event: as long as API Gateway waits. Lambda's own default of 3 s
-/// is too short for most functions.
+/// Default function timeout, matching API Gateway. Lambda's own default of 3 s is too short for
+/// most functions.
 pub(super) const EVENT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Times for a request. The longest is that of a job, since an import takes as long as it takes.
+/// Allowed range of request timeouts. The maximum is the default for jobs, which may run
+/// arbitrarily long.
 pub(in crate::model) const REQUEST_TIMEOUTS: RangeInclusive<Duration> =
     *TIMEOUTS.start()..=Duration::from_secs(365 * 24 * 3600);
 
@@ -110,7 +110,7 @@ fields! { Component(name: ComponentName, workload: Workload, image_volumes: Vec<
     /// Setting or secret that it gets as a variable or a file (see `maelctl cfg`); added to those
     /// that it has
     #[flag(Workload, 14, "NAME[=VARIABLE|=/PATH|=./FILE]")]
-    // Instances depend on the values of their settings; the fingerprint has a mark of these.
+    // The fingerprint covers settings separately, through the settings hash.
     cfg: live "cfg" with(settings::read) = Vec::new(),
     /// Memory limit; an instance that uses more is killed
     #[flag(Scaling, 11, "SIZE")]
@@ -136,20 +136,20 @@ fields! { Component(name: ComponentName, workload: Workload, image_volumes: Vec<
 
     /// Requests that one instance handles at once
     #[flag(Scaling, 6, "N", long = "concurrency")]
-    // 80 is Cloud Run's default. A process with an event loop or a thread pool can handle it, while
-    // the earlier Maelstrom's default of 1 started a container for every second request. More than
-    // the ephemeral ports of one address pair (about 28,000) gains nothing; the rest is room for
-    // instances that hold streams.
+    // 80 is Cloud Run's default and suits an event loop or thread pool. The original Maelstrom's
+    // default of 1 started a container for every second request. Exceeding the ephemeral ports of
+    // one address pair (about 28,000) gains nothing; the rest is headroom for instances that hold
+    // streams.
     concurrency: live "concurrency.limit" whole(1..=100_000) = usual_concurrency(kind),
     /// Requests per instance at which another instance starts
     #[flag(Scaling, 9, "N")]
-    // 70 %, as in Knative: the rest takes the events that arrive during a start.
+    // 70 %, as in Knative. The headroom absorbs events that arrive while scaling up.
     concurrency_target: live "concurrency.target" whole(1..=100_000)
         = at_least_one(u32::from(concurrency) * 70 / 100),
     /// WebSockets and event streams that one instance may have beside its requests
     #[flag(Scaling, 7, "N", long = "connections")]
-    // WebSockets and event streams cost memory and no processor time. The ephemeral ports of one
-    // address pair allow 28,000.
+    // WebSockets and event streams cost memory rather than CPU. The ephemeral ports of one address
+    // pair allow 28,000.
     connections: live "concurrency.connections" whole(1..=100_000) = at_least_one(10_000),
     /// Whether a client gets the same instance again: `cookie` (from its first request on) or `none`
     /// [default: once an answer concerns this client alone]
@@ -164,7 +164,7 @@ fields! { Component(name: ComponentName, workload: Workload, image_volumes: Vec<
     is_global: live "instances.global" flag() = false,
     /// Instances that run even when idle
     #[flag(Scaling, 1, "N", long = "min")]
-    // None, so that an unused component costs nothing. No event starts a worker.
+    // Scale to zero by default. Workers need one instance, because no event starts them.
     min_instances: live "instances.min" whole(0..=INSTANCES)
         = u32::from(kind == Kind::Worker || (is_global && kind != Kind::Job)),
     /// Maximum number of instances in the cluster
@@ -186,8 +186,8 @@ fields! { Component(name: ComponentName, workload: Workload, image_volumes: Vec<
     /// Freeze an instance that is idle for this long; not for servers with worker processes, such
     /// as gunicorn or Puma [default: never]
     #[flag(Lifecycle, 2, "DURATION", long = "freeze-after")]
-    // Only if the component asks for it: servers that watch their own workers (gunicorn, Puma) kill
-    // them after a freeze, because they did not respond for so long.
+    // Opt-in for services: servers that monitor their workers (gunicorn, Puma) kill them as
+    // unresponsive after a freeze.
     freeze_after: live "idle.freeze" unless("never", |field, e| field.duration(e, freeze_times(kind)))
         = (kind == Kind::Function).then_some(Duration::ZERO)
         => freeze_after.map_or_else(|| "never".into(), |time| time.written()),
@@ -202,20 +202,20 @@ fields! { Component(name: ComponentName, workload: Workload, image_volumes: Vec<
     start_timeout: live "start_timeout" duration(TIMEOUTS) = START_TIMEOUT,
     /// Longest time from a request to its response headers, including a cold start
     #[flag(Lifecycle, 4, "DURATION")]
-    // It must leave the handler time after a pull and a start, so 60 s would fail the first request
-    // to a slow component. Knative, Cloud Run and the earlier Maelstrom use 300 s.
+    // The timeout must cover pull, start and handler, so 60 s would fail the first request to a
+    // slow component. Knative, Cloud Run and the original Maelstrom use 300 s.
     request_timeout: live "request_timeout" duration(REQUEST_TIMEOUTS)
         = match kind {
             Kind::Service | Kind::Worker => Duration::from_secs(300),
             Kind::Job => *REQUEST_TIMEOUTS.end(),
-            // An event may also wait for a start.
+            // An event may also wait for a cold start.
             Kind::Function => Duration::from_secs(300).max(event_timeout + Duration::from_secs(60)),
         },
     /// Requests that may wait for an instance
     #[flag(Scaling, 13, "N")]
-    // A burst of 1,000 clients against a stopped component must be answered in full, and four such
-    // bursts fit. A waiting event takes a few KiB, so a full queue takes some tens of MiB, and the
-    // longest one 10 GB, more than a node should risk.
+    // Fits four bursts of 1,000 clients against a cold component. A queued event takes a few KiB,
+    // so a full queue takes tens of MiB by default and 10 GB at the maximum, more than a node
+    // should risk.
     queue_limit: live "queue" whole(0..=1_000_000) = 4_096,
     /// Largest request body, such as 64MiB, or `unlimited`
     #[flag(Scaling, 14, "SIZE")]
@@ -267,7 +267,7 @@ fields! { Image(credentials: Option<Credentials>) {
     entrypoint: "entrypoint" command_line() = Vec::new(),
     /// Run a small init process in front of the program, which ends what it leaves behind
     #[flag(Containers, 2, "BOOL", implicit_value = "true")]
-    // As in Docker and Compose: the init of an image (s6-overlay) must be process 1 itself.
+    // Off by default, as in Docker and Compose: an image's own init (s6-overlay) must be PID 1.
     init: "init" flag() = false,
     /// When to pull the image: `always`, `missing` or `never`
     #[flag(Containers, 3, "WHEN")]
@@ -298,7 +298,7 @@ fields! { Stop {
     signal: "stop.signal" parsed(values::signal) = STOP_SIGNAL.to_owned(),
     /// Time between that signal and the kill
     #[flag(Lifecycle, 20, "DURATION")]
-    // At most an hour, so that a drain ends.
+    // Capped at an hour to bound drains.
     grace: "stop.grace" duration(Duration::ZERO..=HOUR),
 }}
 
@@ -319,13 +319,13 @@ fields! { Health {
     command: live "health.command" command_line() = Vec::new(),
     /// Time between two health checks
     #[flag(Lifecycle, 10, "DURATION")]
-    // The default of the earlier Maelstrom and Kubernetes. Ten checks a second already take
-    // noticeable processor time of a small instance, and rarer ones than every hour protect no one.
+    // The default in Kubernetes and the original Maelstrom. Ten checks per second already cost a
+    // small instance noticeable CPU, and less than hourly is useless.
     interval: live "health.interval" duration(Duration::from_millis(100)..=HOUR)
         = Duration::from_secs(10),
     /// Timeout of one health check
     #[flag(Lifecycle, 11, "DURATION")]
-    // Kubernetes' 1 s kills instances that are busy or collect garbage.
+    // Kubernetes' 1 s default kills instances that are busy or in a GC pause.
     timeout: live "health.timeout" duration(*TIMEOUTS.start()..=HOUR) = Duration::from_secs(5),
     /// Consecutive failures after which an instance is replaced
     #[flag(Lifecycle, 12, "N")]
@@ -349,7 +349,8 @@ fields! { Rollout {
     deadline: live "rollout.deadline" duration(TIMEOUTS) = Duration::from_secs(600),
     /// How long the answers of a new definition are judged while an old instance stands by; 0s for not at all
     #[flag(Lifecycle, 18, "DURATION")]
-    // Long enough to judge at one request in ten seconds, and short enough that old code is soon gone.
+    // Long enough to evaluate at one request per ten seconds, and short enough to retire old code
+    // quickly.
     trial: live "rollout.trial" duration(Duration::ZERO..=Duration::from_secs(3600)) = Duration::from_secs(120),
 }}
 
@@ -369,7 +370,7 @@ impl Choice for Singleton {
     const IMPLICIT: Option<Self> = Some(Self::No);
 }
 
-/// The idle times after which an instance may be frozen.
+/// The valid range of the idle time before freezing.
 fn freeze_times(kind: Kind) -> RangeInclusive<Duration> {
     match kind {
         Kind::Service | Kind::Job | Kind::Worker => IDLE,
@@ -377,18 +378,18 @@ fn freeze_times(kind: Kind) -> RangeInclusive<Duration> {
     }
 }
 
-/// Converts a number that is not 0.
+/// Converts to a non-zero number, clamping 0 to 1.
 fn at_least_one(number: u32) -> NonZeroU32 {
     NonZeroU32::new(number).unwrap_or(NonZeroU32::MIN)
 }
 
-/// Events that an instance handles at once if nobody set a limit.
+/// Default concurrency limit per instance.
 pub(super) fn usual_concurrency(kind: Kind) -> NonZeroU32 {
     at_least_one(if kind == Kind::Service { 80 } else { 1 })
 }
 
-/// With the default concurrency, ten instances handle 800 events at once, and a runaway client
-/// cannot fill a cluster of the usual 1-50 machines. Nothing but its minimum asks for a worker.
+/// Default maximum instance count. Ten instances handle 800 concurrent events by default, yet a
+/// runaway client cannot fill a typical cluster of 1-50 machines. Workers do not autoscale.
 fn usual_maximum(kind: Kind, singleton: Singleton, writes: bool) -> u32 {
     if singleton != Singleton::No || writes || kind == Kind::Worker {
         1
@@ -397,7 +398,8 @@ fn usual_maximum(kind: Kind, singleton: Singleton, writes: bool) -> u32 {
     }
 }
 
-/// The new instance first, unless the two would damage the same files or use the same port.
+/// Default restart order: start-first, unless overlapping instances could corrupt files or conflict
+/// on a port.
 fn usual_order(singleton: Singleton, port: Option<NonZeroU16>, writes: bool) -> RestartOrder {
     if singleton == Singleton::Strict || port.is_some() || writes {
         RestartOrder::StopFirst
@@ -406,7 +408,7 @@ fn usual_order(singleton: Singleton, port: Option<NonZeroU16>, writes: bool) -> 
     }
 }
 
-/// The port that a definition names: in its field, or else in the variable `PORT`, which servers read.
+/// Returns the configured port: the `port` field, or else a service's `PORT` variable.
 pub(super) fn named_port(
     kind: Kind,
     port: Option<NonZeroU16>,
@@ -416,7 +418,7 @@ pub(super) fn named_port(
     port.or_else(|| variable().filter(|_| kind == Kind::Service))
 }
 
-/// The port of the node on which each instance listens, if it is always the same one.
+/// Returns the fixed host port that instances listen on, if any.
 pub(super) fn fixed_port(
     workload: &Workload,
     port: Option<NonZeroU16>,
@@ -429,14 +431,14 @@ pub(super) fn fixed_port(
     }
 }
 
-/// Whether instances write to files that outlive them, which two instances at once could damage.
+/// Whether instances write to persistent storage, which concurrent instances could corrupt.
 pub(super) fn writes_to(volumes: &[Volume], image_volumes: &[Volume]) -> bool {
     let is_written = |volume: &Volume| volume.kind != VolumeKind::Tmpfs && !volume.read_only;
     let mut written = volumes.iter().chain(uncovered(volumes, image_volumes));
     written.any(is_written)
 }
 
-/// The volumes of an image in whose place the definition mounts nothing else.
+/// Returns the image volumes that no explicit mount overrides.
 pub(super) fn uncovered<'a>(
     volumes: &'a [Volume],
     image_volumes: &'a [Volume],

@@ -1,8 +1,8 @@
-//! The home of a component: the node to which its data, or a constraint of its author, bind it. A named
+//! Node bindings: a component is pinned to a node by its data or by a constraint, since a named
 //! volume exists on one node only.
 //!
-//! A home is a node's ID, so it stays what it is when machines are renamed or share a name. Knows
-//! nothing of where anything runs; `node::home` finds the home.
+//! A binding refers to a node ID, so it is unaffected by renames and duplicate names. Bindings are
+//! resolved in `node`.
 
 use std::collections::BTreeSet;
 
@@ -18,21 +18,21 @@ use crate::model::volume_move::Access;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Home {
     pub node: NodeId,
-    /// The name that the node had then, for people.
+    /// The node's name at binding time, for display.
     pub name: String,
-    /// The constraint `node=NAME` that meant this node, if that is the reason.
+    /// The `node=NAME` constraint that resolved to this node, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub named: Option<String>,
-    /// The volumes that the component has there.
+    /// The component's volumes on that node.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub volumes: BTreeSet<String>,
 }
 
 impl Home {
-    /// Reads the copies of one row that were written at the same time, the latest first. If they
-    /// disagree about the node, the earliest one is right: the later ones were written without knowing
-    /// of it, and their nodes do not have its data. A copy with another constraint or other volumes
-    /// belongs to another definition, and there the latest counts, as of the definitions.
+    /// Resolves concurrently written siblings, given newest first. If they disagree on the node,
+    /// the earliest wins, because only its node has the data. Siblings with a different constraint
+    /// or other volumes belong to different definitions; among those the newest wins, as for
+    /// definitions.
     pub fn read<'a>(copies: impl IntoIterator<Item = &'a [u8]>) -> Option<Self> {
         let copies = copies.into_iter();
         let homes = copies.filter_map(|bytes| serde_json::from_slice::<Self>(bytes).ok());
@@ -49,7 +49,7 @@ impl Home {
 }
 
 impl Component {
-    /// The volumes that it mounts by a name, also those that belong to it because of its image.
+    /// Returns the named volumes, including persistent image volumes.
     pub fn named_volumes(&self) -> impl Iterator<Item = &Volume> {
         let volumes = self.volumes.iter().chain(self.kept_image_volumes());
         volumes.filter(|volume| volume.kind == VolumeKind::Volume)
@@ -61,21 +61,20 @@ impl Component {
         writable.map(|volume| volume.source.clone()).collect()
     }
 
-    /// The volumes of its image that belong to the component and outlive its instances. With several
-    /// instances, each has volumes of its own, as in Docker: two databases must not share their files.
+    /// Returns the image volumes that persist across instances. Empty with multiple instances,
+    /// which each get anonymous volumes as in Docker, because two databases must not share files.
     pub fn kept_image_volumes(&self) -> impl Iterator<Item = &Volume> {
         let volumes = uncovered(&self.volumes, &self.image_volumes);
         volumes.filter(|_| self.keeps_image_volumes() && self.max_instances.get() == 1)
     }
 
-    /// Whether the volumes that an image declares are kept at all: a job or a function leaves nothing
-    /// behind.
+    /// Whether image volumes can persist. Jobs and functions are stateless.
     pub fn keeps_image_volumes(&self) -> bool {
         !matches!(self.kind, Kind::Job | Kind::Function)
     }
 
-    /// The volumes whose data bind the component to one node. Several instances have a volume each, on
-    /// their own nodes, unless another component shares it.
+    /// Returns the volumes that bind the component to one node. Multiple instances instead use a
+    /// volume on each node, unless another component shares it.
     pub fn kept_volumes(&self) -> BTreeSet<&str> {
         let is_one = self.max_instances.get() == 1 || self.named_node().is_some();
         let written = self.named_volumes().filter(|volume| !volume.read_only);
@@ -93,7 +92,7 @@ impl Component {
             && (&new.reference, &new.pinned) != (&old.reference, &old.pinned)
     }
 
-    /// Whether it may write to a folder of its host.
+    /// Whether the component has a writable bind mount.
     pub fn writes_to_host(&self) -> bool {
         let mut volumes = self.volumes.iter();
         volumes.any(|volume| volume.kind == VolumeKind::Bind && !volume.read_only)
@@ -106,8 +105,8 @@ impl Component {
         Some(found.value.as_str())
     }
 
-    /// Whether this home, which was found for an earlier definition or for another component with the
-    /// same volume, is also that of this definition.
+    /// Whether a binding, resolved for an earlier definition or for a component sharing a volume,
+    /// applies to this definition.
     pub fn has_home(&self, home: &Home) -> bool {
         if let Some(name) = self.named_node() {
             return home.named.as_deref() == Some(name);

@@ -1,6 +1,4 @@
-//! Notes about consequences of a definition that its author may not expect. Shown when it is put.
-//!
-//! Knows nothing of what runs.
+//! Warnings about surprising consequences of a definition, shown when it is applied.
 
 use serde_json::Value;
 
@@ -9,8 +7,8 @@ use crate::model::component::{Component, Kind, RestartOrder, Singleton, Workload
 use crate::model::units::format_duration;
 
 impl Component {
-    /// Notes for the user who puts this definition. `doc` is the document as written, which shows
-    /// whether a value was chosen or is a default.
+    /// Returns warnings for this definition. `doc` is the original document, which distinguishes
+    /// explicit values from defaults.
     pub fn notes(&self, doc: &Value) -> Vec<String> {
         let mut notes = Vec::new();
         let is_decided = doc.get("restart").is_some_and(|restart| !restart.is_null());
@@ -59,7 +57,7 @@ impl Component {
         notes
     }
 
-    /// A warning if this definition no longer mounts volumes in which the one before has its data.
+    /// Returns a warning if this definition no longer mounts data volumes of the previous one.
     pub fn left_data(&self, before: &Self) -> Option<String> {
         let mut left = before.kept_volumes();
         left.retain(|name| self.named_volumes().all(|volume| volume.source != *name));
@@ -77,9 +75,9 @@ impl Component {
         })
     }
 
-    /// Notes for the user who puts the definition that is in force already.
+    /// Returns warnings for reapplying an unchanged definition.
     pub fn notes_unchanged(&self) -> Vec<String> {
-        // Each event starts a job anew.
+        // Jobs start a fresh process for each event.
         let (Workload::Command(_), Kind::Service | Kind::Function | Kind::Worker) =
             (&self.workload, self.kind)
         else {

@@ -1,6 +1,4 @@
-//! As whom a program runs, and which fields of a definition give a component power over its node.
-//!
-//! Knows nothing of the users that a machine has.
+//! The run-as user of a process, and detection of fields that grant host privileges.
 
 use std::str::FromStr;
 
@@ -10,15 +8,15 @@ use crate::model::component::{Component, Image, LogOptions, VolumeKind, Workload
 use crate::model::fields::Written;
 use crate::model::invalid::Refusal;
 
-/// The user of a program.
+/// The user that a process runs as.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum User {
-    /// The owner of its working directory, unless that is root; else like [`Self::Own`]. It is the user of the daemon
-    /// where that is not root, or is told so.
+    /// The working directory's owner, or [`Self::Own`] if that is root. Uses the daemon's user if
+    /// the daemon is unprivileged or configured that way.
     Auto,
-    /// A user for this component alone.
+    /// A dedicated user for this component.
     Own,
-    /// A user of the node and perhaps a group, each by name or number.
+    /// A host user and optional group, each by name or ID.
     Named(String, Option<String>),
 }
 
@@ -57,8 +55,8 @@ impl Written for User {
 }
 
 impl Component {
-    /// What in this definition reaches beyond the component on its node, for a sentence. `None` if nothing does.
-    /// `has_users`: whether all nodes give [`User::Auto`] another user than their own.
+    /// Describes the first host privilege that this definition requires, if any. `has_users` says
+    /// whether all nodes map [`User::Auto`] to a user other than the daemon's.
     pub fn privilege(&self, has_users: bool) -> Option<&'static str> {
         let is_root = |name: &str| name == "root" || name.parse() == Ok(0_u32);
         let image = match &self.workload {
@@ -104,7 +102,7 @@ impl Component {
         all.into_iter().find_map(|(has, what)| has.then_some(what))
     }
 
-    /// The paths of its node that it mounts.
+    /// Returns the bind-mounted host paths.
     pub fn host_paths(&self) -> impl Iterator<Item = &str> {
         let binds = self
             .volumes

@@ -1,5 +1,5 @@
-//! Which values of a component contradict each other, although each is allowed by itself. A default
-//! never does, so the user has given the value that is refused.
+//! Cross-field validation of components. Defaults never conflict, so a rejected value always comes
+//! from the user.
 
 use std::collections::BTreeSet;
 use std::num::NonZeroU16;
@@ -13,16 +13,14 @@ use crate::model::invalid::Refusal;
 use crate::model::reader::{Errors, Object};
 use crate::model::units::{format_bytes, format_duration};
 
-/// The longest environment entry in bytes, name and value together: Linux starts no program with a
-/// longer one (`MAX_ARG_STRLEN`).
+/// Maximum size of an environment entry in bytes, name included (Linux's `MAX_ARG_STRLEN`).
 const ENV_ENTRY_MAX: usize = 131_071;
 
-/// The smallest reserve apart from 0. A smaller one is a number whose unit was forgotten: `128` is
-/// 128 bytes.
+/// Minimum non-zero reservation. A smaller value suggests a missing unit: `128` is 128 bytes.
 const MEMORY_RESERVE_MIN: u64 = 1 << 20;
 
 impl Component {
-    /// Adds an error for each contradiction. `top` has the fields as the user gave them.
+    /// Adds an error for each cross-field conflict. `top` is the original document.
     pub(super) fn check(&self, top: &Object<'_>, e: &mut Errors) {
         self.check_environment(top, e);
         self.check_scale(top, e);
@@ -91,7 +89,7 @@ impl Component {
         }
     }
 
-    /// Refuses the fields that have no effect on this kind of component.
+    /// Rejects fields that have no effect on this kind of component.
     fn check_kind(&self, top: &Object<'_>, e: &mut Errors) {
         let is_function = self.kind == Kind::Function;
         let of_servers = [
@@ -156,7 +154,7 @@ impl Component {
         }
     }
 
-    /// The number of nodes decides how many instances a global component has.
+    /// Rejects scaling fields on a global component, whose instance count follows the node count.
     fn check_global(&self, top: &Object<'_>, e: &mut Errors) {
         let others = [
             (

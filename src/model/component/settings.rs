@@ -1,6 +1,4 @@
-//! The settings that a component uses, in their short and long form.
-//!
-//! Knows nothing of values, nor of which settings exist.
+//! Parses a component's setting references, in short and long syntax.
 
 use serde_json::{Value, json};
 
@@ -12,7 +10,7 @@ use crate::model::schema::{FieldSpec, FieldType};
 const FORM: &str =
     "a list of NAME, NAME=VARIABLE, NAME=/path or NAME=./file, or of objects with name, env, file";
 
-/// Reads the list.
+/// Parses the `cfg` list.
 pub(super) fn read(field: &Field<'_>, e: &mut Errors) -> Vec<CfgUse> {
     let items = field.items(e, FORM);
     items

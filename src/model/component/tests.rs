@@ -1,4 +1,4 @@
-//! Tests that parse components and write them back. Knows nothing of other parts of the crate.
+//! Tests for component parsing and serialization.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -33,14 +33,14 @@ fn good(doc: Value) -> Component {
     parse(&doc).unwrap_or_else(|errors| panic!("{doc}: {errors}"))
 }
 
-/// The only error of a document.
+/// Returns a document's single validation error.
 fn refused(doc: Value) -> FieldError {
     let Invalid(mut errors) = parse(&doc).expect_err(&doc.to_string());
     assert_eq!(errors.len(), 1, "{doc}: {errors:?}");
     errors.remove(0)
 }
 
-/// An image with one more field.
+/// Builds a minimal image definition with one extra field.
 fn image_with(field: &str, value: Value) -> Value {
     json!({"image": "nginx:1", field: value})
 }
@@ -212,7 +212,7 @@ fn a_port_in_the_environment_counts_like_the_field() {
             assert!(Component::parse_stored(&name(), &doc, &[]).is_err());
         }
     }
-    // The port of a database, say.
+    // For a job, `PORT` may mean something else, such as a database port.
     good(json!({"kind": "job", "command": "backup", "env": {"PORT": "a"}}));
 }
 
@@ -847,7 +847,7 @@ fn a_password_is_in_no_error_and_in_no_redacted_document() {
     );
 }
 
-/// The names under which a field may also be given.
+/// Returns all field aliases.
 fn other_names() -> impl Iterator<Item = String> {
     let short = SHORT.iter().map(|(group, part)| format!("{group}.{part}"));
     let aliases = ALIASES.iter().flat_map(|(name, alias)| [*name, *alias]);
@@ -865,7 +865,7 @@ fn the_manual_names_every_field_and_default() {
     let all = good(json!({"image": "nginx"})).redacted();
     for path in paths(&all) {
         let default = row(&path).split('|').nth(3).expect("a default");
-        // What depends on other fields is described in words.
+        // Defaults that depend on other fields are documented in prose.
         let words = ["image", "concurrency.target", "instances.per_node"];
         let value = &all[path.split('.').next().expect("a name")];
         let value = match value.as_object() {
@@ -931,7 +931,7 @@ fn only_what_an_instance_depends_on_changes_the_fingerprint() {
         ("env", json!({"A": "1"}), true),
         ("image", json!("nginx:2"), true),
         ("memory", json!({"limit": "1GiB"}), true),
-        // An instance of a strict singleton has a guard.
+        // A strict singleton runs with a fencing watchdog.
         ("singleton", json!("strict"), true),
         ("singleton", json!("best-effort"), false),
         ("affinity", json!("cookie"), false),
@@ -943,7 +943,7 @@ fn only_what_an_instance_depends_on_changes_the_fingerprint() {
         ("max", json!(3), false),
         ("restart", json!("stop-first"), false),
         ("rollout", json!("series"), false),
-        // The mark of the settings covers them.
+        // Covered by the settings hash.
         ("cfg", json!(["A"]), false),
     ] {
         let changed = good(image_with(field, value.clone())).fingerprint(None);
@@ -951,7 +951,7 @@ fn only_what_an_instance_depends_on_changes_the_fingerprint() {
     }
 }
 
-/// Any JSON whose keys are often those of a component.
+/// Generates arbitrary JSON, biased towards component field names.
 fn any_json() -> impl Strategy<Value = Value> {
     let all = good(json!({"image": "nginx"})).redacted();
     let names = paths(&all);
@@ -984,7 +984,7 @@ fn pairs(key: &'static str) -> impl Strategy<Value = BTreeMap<String, String>> {
     prop::collection::btree_map(key, "\\PC{0,12}", 0..4)
 }
 
-/// Any document of a component, in which fields may contradict each other.
+/// Generates component documents, possibly with conflicting fields.
 fn any_doc() -> impl Strategy<Value = Value> {
     let words = || prop::collection::vec("\\PC{1,8}", 1..4);
     let image =

@@ -1,6 +1,4 @@
-//! The syntax of single values of a component.
-//!
-//! Knows nothing of other fields.
+//! Parsers for individual component field values.
 
 use std::num::NonZeroU32;
 
@@ -16,11 +14,10 @@ use crate::model::source::header_name;
 use crate::model::units::parse_thousandths;
 use crate::model::{address, cfg};
 
-/// The most processor time in cores: no machine that is sold has more.
+/// Maximum CPU limit in cores, above any available machine.
 const CORES_MAX: u32 = 4_096;
 
-/// Signals that ask a program to stop in one convention or another; `SIGWINCH` is Apache's graceful
-/// stop.
+/// Signals conventionally used to stop a process. `SIGWINCH` is Apache's graceful stop.
 pub(super) const STOP_SIGNALS: [&str; 9] = [
     "SIGTERM", "SIGINT", "SIGQUIT", "SIGHUP", "SIGKILL", "SIGABRT", "SIGUSR1", "SIGUSR2",
     "SIGWINCH",
@@ -29,7 +26,7 @@ pub(super) const STOP_SIGNALS: [&str; 9] = [
 /// The prefix of the labels by which Maelstrom recognises its containers.
 const OUR_LABELS: &str = "maelstrom";
 
-/// The name of a component.
+/// Parses a component name.
 pub(in crate::model) fn component_name(text: &str) -> Result<ComponentName, Refusal> {
     text.parse().map_err(|error: NameError| {
         let text = error.to_string();
@@ -38,7 +35,7 @@ pub(in crate::model) fn component_name(text: &str) -> Result<ComponentName, Refu
     })
 }
 
-/// The canonical reference of an image.
+/// Canonicalizes an image reference.
 pub(super) fn image(text: &str) -> Result<String, Refusal> {
     ImageRef::parse(text).map(|image| image.to_string())
 }
@@ -50,11 +47,11 @@ pub(super) fn digest(text: &str, reference: &str) -> Result<Option<String>, Refu
     let form = "the image, @ and a digest such as sha256:<64 hexadecimal digits>";
     let digest = pinned.digest.take();
     let digest = digest.ok_or_else(|| Refusal::new("has no digest", form))?;
-    // Without a tag it is `latest`, as in the field `image`.
+    // A missing tag defaults to `latest`, as in the `image` field.
     Ok((image(&pinned.to_string())? == reference).then_some(digest))
 }
 
-/// The part of a function that handles events. What it means is up to the function's runtime.
+/// Parses a function's handler name, which its runtime interprets.
 pub(super) fn handler(text: &str) -> Result<String, Refusal> {
     let fits = (1..=255).contains(&text.len()) && text.bytes().all(|b| b.is_ascii_graphic());
     let form = "1 to 255 visible ASCII characters, such as app.handler";
@@ -67,7 +64,7 @@ pub(super) fn variable(name: &str) -> Result<String, Refusal> {
     cfg::check_variable(name).map(|()| name.to_owned())
 }
 
-/// `0.5` or `500m`, in thousandths of a core.
+/// Parses `0.5` or `500m` into millicores.
 pub(super) fn cpu(text: &str) -> Result<NonZeroU32, Refusal> {
     let thousandths = match text.strip_suffix('m') {
         Some(number) => parse_thousandths(number)
@@ -85,7 +82,7 @@ pub(super) fn cpu(text: &str) -> Result<NonZeroU32, Refusal> {
     })
 }
 
-/// A known signal, with or without `SIG`, in any case.
+/// Parses a stop signal name, case-insensitively and with an optional `SIG` prefix.
 pub(super) fn signal(text: &str) -> Result<String, Refusal> {
     let upper = text.to_ascii_uppercase();
     let name = upper.strip_prefix("SIG").unwrap_or(&upper);
@@ -112,7 +109,7 @@ pub(super) fn health_host(text: &str) -> Result<String, Refusal> {
     Ok(host)
 }
 
-/// The name of another header of a health check.
+/// Parses a health check header name other than `Host`.
 pub(super) fn health_header(text: &str) -> Result<String, Refusal> {
     let name = header_name(text)?;
     if name == "host" {

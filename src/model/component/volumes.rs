@@ -1,6 +1,4 @@
-//! The mounts of a component: short and long form, paths and names.
-//!
-//! Knows nothing of what exists on any disk.
+//! Parses a component's mounts, in short and long syntax.
 
 use std::collections::BTreeSet;
 
@@ -18,10 +16,10 @@ const FORM: &str =
 const PATH_FORM: &str = "an absolute path such as /data, without . and .. in it";
 const NAME_FORM: &str = "[A-Za-z0-9][A-Za-z0-9_.-]*, at most 255 bytes";
 
-/// Longest path in bytes: Linux's `PATH_MAX` without the final zero.
+/// Maximum path length in bytes: Linux's `PATH_MAX` without the trailing NUL.
 const PATH_MAX: usize = 4095;
 
-/// Reads the list. Two mounts on one target are an error.
+/// Parses the mount list. Duplicate targets are an error.
 pub(super) fn read(field: &Field<'_>, e: &mut Errors) -> Vec<Volume> {
     let mut targets = BTreeSet::new();
     let mut volumes = Vec::new();
@@ -153,7 +151,7 @@ fn check_target(text: &str) -> Result<String, Refusal> {
     }
 }
 
-/// An absolute path without empty segments and without a `/` at its end.
+/// Validates an absolute path, removing empty segments and any trailing `/`.
 pub(in crate::model) fn absolute_path(text: &str) -> Result<String, Refusal> {
     let refuse = |problem: &str| Err(Refusal::new(problem, PATH_FORM));
     if !text.starts_with('/') {
@@ -175,7 +173,7 @@ pub(in crate::model) fn absolute_path(text: &str) -> Result<String, Refusal> {
     Ok(format!("/{}", segments.join("/")))
 }
 
-/// Checks a name for the container runtime: that of a volume or a network.
+/// Validates a volume or network name.
 pub(super) fn check_name(text: &str) -> Result<String, Refusal> {
     let inner = |b: u8| b.is_ascii_alphanumeric() || b"_.-".contains(&b);
     let fits = text.len() <= 255

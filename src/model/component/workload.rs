@@ -1,6 +1,4 @@
-//! The part of a component's document that says what runs: an image or a program.
-//!
-//! Knows nothing of where, how often and for how long it runs.
+//! Parses and serializes a component's workload: an image or a command.
 
 use serde_json::{Map, Value, json};
 
@@ -54,7 +52,7 @@ impl Workload {
                 image.write(part, doc);
                 doc.insert("image".to_owned(), json!(image.reference));
                 let login = image.credentials.as_ref();
-                // An instance that runs needs no login.
+                // Running instances do not depend on registry credentials.
                 if part.has(true, &login, &None) {
                     let login =
                         login.map(|l| json!({"username": l.username, "password": l.password}));
@@ -67,8 +65,7 @@ impl Workload {
 }
 
 impl Image {
-    /// The reference that is pulled and run: with the digest if one is known, whatever the tag
-    /// refers to by now.
+    /// Returns the reference to pull and run, preferring the pinned digest over the tag.
     pub fn resolved_reference(&self) -> String {
         match (&self.pinned, ImageRef::parse(&self.reference)) {
             (Some(digest), Ok(parts)) => ImageRef {
@@ -83,8 +80,8 @@ impl Image {
 }
 
 impl Component {
-    /// Takes over the login of a newer definition for the same registry: that of an earlier one may
-    /// have expired.
+    /// Copies a newer definition's credentials for the same registry, since the older ones may have
+    /// expired.
     pub fn take_login(&mut self, newer: &Self) {
         let registry =
             |image: &Image| Some(ImageRef::parse(&image.reference).ok()?.listed().registry);

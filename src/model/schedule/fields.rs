@@ -112,7 +112,7 @@ impl Fields {
         for variant in variants {
             let schedule = Schedule::try_from(variant.join(" "))
                 .map_err(|_| Refusal::new("is not a schedule", FORM))?;
-            // Keeping one that never fires would make every call search until 2100.
+            // Drop schedules that never fire, or every call would search until 2100.
             if schedule
                 .after(&chrono::DateTime::UNIX_EPOCH)
                 .next()
@@ -131,7 +131,7 @@ impl Fields {
     }
 }
 
-/// One field of a dialect.
+/// The syntax of one field in a cron dialect.
 struct Field {
     name: &'static str,
     min: usize,

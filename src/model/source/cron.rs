@@ -1,6 +1,6 @@
-//! The source `cron`: requests on a schedule.
+//! The `cron` source: requests on a schedule.
 //!
-//! Knows nothing of the clock: `model::schedule` parses schedules.
+//! `model::schedule` parses the expressions.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use crate::model::source::{Request, Section};
 /// A schedule, the request that it makes, and how its runs are handled.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Cron {
-    /// As the user wrote it, but with single spaces and with `@every` and `@at` in canonical form.
+    /// The schedule expression, with whitespace, `@every` and `@at` normalized.
     pub expression: String,
     /// The IANA name of the time zone; UTC by default.
     pub timezone: String,
@@ -25,70 +25,69 @@ pub struct Cron {
     pub repeat: Repeat,
     pub overlap: Overlap,
     pub missed: Missed,
-    /// How late a planned run may still start.
+    /// Maximum lateness at which a scheduled run may still start.
     pub start_deadline: Duration,
-    /// Runs start up to this much later than planned. The delay of a source is derived from its
-    /// name.
+    /// Maximum start delay. The actual delay is derived from the source name.
     pub jitter: Duration,
-    /// How often a failed run is tried again; `None` for as often as is usual for the kind of component.
+    /// Retries per failed run; `None` uses the default for the component's kind.
     pub retries: Option<u32>,
     pub delivery: Delivery,
 }
 
-/// What happens to a fixed time that a day does not have, because clocks are put forward over it.
+/// Policy for local times skipped by a forward DST transition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, IntoStaticStr, VariantArray)]
 #[strum(serialize_all = "kebab-case")]
 pub enum Gap {
-    /// It is skipped on that day.
+    /// Skip the run on that day.
     Skip,
-    /// It fires at the moment when clocks are put forward.
+    /// Fire at the moment of the transition.
     RunAtTransition,
 }
 
-/// What happens to a fixed time that a day has twice, because clocks are put back over it.
+/// Policy for local times repeated by a backward DST transition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, IntoStaticStr, VariantArray)]
 #[strum(serialize_all = "kebab-case")]
 pub enum Repeat {
-    /// Only the earlier one fires.
+    /// Fire only at the first occurrence.
     First,
-    /// Only the later one fires.
+    /// Fire only at the second occurrence.
     Second,
-    /// Both fire.
+    /// Fire at both occurrences.
     Both,
 }
 
-/// What happens when a run is due while another is still in progress.
+/// Concurrency policy for a run that is due while another is in progress.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, IntoStaticStr, VariantArray)]
 #[strum(serialize_all = "kebab-case")]
 pub enum Overlap {
-    /// Both run.
+    /// Run concurrently.
     Allow,
-    /// The new one is skipped.
+    /// Skip the new run.
     Forbid,
-    /// The old one is cancelled.
+    /// Cancel the old run.
     Replace,
-    /// One run waits until the old one is done. While it waits, further ones are skipped.
+    /// Queue one run until the old one finishes, and skip further ones meanwhile.
     Queue,
 }
 
-/// What happens to planned times at which no node could fire.
+/// Catch-up policy for scheduled times that no node could fire.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Missed {
-    /// They are skipped.
+    /// Skip all missed runs.
     None,
-    /// The latest one is fired.
+    /// Fire only the latest missed run.
     Latest,
-    /// Up to this many of the latest ones are fired, in order.
+    /// Fire up to this many of the latest missed runs, in order.
     All(u32),
 }
 
-/// What is guaranteed for each planned time.
+/// Delivery guarantee for each scheduled time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, IntoStaticStr, VariantArray)]
 #[strum(serialize_all = "kebab-case")]
 pub enum Delivery {
-    /// It is never left out. It may fire twice while nodes cannot reach each other.
+    /// Never skipped, but may fire twice during a network partition.
     AtLeastOnce,
-    /// It never fires twice. It is skipped if too few nodes can be reached.
+    /// Never fires twice, but is skipped without a quorum.
     AtMostOnce,
 }
 
@@ -97,7 +96,7 @@ impl Choice for Repeat {}
 impl Choice for Overlap {}
 impl Choice for Delivery {}
 
-/// The most planned times that are made up for. Kubernetes gives up above 100; we fire the last 100.
+/// Maximum catch-up runs. Kubernetes gives up above 100; we fire the last 100.
 const MISSED_MAX: u32 = 100;
 
 /// `none`, `latest`, `all` or `all:N`.
@@ -136,22 +135,22 @@ const HOUR: Duration = Duration::from_secs(3600);
 fields! { Cron {
     expression: "schedule"
         required("a schedule such as */5 * * * * or @daily", schedule::parse) = String::new(),
-    // The only zone without gaps and repeats, and the same on every node.
+    // UTC has no DST transitions and is the same on every node.
     timezone: "timezone" parsed(schedule::parse_zone) = "UTC".to_owned(),
-    // A nightly job still runs on the night when clocks are put forward, as with Vixie's cron.
+    // A nightly job still runs when DST starts, as in Vixie cron.
     gap: "dst_gap" choice() = Gap::RunAtTransition,
-    // And it runs once on the night when they are put back.
+    // A nightly job runs only once when DST ends.
     repeat: "dst_overlap" choice() = Repeat::First,
-    // What cron does and most users expect: a long run delays no other.
+    // Matches cron and most users' expectations: a long run delays no other.
     overlap: "overlap" choice() = Overlap::Allow,
-    // One run makes up for all those that no node could fire: most jobs do whatever is left to do.
+    // One catch-up run suffices, since most jobs process all outstanding work.
     missed: "missed" parsed(parse_missed) = Missed::Latest,
-    // Long enough for a node to restart, short enough that a nightly job does not run at noon. It
-    // takes some time to find out that a node died; with less than 10 s, the runs of the dead node
-    // would be left out. A week bounds the search for runs that are due.
+    // Long enough for a node restart, short enough that a nightly job does not run at noon. Below
+    // 10 s, a dead node's runs would expire before failover. The one-week maximum bounds the search
+    // for due runs.
     start_deadline: "start_deadline" duration(Duration::from_secs(10)..=HOUR * 24 * 7) = HOUR,
     jitter: "jitter" duration(Duration::ZERO..=HOUR * 24) = Duration::ZERO,
-    // With pauses that double up to a minute, 16 retries last ten minutes.
+    // With exponential backoff capped at a minute, 16 retries take ten minutes.
     retries: "retries" whole(0..=16),
     // A lost run is worse than a duplicate, which can be recognised by its idempotency key.
     delivery: "delivery" choice() = Delivery::AtLeastOnce,

@@ -1,6 +1,6 @@
-//! What an HTTP source demands of its clients: a network, a login, a rate, https.
+//! Access policy of an HTTP source: IP allowlist, authentication, rate limit and HSTS.
 //!
-//! Knows nothing of requests; `proxy/ingress/policy.rs` applies them.
+//! Enforced in `proxy/ingress/policy.rs`.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -15,19 +15,19 @@ use crate::model::cfg::CfgName;
 use crate::model::fields::{Written, fields};
 use crate::model::reader::{Errors, Field};
 
-/// The guards of one source. The default lets everybody in.
+/// A source's access policy. The default allows all clients.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Guards {
-    /// The networks of the clients that are answered; if empty, all are.
+    /// Allowed client networks. Empty allows all.
     pub allow: Vec<IpNet>,
-    /// The setting with one `USER:PASSWORD` on each line.
+    /// The setting that holds basic auth credentials, one `USER:PASSWORD` per line.
     pub basic_auth: Option<CfgName>,
-    /// The setting with one token on each line.
+    /// The setting that holds bearer tokens, one per line.
     pub bearer_auth: Option<CfgName>,
     pub rate: Option<Rate>,
-    /// Whether requests wait at the node.
+    /// Whether requests are held at the node instead of being forwarded.
     pub hold: bool,
-    /// For how long browsers are told to use only https.
+    /// The HSTS `max-age`.
     pub hsts: Option<Duration>,
 }
 
@@ -67,7 +67,7 @@ fn setting(text: &str) -> Result<CfgName, Refusal> {
         .map_err(|_| Refusal::new("is not a name", allowed))
 }
 
-/// So many requests of one client in a period. All of them may come at once.
+/// Per-client rate limit. The whole allowance may be used in one burst.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Rate {
     pub requests: NonZeroU32,
@@ -81,8 +81,10 @@ const PERIODS: [(&str, Duration); 3] = [
 ];
 
 impl Rate {
+    /// Parses a rate such as `10/s`.
+    ///
     /// # Errors
-    /// The text has not the form `10/s`.
+    /// The input is malformed.
     pub fn parse(text: &str) -> Result<Self, Refusal> {
         let parsed = text.split_once('/').and_then(|(requests, unit)| {
             Some(Self {

@@ -1,6 +1,4 @@
-//! The source `http`: requests from outside, selected by host and path.
-//!
-//! Knows nothing of the routes that are built from it.
+//! The `http` source: external requests, matched by host and path.
 
 use std::num::NonZeroU16;
 
@@ -26,7 +24,7 @@ pub struct Http {
 
 fields! { Http {
     host: "host" parsed(address::parse_host),
-    // All paths of a host. Without a host, the path must be given.
+    // Defaults to all paths of the host. Required if no host is given.
     path: "path" parsed(address::parse_prefix)
         = (if host.is_some() { "/" } else { "" }).to_owned(),
     strip_prefix: "strip_prefix" flag() = false,

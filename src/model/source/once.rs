@@ -1,6 +1,4 @@
-//! The source `once`: one request at a given time, after which the source is removed.
-//!
-//! Knows nothing of the clock.
+//! The `once` source: a single request at a given time, after which the source is removed.
 
 use std::time::Duration;
 
@@ -14,13 +12,13 @@ use crate::model::source::{Request, Section};
 /// One request at a given time.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Once {
-    /// A time in the past means at once.
+    /// The time to fire. A past time fires immediately.
     pub at: Wall,
-    /// How long after that time the request is tried again while it fails.
+    /// Retry window, measured from `at`.
     pub give_up_after: Duration,
-    /// How often it is tried again; `None` for no limit but the time.
+    /// Maximum retries; `None` retries until the window ends.
     pub retries: Option<u32>,
-    /// The component that gets the event if it was given up.
+    /// The component that receives the event once retries are exhausted.
     pub dead_letter: Option<ComponentName>,
     pub request: Request,
 }
@@ -28,7 +26,8 @@ pub struct Once {
 fields! { Once {
     at: "at" required("a time such as 2030-01-31T08:00:00Z", moment) = Wall(u64::MAX)
         => at.to_string().into(),
-    // Longer than a rollout that fails and is rolled back. A queue keeps a message for two weeks.
+    // The default outlasts a failed rollout and its rollback. The maximum matches a queue's
+    // two-week message retention.
     give_up_after: "give_up_after"
         duration(Duration::ZERO..=Duration::from_secs(14 * 24 * 3600)) = Duration::from_secs(3600),
     retries: "retries" whole(0..=100),

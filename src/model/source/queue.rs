@@ -1,12 +1,9 @@
-//! Where a queue is: its name, URL or ARN, and the region that these contain.
-//!
-//! Knows nothing of which queues exist.
+//! Parses SQS queue names, URLs and ARNs, and extracts their region.
 
 use crate::model::address;
 use crate::model::invalid::Refusal;
 
-/// The labels by which a host is recognised as SQS. The region follows directly, or stands before
-/// `queue`.
+/// DNS labels that identify an SQS host. The region follows the label, or precedes it for `queue`.
 const SERVICE: [&str; 3] = ["sqs", "sqs-fips", "queue"];
 
 /// The longest queue name in bytes, `.fifo` included: the limit of SQS.
@@ -26,7 +23,7 @@ pub(super) fn region_of(url: &str) -> Option<&str> {
         .then(|| host.split('.').find(|label| is_region(label)))?
 }
 
-/// `eu-west-1`, `us-gov-west-1`: words, the first of two letters, and a number.
+/// Whether a label looks like an AWS region, such as `eu-west-1` or `us-gov-west-1`.
 fn is_region(label: &str) -> bool {
     let mut parts = label.rsplit('-');
     let number = parts.next().unwrap_or_default();

@@ -1,6 +1,4 @@
-//! The request that an event source makes, and its fields, which several kinds of sources share.
-//!
-//! Knows nothing of when it is made.
+//! The HTTP request template shared by several kinds of event sources.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,15 +9,14 @@ use crate::model::fields::fields;
 use crate::model::invalid::Refusal;
 use crate::model::reader::choose;
 
-/// The methods that a request may have: those of HTTP that reach a handler.
+/// Allowed HTTP methods.
 pub(super) const METHODS: [&str; 7] = ["GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS"];
-/// The largest header in bytes, name and value together. Common servers refuse more than 8 KiB for
-/// all headers.
+/// Maximum size of one header in bytes, name included. Common servers reject more than 8 KiB of
+/// headers in total.
 const HEADER_MAX: usize = 4_096;
 /// The prefix of the headers that Maelstrom sets on requests.
 const OUR_HEADERS: &str = "maelstrom-";
-/// Headers about the framing of a message or about the connection: the client that sends the
-/// request sets them.
+/// Framing and hop-by-hop headers, which the HTTP client sets itself.
 const FRAMING: [&str; 8] = [
     "connection",
     "content-length",
@@ -34,13 +31,13 @@ const FRAMING: [&str; 8] = [
 /// The request that a source makes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Request {
-    /// `GET`, `POST`, ...
+    /// HTTP method, such as `GET`.
     pub method: String,
-    /// Starts with `/`.
+    /// Request path, starting with `/`.
     pub path: String,
-    /// Names in lower case.
+    /// Request headers, with lowercase names.
     pub headers: BTreeMap<String, String>,
-    /// Sent unchanged.
+    /// Request body, sent unchanged.
     pub body: Option<String>,
     /// Time from the request to the end of its response; `None` for the component's
     /// `request_timeout`.
@@ -48,7 +45,7 @@ pub struct Request {
 }
 
 fields! { Request {
-    // Jobs have no paths, and many handlers only one.
+    // Defaults to `/`: jobs ignore the path, and many handlers serve only one.
     path: "path" parsed(address::target) = "/".to_owned(),
     headers: "headers" pairs(header_name, header_value) = BTreeMap::new(),
     body: "body" secret_text(),

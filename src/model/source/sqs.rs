@@ -1,6 +1,4 @@
-//! The source `sqs`: messages of a queue.
-//!
-//! Knows nothing of which queues exist.
+//! The `sqs` source: messages from a queue.
 
 use std::num::NonZeroU32;
 use std::time::Duration;
@@ -25,21 +23,21 @@ pub struct Sqs {
     pub prefix: bool,
     /// Path of the request, starts with `/`.
     pub path: String,
-    /// Messages handled at once in the cluster.
+    /// The cluster-wide limit on messages processed concurrently.
     pub concurrency: NonZeroU32,
     /// Messages per request, 1 to 10. More than one are sent as JSON.
     pub batch: u8,
-    /// How long a request that is not full waits for more messages.
+    /// Batching window: the maximum time a partial batch waits for more messages.
     pub window: Duration,
-    /// How long a receive call waits for a message.
+    /// Long polling wait time.
     pub wait: Duration,
-    /// How long a message stays hidden from other receivers after the node that has it fell silent.
+    /// Visibility timeout: the time until redelivery if the receiving node fails.
     pub visibility: Duration,
-    /// The wait after the first failure of a message. It doubles with each failure.
+    /// Initial retry backoff of a message; doubles with each failure.
     pub backoff: Duration,
     pub refused: Refused,
-    /// The region in the queue's URL if it has one, else the given one; `None` for that of the
-    /// environment.
+    /// The region from the queue URL, or else the configured one. `None` uses the environment's
+    /// default.
     pub region: Option<String>,
     /// An endpoint URL to use instead of the provider's.
     pub endpoint: Option<String>,
@@ -48,46 +46,44 @@ pub struct Sqs {
     pub timeout: Option<Duration>,
 }
 
-/// What happens to a message that the component refuses: with 4xx, except 408, 425 and 429.
+/// Policy for messages that the component rejects with a 4xx other than 408, 425 and 429.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, IntoStaticStr, VariantArray)]
 #[strum(serialize_all = "kebab-case")]
 pub enum Refused {
-    /// As after any other failure: it is received again, until the queue's own policy makes it a
-    /// dead letter.
+    /// Retry like any other failure, until the queue's redrive policy dead-letters the message.
     Retry,
-    /// It is moved to the dead-letter queue at once.
+    /// Move the message to the dead-letter queue immediately.
     DeadLetter,
 }
 
 impl Choice for Refused {}
 
-/// How long a receive call waits: the most that SQS allows, so that an idle queue costs three calls
-/// a minute.
+/// Default long polling wait time. It is the SQS maximum, so an idle queue costs three calls a
+/// minute.
 pub const WAIT: Duration = Duration::from_secs(20);
 
 fields! { Sqs {
     prefix: "prefix" flag() = false,
     queue: "queue" required("the name or URL of a queue", |text| parse_queue(text, prefix))
         = String::new(),
-    // Jobs have no paths, and many handlers only one.
+    // Defaults to `/`: jobs ignore the path, and many handlers serve only one.
     path: "path" parsed(address::target) = "/".to_owned(),
     // One receive call returns at most 10, so this keeps one poller busy. SQS allows 120,000
     // messages of a queue in flight.
     concurrency: "concurrency" whole(1..=120_000) = NonZeroU32::MIN.saturating_add(9),
-    // One, so that the status of the response applies to one message.
+    // Defaults to 1, so that the response status applies to a single message.
     batch: "batch" whole(1..=10) = 1,
-    // A request with one message is full. Lambda waits for at most five minutes.
+    // The default batch of one needs no window. Lambda's maximum is five minutes.
     window: "window" duration(Duration::ZERO..=Duration::from_secs(300)) = Duration::ZERO,
-    // Without any wait, SQS asks only some of its servers and may find nothing although there are
-    // messages.
+    // No short polling: it samples only some SQS servers and may miss messages.
     wait: "wait" duration(Duration::from_secs(1)..=WAIT) = WAIT,
-    // If a node dies, its messages are delayed by this time. With less, the cost of the extensions
-    // would outweigh the seconds saved; an extension, its deadline and a second attempt must fit
-    // into it. SQS allows 12 hours.
+    // A dead node's messages are delayed by this long. A shorter timeout would cost more in
+    // extensions than it saves, and it must fit an extension, its deadline and one retry. SQS
+    // allows 12 hours.
     visibility: "visibility" duration(Duration::from_secs(10)..=Duration::from_secs(12 * 3600))
         = Duration::from_secs(30),
-    // Short failures are over by then, and a queue that allows three receives does not use them up
-    // while a dependency of the component restarts. The longest wait also applies to later ones.
+    // Outlasts brief failures, so that a queue allowing three receives does not exhaust them while
+    // a dependency restarts. The maximum also caps later backoffs.
     backoff: "backoff" duration(Duration::ZERO..=Duration::from_secs(900))
         = Duration::from_secs(10),
     refused: "refused" choice() = Refused::Retry,
@@ -100,9 +96,8 @@ fields! { Sqs {
 impl Section for Sqs {
     const NAME: &'static str = "sqs";
 
-    /// The region must be that of the queue's URL: a queue of the same name in another region is
-    /// another queue, whose messages would be read and deleted. Requests go to the endpoint, so its
-    /// region must be the same too.
+    /// The region must match the queue URL, or a same-named queue in another region would be
+    /// consumed. The endpoint's region must match too.
     fn check(&self, object: &Object<'_>, e: &mut Errors) {
         let most = self.concurrency;
         if u32::from(self.batch) > most.get() {

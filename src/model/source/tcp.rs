@@ -1,6 +1,4 @@
-//! The source `tcp`: connections from outside to one port of every node.
-//!
-//! Knows nothing of the sockets.
+//! The `tcp` source: external connections to a port on every node.
 
 use std::num::NonZeroU16;
 
@@ -8,7 +6,7 @@ use crate::model::fields::fields;
 use crate::model::reader::{Errors, Object};
 use crate::model::source::Section;
 
-/// Connections to a port of the nodes, which are passed on as bytes.
+/// A node port whose connections are proxied as raw TCP.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Tcp {
     /// The port on which every node listens. A valid definition always has one.

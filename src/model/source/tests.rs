@@ -1,4 +1,4 @@
-//! Tests that parse event sources and write them back. Knows nothing of other parts of the crate.
+//! Tests for event source parsing and serialization.
 
 use std::sync::LazyLock;
 
@@ -28,7 +28,7 @@ fn good(doc: Value) -> Source {
     parse(&doc).unwrap_or_else(|errors| panic!("{doc}: {errors}"))
 }
 
-/// The only error of a document.
+/// Returns a document's single validation error.
 fn refused(doc: Value) -> FieldError {
     let Invalid(mut errors) = parse(&doc).expect_err(&doc.to_string());
     assert_eq!(errors.len(), 1, "{doc}: {errors:?}");
@@ -435,7 +435,7 @@ fn exactly_one_trigger_and_a_component_are_needed() {
     );
 }
 
-/// A source of each kind, with the fields that it must have.
+/// A source of each kind with only the required fields.
 fn minimal() -> [Value; 4] {
     [
         json!({"component": "api", "http": {"path": "/"}}),
@@ -466,7 +466,7 @@ fn the_manual_names_every_field() {
     }
 }
 
-/// Any JSON whose keys are often those of a source.
+/// Generates arbitrary JSON, biased towards source field names.
 fn any_json() -> impl Strategy<Value = Value> {
     let all = minimal()
         .map(|doc| paths(&good(doc).with_defaults()))
