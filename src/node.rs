@@ -1,13 +1,13 @@
-//! The node: one state machine without IO, which joins all cores.
+//! The sans-IO node state machine, which composes all the others.
 //!
-//! It owns the members of the cluster, the status of all nodes, the plan, the assignment of event
-//! sources, the singleton leases, and the instances. The daemon drives it with a real network and
-//! runtime, the chaos simulation with simulated ones. Only the replica of the registry has a driver
-//! of its own, because a write to disk must not delay anything else: the node reads the registry as
-//! [`ComponentDefinitions`], and says in [`Output::Registry`] which peers there are.
+//! It owns membership, node status, placement, event source assignment, singleton leases and
+//! instances. The daemon drives it with a real network and runtime, the chaos simulation with
+//! simulated ones. Only the registry replica is driven separately, so that disk writes delay
+//! nothing else: the node reads it through [`ComponentDefinitions`] and reports peer changes
+//! through [`Output::Registry`].
 //!
-//! Call any number of `handle_*` methods, then [`Node::settle`], then carry out what
-//! [`Node::poll_output`] returns. Call [`Node::settle`] again when [`Node::poll_timeout`] is due.
+//! Call any number of `handle_*` methods, then [`Node::settle`], then execute the outputs of
+//! [`Node::poll_output`]. Call [`Node::settle`] again when [`Node::poll_timeout`] is due.
 
 mod bootstrap;
 pub mod home;
@@ -54,62 +54,62 @@ pub use bootstrap::JoinState;
 pub use known::KnownNodes;
 pub use view::ClusterView;
 
-/// The definitions in the registry, as the node needs them.
+/// The node's read interface to component definitions in the registry.
 pub trait ComponentDefinitions: Debug + Send + Sync {
     /// A component and the fingerprint of its instances. `None` if it does not exist.
     fn component(&self, name: &ComponentName) -> Option<(Arc<Component>, String)>;
 
-    /// Whether some instances of a component run without any events.
+    /// Whether a component has a non-zero minimum instance count.
     fn has_minimum(&self, name: &ComponentName) -> bool;
 }
 
-/// What a node begins with.
+/// Parameters for constructing a node.
 #[derive(Debug)]
 pub struct Start {
     pub me: Peer,
     pub info: NodeInfo,
-    /// How many instances may start at the same time.
+    /// Maximum concurrent instance starts.
     pub starts_max: usize,
-    /// The nodes of the cluster when the last process ended.
+    /// The known nodes persisted by the previous run.
     pub known: KnownNodes,
-    /// Whether other nodes are to be expected. The first plan then waits for their status.
+    /// Whether peers are expected. If so, the first placement plan waits for their status.
     pub has_peers: bool,
-    /// This node was told to join a cluster, and has not met any of its nodes yet. Until then it
-    /// works no event sources: it would do so beside that cluster.
+    /// Whether this node is configured to join a cluster but has not reached it yet. Until then it
+    /// runs no event sources, which would duplicate the cluster's work.
     pub is_newcomer: bool,
     pub definitions: Arc<dyn ComponentDefinitions>,
     pub endpoint_sets: Arc<EndpointSets>,
     pub rng: Rng,
 }
 
-/// A request of one node to another.
+/// An RPC between node state machines.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum Request {
     /// Delivers changes of the sender's status.
     StatusDelta(StatusDelta),
-    /// Asks for a delta, even an empty one, because the sender had declared the receiver down.
+    /// Requests a delta, even an empty one, because the sender had declared the receiver down.
     RefreshStatus,
-    /// Asks for votes for strict singletons.
+    /// Requests lease votes for strict singletons.
     LeaseVotes(LeaseRequest),
 }
 
-/// The answer to a [`Request`].
+/// The response to a [`Request`].
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum Answer {
     Delta(DeltaAck),
     /// Whether a delta will follow.
     Refresh(bool),
-    /// Has the state of the voter too, because a joining node asks all its peers for votes anyway.
+    /// Lease votes. Piggybacks the voter's join state, since a joining node requests votes from all
+    /// peers anyway.
     Votes(LeaseResponse, JoinState),
 }
 
-/// What the driver has to do.
+/// An action for the driver to execute.
 #[derive(Debug)]
 pub enum Output {
     /// Send a packet of the membership protocol.
     Packet { to: Peer, bytes: Bytes },
-    /// Send a request, and pass the answer to [`Node::handle_answer`]: `None` if there is none
-    /// within `timeout`.
+    /// Send a request and pass the response to [`Node::handle_answer`], or `None` after `timeout`.
     Call {
         to: Peer,
         number: u64,
@@ -118,55 +118,56 @@ pub enum Output {
     },
     /// The state of a member has changed.
     Member(Event),
-    /// Tell the replica of the registry.
+    /// Notify the registry replica of a peer change.
     Registry(PeerChange),
-    /// Store these for the next start, and then call [`Node::handle_known_saved`].
+    /// Persist the known nodes, then call [`Node::handle_known_saved`].
     SaveKnown(KnownNodes),
     /// Another node has published these blocks of the event log.
     EventRows(NodeId, Vec<Row>),
-    /// A node is gone, and with it this many instances of each component.
+    /// A node departed, with its instance count per component.
     Gone {
         node: NodeId,
         name: String,
         instances: BTreeMap<ComponentName, u32>,
     },
-    /// Carry out what the component needs.
+    /// Execute an effect for a component.
     Component(ComponentName, Effect),
-    /// The instance of a strict singleton must begin to stop at this time, and be killed if it has
-    /// not ended soon afterwards.
+    /// New lease deadline of a strict singleton. Its instance must begin stopping then, and is
+    /// killed shortly after.
     LeaseExtended(ComponentName, Mono),
-    /// Start or stop a source worker, or tell the workers how many there are.
+    /// Start or stop a source worker, or update the worker count.
     Source(Assignment),
     /// The first plan was made, so requests can be served.
     Planned,
-    /// This node did nothing for so long, so it listens to the others before it works event sources.
+    /// This node stalled for the given time, and resynchronizes with peers before resuming event
+    /// sources.
     StoodStill(Duration),
-    /// Two cores answer each other without end. A bug.
+    /// The state machines failed to reach a fixed point, which is a bug.
     Restless,
 }
 
-/// What a pending request to another node is for.
+/// The kind of an outstanding RPC.
 #[derive(Debug)]
 enum Pending {
     Delta,
     Refresh,
-    /// The number of the request for votes.
+    /// A vote request, with its sequence number.
     Votes(u64),
 }
 
-/// What has changed since the cores saw it last.
+/// Dirty flags: inputs that changed since the state machines last ran.
 #[derive(Debug, Default)]
 struct Changes {
     components: BTreeSet<ComponentName>,
     is_plan_due: bool,
     nodes: bool,
-    /// The nodes as the assignment of event sources sees them.
+    /// The node set relevant to event source assignment changed.
     source_nodes: bool,
     sources: bool,
     claims: bool,
 }
 
-/// All cores of one node.
+/// The composed state machines of one node.
 #[derive(Debug)]
 pub struct Node {
     me: NodeId,
@@ -175,15 +176,15 @@ pub struct Node {
     has_peers: bool,
     membership: Membership,
     known: KnownNodes,
-    /// When a node that left stops being a voter.
+    /// Next time at which a departed node stops being a voter.
     next_voter_check: Option<Mono>,
     status_sync: StatusSync,
     view: Arc<ClusterView>,
     calls: BTreeMap<u64, (NodeId, Pending)>,
     last_call: u64,
     definitions: Arc<dyn ComponentDefinitions>,
-    /// What placement needs of the definitions. Kept, because computing a fingerprint takes longer
-    /// than all the rest.
+    /// Cached definition summaries for placement, because computing fingerprints dominates its
+    /// cost.
     summaries: BTreeMap<ComponentName, Definition>,
     /// All nodes as placement sees them.
     nodes: BTreeMap<NodeId, PlacementNode>,
@@ -192,21 +193,20 @@ pub struct Node {
     instances: Instances,
     /// A successor takes over the instances, so new targets are ignored.
     keeps_instances: bool,
-    /// What an operator has set for this node.
+    /// The operator-set mode, and whether a drain keeps node-bound instances.
     mode: (NodeMode, bool),
-    /// The node is being emptied completely: once all other instances are gone, it also stops those that
-    /// no other node can run.
+    /// Full drain: once all other instances are gone, also stop those that no other node can run.
     must_empty: bool,
-    /// The components whose load is published, and when to compare it again.
+    /// The last published load of each component.
     reported: BTreeMap<ComponentName, load::Reported>,
     next_load_check: Option<Mono>,
     leases: SingletonLeases,
     bootstrap: Bootstrap,
-    /// `None` while this node is a newcomer.
+    /// `None` until this node has reached its cluster.
     assignments: Option<Assignments>,
     sources: BTreeSet<SourceName>,
-    /// Whether this node has listened to the others for long enough, and whether its disk works. A
-    /// node that cannot record a run must not start one.
+    /// Whether this node has synchronized with its peers, and whether its disk is healthy. A node
+    /// that cannot record a run must not start one.
     readiness: (bool, bool),
     changes: Changes,
     outputs: VecDeque<Output>,
@@ -225,7 +225,7 @@ impl Node {
             endpoint_sets,
             mut rng,
         } = start;
-        // Without other nodes it can only have voted for itself.
+        // A node without peers can only have voted for itself.
         let has_voted = known.voters.iter().any(|node| *node != me.node);
         let mut leases = SingletonLeases::new(me.node, me.start, has_voted, now.mono);
         let is_joining = is_newcomer || (known.is_joining && has_peers);
@@ -275,7 +275,7 @@ impl Node {
         node
     }
 
-    /// What other tasks may read while the node works.
+    /// Returns the cluster view shared with other tasks.
     pub fn view(&self) -> &Arc<ClusterView> {
         &self.view
     }
@@ -289,8 +289,8 @@ impl Node {
         &self.known
     }
 
-    /// Notes which nodes are alive together with this one. To be called from time to time, with those
-    /// that have had a connection.
+    /// Records which nodes were alive at the same time as this one. Call periodically with the
+    /// nodes that have connected.
     pub fn meet(&mut self, connected: impl IntoIterator<Item = NodeId>, now: Mono) {
         let before = self.known.met.clone();
         self.known.meet(&self.membership, connected, now);
@@ -311,15 +311,15 @@ impl Node {
 
     // ---- other nodes ----
 
-    /// Processes a packet of the membership protocol.
+    /// Handles a membership packet.
     ///
     /// # Errors
-    /// Why it was refused. That is normal for packets of an earlier incarnation.
+    /// The packet was rejected, which is expected for earlier incarnations.
     pub fn handle_packet(&mut self, from: NodeId, bytes: &[u8], now: Now) -> Result<(), BadPacket> {
         self.membership.handle_datagram(from, bytes, now.mono)
     }
 
-    /// A connection to a node was made.
+    /// Handles a newly established peer connection.
     pub fn handle_connected(&mut self, peer: Peer, now: Now) {
         let is_known = self.membership.members().any(|member| {
             member.peer.node == peer.node
@@ -333,7 +333,7 @@ impl Node {
         }
     }
 
-    /// The connection to a node has ended. `evidence` says how.
+    /// Handles a closed peer connection. `evidence` gives the reason.
     pub fn handle_closed(&mut self, node: NodeId, evidence: Evidence, now: Now) {
         self.membership.handle_evidence(node, evidence, now.mono);
         self.tell_registry(PeerChange::Unreachable(node));
@@ -350,19 +350,18 @@ impl Node {
                 self.membership.ban(*node, now.mono);
             }
         }
-        // One that was down already causes no event, but must not count for a majority any more.
+        // Banning a node that is already down emits no event, but it must still leave the quorum.
         self.update_members(now.mono);
     }
 
-    /// What [`Output::SaveKnown`] asked for is done.
+    /// Confirms that [`Output::SaveKnown`] has completed.
     pub fn handle_known_saved(&mut self, known: KnownNodes) {
         self.leases.handle_known(known.voters);
     }
 
-    /// Notes that the other nodes will not count this one after it has left. This must be stored
-    /// ([`Output::SaveKnown`]) before the others hear that it leaves. Otherwise it would vote when it
-    /// returns, although they have gone on with a smaller majority. Returns whether there is anything to
-    /// store.
+    /// Records that this node gives up its vote by leaving. This must be persisted
+    /// ([`Output::SaveKnown`]) before the leave is announced, or the node would vote on its return
+    /// although the quorum has shrunk. Returns whether anything needs persisting.
     pub fn prepare_to_leave(&mut self) -> bool {
         let is_new = !self.known.is_newcomer && self.membership.alive_count() > 0;
         if mutants::is(Bug::ReturnsAsVoter) {
@@ -376,14 +375,14 @@ impl Node {
         is_new
     }
 
-    /// Tells the other nodes that this one leaves.
+    /// Announces a graceful leave.
     pub fn leave(&mut self, now: Now) {
         self.prepare_to_leave();
         self.membership.leave(now.mono);
     }
 
-    /// Answers a request of another node. `None` if it is invalid, or the status of a node that is
-    /// not a live member.
+    /// Handles a peer's request. Returns `None` if it is invalid, or is a status delta from a node
+    /// that is not a live member.
     pub fn answer(&mut self, from: NodeId, request: Request, now: Now) -> Option<Answer> {
         let peer = {
             let mut live = self.membership.live_members();
@@ -392,7 +391,7 @@ impl Node {
         };
         Some(match (request, peer) {
             (Request::StatusDelta(_), None) => return None,
-            // It was sent by an earlier process of that node, and delayed.
+            // A delayed delta from an earlier process of that node.
             (Request::StatusDelta(delta), Some(peer)) if delta.epoch < peer.start => {
                 Answer::Delta(DeltaAck::NeedSnapshot)
             }
@@ -417,7 +416,7 @@ impl Node {
         })
     }
 
-    /// Processes the answer to [`Output::Call`]. `None`: there is none.
+    /// Handles the response to [`Output::Call`], or `None` if the call failed.
     pub fn handle_answer(&mut self, number: u64, answer: Option<Answer>, now: Now) {
         let Some((from, pending)) = self.calls.remove(&number) else {
             return;
@@ -444,7 +443,7 @@ impl Node {
         }
     }
 
-    /// Sets the nodes behind the seeds of this node. `None` unless all of them answer.
+    /// Sets the nodes behind this node's seeds. `None` unless all of them respond.
     pub fn handle_seeds(&mut self, seeds: Option<BTreeSet<NodeId>>, now: Now) {
         let state = seeds.map_or(JoinState::Searching, JoinState::SeedsReached);
         self.handle_join_state(self.me, state, now);
@@ -504,7 +503,7 @@ impl Node {
 
     // ---- components ----
 
-    /// The definitions or the settings of these components have changed.
+    /// Handles changes to these components' definitions or settings.
     pub fn handle_changed(
         &mut self,
         components: impl IntoIterator<Item = ComponentName>,
@@ -519,7 +518,7 @@ impl Node {
         }
     }
 
-    /// The definition in force, with the orders of operators.
+    /// Returns the effective definition, including operator overrides.
     fn component(&self, name: &ComponentName) -> Option<(Arc<Component>, String)> {
         let (mut component, fingerprint) = self.definitions.component(name)?;
         let access = component.access(self.view.me());
@@ -537,24 +536,22 @@ impl Node {
         self.instances.handle(name.clone(), fact, now);
     }
 
-    /// Processes a fact about a component on this node. Its definition is loaded if it was not needed
-    /// before.
+    /// Handles an input event for a local component, loading its definition on first use.
     pub fn handle_fact(&mut self, name: &ComponentName, fact: Fact, now: Now) {
         if self.instances.get(name).is_none() {
             self.define(name, now);
         }
         let is_new_event = matches!(fact, Fact::Wait(_));
         self.instances.handle(name.clone(), fact, now);
-        // The node that computes the desired count is told at once when the first event waits, and
-        // again whenever their number has doubled.
+        // Notify the component's owner immediately when the first event is queued, and whenever the
+        // queue length doubles.
         let waiting = self.instances.get(name).map_or(0, |one| one.waiting());
         if is_new_event && waiting.is_power_of_two() {
             self.publish_load(name, now.mono);
         }
     }
 
-    /// Takes over instances that an earlier process has started, each with the fact for its
-    /// component.
+    /// Adopts instances started by an earlier process, each with its component's input event.
     pub fn adopt(&mut self, found: Vec<(InstanceId, Fact)>, now: Now) {
         for (id, fact) in found {
             if self.instances.get(&id.component()).is_none() {
@@ -565,7 +562,7 @@ impl Node {
         self.instances.settle_all(now);
     }
 
-    /// Lets all components with waiting events look for permits, because facts may have been lost.
+    /// Retries admission for all queued events, in case permit release notifications were lost.
     pub fn recheck_waiting(&mut self, now: Now) {
         let waiting = self.instances.iter().filter(|one| one.waiting() > 0);
         let names: Vec<_> = waiting.map(|one| one.component().name.clone()).collect();
@@ -574,9 +571,9 @@ impl Node {
         }
     }
 
-    /// Applies the mode that an operator has set for this node. With `keeps_bound`, a node that is
-    /// drained keeps what no other node can run. Without it, that stops last, because other instances
-    /// may need it. Returns whether anything is new.
+    /// Applies the operator-set mode, and returns whether it changed. With `keeps_bound`, a drain
+    /// keeps instances that no other node can run. Otherwise they stop last, because other
+    /// instances may depend on them.
     pub fn set_mode(&mut self, mode: NodeMode, keeps_bound: bool) -> bool {
         if std::mem::replace(&mut self.mode, (mode, keeps_bound)) == (mode, keeps_bound) {
             return false;
@@ -591,17 +588,17 @@ impl Node {
         true
     }
 
-    /// From now on the instances stay as they are, because a successor takes them over.
+    /// Stops applying new targets, because a successor will adopt the instances.
     pub fn keep_instances(&mut self) {
         self.keeps_instances = true;
     }
 
-    /// Starts no instance any more, and refuses all events.
+    /// Stops starting instances and rejects all events.
     pub fn drain(&mut self, now: Now) {
         self.instances.drain(now);
     }
 
-    /// Why a component runs where it runs. `None` if there is no such component.
+    /// Explains a component's placement. Returns `None` if it does not exist.
     pub fn explain(&mut self, name: &ComponentName) -> Option<Explanation> {
         let definition = self.summary(name)?;
         self.scheduler.explain(name, &definition)
@@ -614,37 +611,38 @@ impl Node {
 
     // ---- event sources ----
 
-    /// Sets the event sources that should be worked.
+    /// Sets the event sources to run.
     pub fn handle_sources(&mut self, sources: BTreeSet<SourceName>) {
         self.changes.sources |= sources != self.sources;
         self.sources = sources;
     }
 
-    /// The worker of a partition has ended.
+    /// Handles the exit of a partition's worker.
     pub fn handle_worker_stopped(&mut self, source: &SourceName, partition: u32, now: Now) {
         if let Some(assignments) = &mut self.assignments {
             assignments.stopped(source, partition, now.mono);
         }
     }
 
-    /// The worker of partition 0 has found out how many partitions its source needs.
+    /// Sets a source's partition count, as determined by the worker of partition 0.
     pub fn set_partition_count(&mut self, source: &SourceName, count: u32) {
         if let Some(assignments) = &mut self.assignments {
             assignments.set_partition_count(source, count);
         }
     }
 
-    /// Whether this node works no partition.
+    /// Whether this node owns no partition.
     pub fn is_without_sources(&self) -> bool {
         self.assignments.as_ref().is_none_or(Assignments::is_idle)
     }
 
-    /// Whether this node was told to join a cluster, and has met none of its nodes.
+    /// Whether this node is configured to join a cluster but has not reached any member.
     pub fn is_newcomer(&self) -> bool {
         self.assignments.is_none()
     }
 
-    /// Other nodes take over the event sources while the disk of this one fails, if they can.
+    /// Updates disk health. While the disk is failing, peers take over the event sources if they
+    /// can.
     pub fn handle_disk(&mut self, works: bool) {
         self.readiness.1 = works;
         self.publish_readiness();
@@ -697,7 +695,7 @@ impl Node {
         let mut view = self.view.status_mut();
         for key in keys {
             let row = self.status_sync.get(owner, key);
-            // A row that cannot be read is of a later release, and counts as removed.
+            // An undecodable row comes from a newer version and is treated as removed.
             let _ = view.apply(owner, key, row);
             match key.kind() {
                 Kind::NODE_INFO => self.changes.nodes = true,

@@ -10,18 +10,18 @@ use serde::{Deserialize, Serialize};
 
 use crate::base::id::NodeId;
 
-/// How far a node is from being a member of a cluster.
+/// A node's progress towards cluster membership.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum JoinState {
-    /// It is empty, and has no seeds or does not reach all of them.
+    /// Empty, and has no seeds or cannot reach all of them.
     Searching,
-    /// It is empty, and these are all its seeds.
+    /// Empty, and has reached all its seeds, listed here.
     SeedsReached(BTreeSet<NodeId>),
-    /// It created the cluster, or has heard from a member.
+    /// Created the cluster or contacted a member.
     Member,
 }
 
-/// The last states that an empty node has heard, including its own.
+/// The latest join state of each node, including this one.
 #[derive(Debug, Default)]
 pub(super) struct Bootstrap(BTreeMap<NodeId, JoinState>);
 

@@ -1,7 +1,5 @@
-//! Finds the home of a component: the node that has its volumes, or that its constraint `node=NAME`
-//! means. From then on the ID of that node counts, and names are for people.
-//!
-//! Knows nothing of how a home is stored.
+//! Resolves a component's node binding: the node that has its volumes or matches its `node=NAME`
+//! constraint. Once resolved, only the node ID matters.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,38 +12,39 @@ mod shared;
 
 pub use shared::{Apart, Sharers};
 
-/// What is known of the nodes.
+/// Snapshot of the known nodes, for resolving bindings.
 #[derive(Debug, Clone, Copy)]
 pub struct Places<'a> {
     pub status: &'a StatusView,
-    /// The names of the other nodes of the cluster, also of those that are down.
+    /// Names of all peers, including those that are down.
     pub names: &'a BTreeMap<NodeId, String>,
-    /// The nodes that were removed for good.
+    /// Permanently removed nodes.
     pub removed: &'a BTreeSet<NodeId>,
 }
 
 impl Places<'_> {
-    /// The home that a component gets now. `None` if it keeps the one that it has, or needs none.
+    /// Returns a component's new binding, or `None` if it is unchanged or not needed.
     ///
-    /// Data that were on a node which is removed are nowhere else. So the component waits until a node
-    /// turns out to be the same machine, or somebody binds it to another node.
+    /// Data on a removed node exists nowhere else. The component therefore waits until the same
+    /// machine rejoins or an operator rebinds it.
     pub fn new_home(&self, component: &Component) -> Option<Home> {
         if component.home.is_some() || component.named_node().is_some() {
             return self.first_home(component);
         }
-        // Where else there are such volumes counts only before the first start: that makes one.
+        // Existing volumes matter only before the first start, which creates the volume itself.
         let serving = self.serving(component).next();
         let serving = serving.filter(|_| !component.kept_volumes().is_empty());
         serving.map(|node| self.home(component, node))
     }
 
-    /// The same for a definition that runs nowhere yet.
+    /// Resolves the binding of a component that has no instances yet.
     pub fn first_home(&self, component: &Component) -> Option<Home> {
         let node = match (&component.home, component.named_node()) {
             (Some(home), _) if self.removed.contains(&home.node) && !home.volumes.is_empty() => {
                 self.successor(home)?
             }
-            // Data in a folder of the host cannot be recognised, so only an operator may choose another node.
+            // Data in a bind mount cannot be detected, so only an operator may rebind such a
+            // component.
             (Some(home), Some(name))
                 if self.removed.contains(&home.node) && !component.writes_to_host() =>
             {
@@ -80,7 +79,7 @@ impl Places<'_> {
         }
     }
 
-    /// The name of the node of a home: the present one, if the node is still known.
+    /// Returns the bound node's current name, falling back to its name at binding time.
     pub fn name_of(&self, home: &Home) -> String {
         self.name(home.node).unwrap_or_else(|| home.name.clone())
     }
@@ -99,8 +98,8 @@ impl Places<'_> {
         found.map(|(node, _)| node).collect()
     }
 
-    /// The node that a constraint means. If several have the name, it is the one where the component
-    /// serves or has its volumes.
+    /// Resolves a `node=NAME` constraint. If the name is ambiguous, picks the node where the
+    /// component serves or has its volumes.
     fn named_by(&self, component: &Component, name: &str) -> Option<NodeId> {
         let named = self.named(name);
         let volumes = component.kept_volumes();
@@ -115,7 +114,8 @@ impl Places<'_> {
         serving.map(|(node, _)| *node)
     }
 
-    /// The only node that has all of these volumes already: a component must not start without its data.
+    /// Returns the unique node that already has all these volumes, so that a component does not
+    /// start without its data.
     fn having(&self, volumes: &BTreeSet<&str>) -> Option<NodeId> {
         let has_all = |info: &NodeInfo| volumes.iter().all(|name| info.volumes.contains(*name));
         let nodes = self.status.nodes.iter();
@@ -123,7 +123,7 @@ impl Places<'_> {
         only(having.map(|(node, _)| *node))
     }
 
-    /// The only node that seems to be the machine of this home under a new ID.
+    /// Returns the unique node that appears to be the bound machine under a new ID.
     fn successor(&self, home: &Home) -> Option<NodeId> {
         let is_it = |info: &NodeInfo| {
             info.formerly.contains(&home.node) && home.volumes.is_subset(&info.volumes)
@@ -142,8 +142,8 @@ impl Places<'_> {
     }
 }
 
-/// The removed nodes that a machine with these volumes seems to have been. `met` are the nodes that were
-/// alive at the same time as this one: it is another machine, and has a copy of their volumes at most.
+/// Infers from a machine's volumes which removed node IDs it formerly had. Nodes in `met` were
+/// alive at the same time, so they are different machines and the volumes at most copies.
 pub fn formerly<'a>(
     homes: impl IntoIterator<Item = &'a Home>,
     removed: &BTreeSet<NodeId>,
@@ -172,7 +172,7 @@ mod tests {
     use crate::model::node_mode::NodeMode;
     use crate::node::status::ComponentLoad;
 
-    /// A cluster whose nodes 2 and above are down from a certain one on.
+    /// Test cluster with live, down and removed nodes.
     struct World {
         status: StatusView,
         names: BTreeMap<NodeId, String>,
@@ -180,7 +180,7 @@ mod tests {
     }
 
     impl World {
-        /// `nodes`: the name of each, its volume if it has one, and whether it is alive.
+        /// Each entry of `nodes` is (name, volume if any, is alive).
         fn new(nodes: &[(&str, &str, bool)]) -> Self {
             let (mut status, mut names) = (StatusView::default(), BTreeMap::new());
             for (id, (name, volume, is_alive)) in (1..).map(NodeId).zip(nodes) {
@@ -240,7 +240,7 @@ mod tests {
             self
         }
 
-        /// The node where a component belongs from now on, if that changes.
+        /// Returns the component's new bound node, if it changes.
         fn home(&self, component: &Component) -> Option<u64> {
             let home = self.places().new_home(component)?;
             Some(home.node.0)
@@ -262,7 +262,7 @@ mod tests {
         component(&json!({"constraints": [format!("node={node}")]}))
     }
 
-    /// The same with the home that it gets in a world.
+    /// Returns the component with its binding resolved in this cluster.
     fn at_home(mut component: Component, world: &World) -> Component {
         let places = world.places();
         let home = places.new_home(&component);
@@ -340,7 +340,7 @@ mod tests {
                 &before,
             ),
         ] {
-            // 3 has a volume of the same name, and the name of the machine.
+            // Node 3 has the same volume name and node name.
             let nodes = [("n1", "", false), ("n2", "", true), ("n1", "data", true)];
             assert_eq!(World::new(&nodes).home(&database), None);
             assert_eq!(World::new(&nodes).without(1).home(&database), None);

@@ -1,7 +1,7 @@
-//! All components of this machine, and the memory that their instances share.
+//! Manages all components on this node and the memory that their instances share.
 //!
-//! [`Instances::handle`] takes a fact and a time, [`Instances::poll_effect`] returns the [`Effect`]s
-//! one by one, and [`Instances::poll_timeout`] says when to call again.
+//! [`Instances::handle`] takes input events, [`Instances::poll_effect`] returns the resulting
+//! [`Effect`]s, and [`Instances::poll_timeout`] gives the next deadline.
 
 mod steps;
 
@@ -17,13 +17,13 @@ use crate::base::time::{Mono, Now};
 use crate::model::Component;
 use steps::Step;
 
-/// The sum over all instances of a node.
+/// Resource totals across a node's instances.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Totals {
     pub instances: usize,
-    /// The bytes of memory that they reserve.
+    /// Reserved memory in bytes.
     pub reserved: u64,
-    /// The bytes of memory that they use, as far as that is known.
+    /// Used memory in bytes, where known.
     pub used: u64,
 }
 
@@ -44,22 +44,21 @@ impl Totals {
     }
 }
 
-/// All components of this machine.
+/// The activations of all components on this node.
 ///
-/// Invariants: the totals are the sum over all activations, so that reading them does not mean
-/// walking over a hundred thousand components. Nothing is started beyond the capacity, so the
-/// totals exceed it only if it was lowered while instances were running.
+/// Invariants: `totals` caches the sum over all activations, to avoid scanning 100,000 components.
+/// No instance starts beyond the capacity, so the totals exceed it only if it was lowered while
+/// instances ran.
 #[derive(Debug)]
 pub struct Instances {
     totals: Totals,
-    /// Bytes that instances may reserve in total.
+    /// Total allocatable memory, in bytes.
     capacity: u64,
-    /// How many instances may start at the same time: as many as there are processors. More would
-    /// only slow each other down.
+    /// Maximum concurrent starts: the CPU count, since more would only contend.
     starts_max: usize,
-    /// Those that do, and when they began.
+    /// Starting instances and their start times.
     starting: BTreeMap<InstanceId, Mono>,
-    /// Components whose next start waits until others are done.
+    /// Components waiting for a start slot.
     waiting_to_start: BTreeSet<ComponentName>,
     /// Components whose next start waits for memory.
     short_of_memory: BTreeSet<ComponentName>,
@@ -75,7 +74,7 @@ pub struct Instances {
 }
 
 impl Instances {
-    /// No components. `rng` is used for instance ids and jitter.
+    /// Creates an empty set. `rng` is used for instance IDs and jitter.
     pub fn new(rng: Rng, endpoint_sets: Arc<EndpointSets>) -> Self {
         Self {
             totals: Totals::default(),
@@ -107,12 +106,12 @@ impl Instances {
         Self { starts_max, ..self }
     }
 
-    /// Bytes that instances may reserve in total.
+    /// Total allocatable memory, in bytes.
     pub fn capacity(&self) -> u64 {
         self.capacity
     }
 
-    /// Adds a component without acting on it: for the registry's content at start-up.
+    /// Registers a component without reconciling it, for loading the registry at startup.
     pub fn define(&mut self, component: Arc<Component>, fingerprint: String) {
         let endpoints = self.endpoint_sets.get(&component.name);
         let before = self.activations.insert(
@@ -123,24 +122,24 @@ impl Instances {
             .replace(Totals::of(before.as_ref()), Totals::default());
     }
 
-    /// The sum over all instances.
+    /// Returns resource totals across all instances.
     pub fn totals(&self) -> Totals {
         self.totals
     }
 
-    /// One component, even while it is being removed.
+    /// Returns a component's activation, even while it is being removed.
     pub fn get(&self, component: &ComponentName) -> Option<&Activation> {
         self.activations.get(component)
     }
 
-    /// All components in the order of their names.
+    /// Iterates over all activations, ordered by name.
     pub fn iter(&self) -> impl Iterator<Item = &Activation> {
         self.activations.values()
     }
 
-    /// Applies a fact about a component, and does everything that is due. [`Fact::Define`] creates the
-    /// component if it is new. That may wait until the first event or instance needs it, unless the
-    /// component has a minimum of instances.
+    /// Handles an input event for a component, then fires due timers. [`Fact::Define`] creates a
+    /// new component; it may be deferred until first use unless the component has a minimum
+    /// instance count.
     pub fn handle(&mut self, name: ComponentName, fact: Fact, now: Now) {
         if let Fact::Define(component, fingerprint) = &fact
             && !self.activations.contains_key(&name)
@@ -154,8 +153,8 @@ impl Instances {
         self.handle_timeout(now);
     }
 
-    /// Adds an instance that was started before this process. `fact` is for its component. To be
-    /// called before anything else is handled, and followed by [`Self::settle_all`].
+    /// Adopts an instance from a previous process, passing `fact` to its component. Call before any
+    /// other input, followed by [`Self::settle_all`].
     pub fn adopt(&mut self, id: InstanceId, fact: Fact, now: Now) {
         let name = id.component();
         match self.activations.get_mut(&name) {
@@ -165,12 +164,12 @@ impl Instances {
                 self.totals.replace(before, Totals::of(Some(activation)));
                 self.collect(&name);
             }
-            // Its component was removed while the daemon was down.
+            // The instance's component was removed while the daemon was down.
             None => self.effects.push_back((name, Effect::Discard(id))),
         }
     }
 
-    /// The node is stopping: starts nothing any more, and refuses all events.
+    /// Begins shutdown: stops starting instances and rejects all events.
     pub fn drain(&mut self, now: Now) {
         self.draining = true;
         let names: Vec<_> = self.activations.keys().cloned().collect();
@@ -180,7 +179,7 @@ impl Instances {
         self.handle_timeout(now);
     }
 
-    /// Does everything that is due.
+    /// Fires all due timers.
     pub fn handle_timeout(&mut self, now: Now) {
         while let Some((moment, name)) = self.timers.first().cloned() {
             if moment > now.mono {
@@ -190,7 +189,7 @@ impl Instances {
         }
     }
 
-    /// Lets every component act on what was loaded. The first call after start-up.
+    /// Reconciles every component with its loaded state. Call first after startup.
     pub fn settle_all(&mut self, now: Now) {
         let names: Vec<_> = self.activations.keys().cloned().collect();
         for name in names {
@@ -198,7 +197,7 @@ impl Instances {
         }
     }
 
-    /// The next effect to carry out.
+    /// Returns the next effect to execute.
     pub fn poll_effect(&mut self) -> Option<(ComponentName, Effect)> {
         self.effects.pop_front()
     }
@@ -209,20 +208,19 @@ impl Instances {
         std::mem::take(&mut self.changed)
     }
 
-    /// When to call [`Self::handle_timeout`] at the latest.
+    /// Returns the next deadline for [`Self::handle_timeout`].
     pub fn poll_timeout(&self) -> Option<Mono> {
         self.timers.first().map(|&(moment, _)| moment)
     }
 
-    /// Hands a fact to one component, records what has changed, and returns what follows for the others.
+    /// Applies an input event to one component, and returns follow-up steps for the others.
     fn apply(&mut self, name: ComponentName, fact: Fact, now: Now) -> Vec<Step> {
         let Some(activation) = self.activations.get_mut(&name) else {
             self.refuse_unknown(name, fact);
             return Vec::new();
         };
-        // Only new demand, a new definition, a tick, or a component that was not short of memory
-        // before are reasons to stop instances of others, or to refuse events. Otherwise the
-        // component just waits for memory to become free.
+        // Evict or reject only on new demand, a new definition, a tick or a new memory shortage.
+        // Otherwise the component just waits for memory to be freed.
         let is_new = matches!(
             fact,
             Fact::Wait(_) | Fact::SetTarget(_) | Fact::Define(..) | Fact::Tick
@@ -232,7 +230,7 @@ impl Instances {
             Fact::Stopped(..) | Fact::Exited { .. } | Fact::StartFailed { .. }
         );
         let mut next = Vec::new();
-        // A download needs no processor.
+        // Image pulls are not CPU-bound, so they release the start slot.
         if let Fact::Pulling(id)
         | Fact::Ready(id)
         | Fact::StartFailed { id, .. }
@@ -256,8 +254,9 @@ impl Instances {
         self.totals.replace(before, after);
         self.record(&name, now);
         if after.reserved < before.reserved || ends {
-            // This component tries again as well, because it did not see the memory that it freed. The
-            // others try even if a successor took the memory at once, since they were counting on it.
+            // This component retries too, because it has not seen the memory it freed. The others
+            // retry even if a replacement instance took that memory, since they were waiting for
+            // it.
             next.push(Step::OfferMemory(short.map(|_| name)));
         } else {
             next.push(Step::SetShort(name.clone(), short.is_some()));
@@ -270,7 +269,7 @@ impl Instances {
         next
     }
 
-    /// Takes the effects of a component that has handled a fact, and notes when it is called again.
+    /// Collects a component's effects after an input event, and reschedules its timer.
     fn record(&mut self, name: &ComponentName, now: Now) {
         let Some(activation) = self.activations.get_mut(name) else {
             return;
@@ -289,8 +288,7 @@ impl Instances {
         if activation.take_changed() || is_gone {
             self.changed.insert(name.clone());
         }
-        // A moment that has already passed counts for the next turn: each turn handles a component
-        // once.
+        // Defer past deadlines to the next tick, so that each tick handles a component once.
         let due = activation.poll_timeout().filter(|_| !is_gone);
         self.timers
             .set(name, due.map(|due| due.max(Mono(now.mono.0 + 1))));
@@ -300,7 +298,7 @@ impl Instances {
         self.collect(name);
     }
 
-    /// Refuses an event whose component is gone: every ticket is answered exactly once.
+    /// Rejects an event for a removed component, so that every ticket is resolved exactly once.
     fn refuse_unknown(&mut self, name: ComponentName, fact: Fact) {
         if let Fact::Wait(waiter) = fact {
             let failure = crate::model::failure::Failure::NoComponent(name.clone());
@@ -386,8 +384,8 @@ mod tests {
         assert_eq!(node.totals(), walked(&node));
     }
 
-    /// Three components that reserve 64 MiB on a node with room for two instances; the first two
-    /// have one instance each.
+    /// Three 64 MiB components on a node with capacity for two instances. The first two have one
+    /// instance each.
     fn full() -> (Instances, [ComponentName; 3], Now) {
         let names: [ComponentName; 3] =
             ["one", "three", "two"].map(|name| name.parse().expect("a name"));
@@ -550,7 +548,7 @@ mod tests {
             let component = Arc::new(Component::parse(name, &doc).expect("a component"));
             node.handle(name.clone(), Fact::Define(component, "v".into()), now);
         }
-        // The plan counts the demand of the last minute.
+        // The placement plan still reflects the demand of the last minute.
         let target = NodeTarget {
             count: 1,
             placed_total: 1,

@@ -1,6 +1,5 @@
-//! The nodes that belong to the cluster, also those that are down: every node that was ever seen and
-//! was not removed. A node that starts while it is cut off must not take itself for the whole
-//! cluster, so they are stored.
+//! The known cluster nodes: every node ever seen and not removed, including down ones. Persisted so
+//! that a node starting during a partition does not assume it is the whole cluster.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -13,13 +12,11 @@ use crate::gossip::{Member, Membership, State};
 use crate::placement::lease::VOTE;
 use crate::source::cron::claim::CLOCK_TOLERANCE;
 
-/// How long a node must be alive before this one has met it without a connection. One that has just
-/// died still counts as alive for some seconds, and the same machine may join again with a new ID by
-/// then.
+/// Time a node must be listed as alive to prove coexistence without a direct connection. A dead
+/// node stays listed for a few seconds, during which its machine may rejoin under a new ID.
 const MEETING: Duration = Duration::from_secs(10);
 
-/// How many nodes are remembered after they were removed: years of machines that come and go. Without
-/// a limit the list grows for ever.
+/// Cap on remembered nodes, including removed ones. Covers years of churn.
 const MET_MAX: usize = 4096;
 
 /// The nodes that belong to the cluster.
@@ -27,30 +24,31 @@ const MET_MAX: usize = 4096;
 pub struct KnownNodes {
     /// The other nodes that have not left.
     pub others: BTreeSet<NodeId>,
-    /// The nodes whose votes for singletons count: this one, the others, and each node that left
-    /// until the votes that it gave have expired.
+    /// Voters for singleton leases: this node, its peers, and departed nodes until their votes
+    /// expire.
     pub voters: BTreeSet<NodeId>,
-    /// The other nodes do not count this one among the voters yet, because it is new or has just returned.
+    /// Whether peers do not count this node as a voter yet, because it is new or has just rejoined.
     pub is_newcomer: bool,
-    /// This node has neither created the cluster nor heard from a member. Other empty nodes do not count.
+    /// This node has neither bootstrapped the cluster nor been in contact with a member. Other
+    /// empty nodes do not count.
     pub is_joining: bool,
     /// Nodes that were alive at the same time as this one, also those that were removed since: this
     /// machine is another one, even if it has volumes of the same names.
     pub met: BTreeSet<NodeId>,
-    /// This node grants only planned times after this one: the others may have granted earlier ones
-    /// without it.
+    /// This node grants only scheduled times after this one, since peers may have granted earlier
+    /// ones without it.
     pub grants_after: Wall,
 }
 
 impl KnownNodes {
-    /// Whether this node may grant a planned time that must not run twice, when its clock says `now`.
+    /// Whether this node may grant the at-most-once run scheduled at `planned`.
     pub fn may_grant(&self, planned: Wall, now: Wall) -> bool {
-        // What is further ahead was written while the clock was wrong.
+        // A value this far in the future was written while the clock was wrong.
         let was_wrong = self.grants_after > now.after(CLOCK_TOLERANCE * 2);
         !self.is_newcomer && (planned > self.grants_after || was_wrong)
     }
 
-    /// Takes over what membership knows. Returns when a node that left stops being a voter.
+    /// Updates from membership. Returns the next time at which a departed node stops being a voter.
     pub(super) fn update(&mut self, membership: &Membership, now: Mono) -> Option<Mono> {
         let mut next = None;
         self.voters.insert(membership.me().node);
@@ -73,8 +71,8 @@ impl KnownNodes {
         next.map(|due| Mono(due.0 + 1))
     }
 
-    /// Notes which nodes are alive together with this one. A connection proves it. In a large cluster
-    /// not all have one.
+    /// Records the nodes that are alive at the same time as this one. A connection proves it;
+    /// membership is the fallback, since large clusters are not fully connected.
     pub(super) fn meet(
         &mut self,
         membership: &Membership,

@@ -1,11 +1,12 @@
-//! Decides which nodes hear what of this node's load, so that the cost of a request does not grow with
-//! the cluster.
+//! Disseminates this node's load selectively, so that per-request cost does not grow with the
+//! cluster.
 //!
-//! - All nodes: instances, and sustained saturation ([`ComponentLoad`]).
-//! - The component's owner, which scales it and judges its rollout: event counts and trial counters.
-//! - The other nodes that have the component, and forward their overflow: whether events wait.
+//! - To all nodes: instances and sustained saturation ([`ComponentLoad`]).
+//! - To the component's owner, which scales it and evaluates its rollout: event counts and bake
+//!   counters.
+//! - To other nodes that run the component and forward their overflow: whether events are queued.
 //!
-//! Nodes that forward requests also learn the load from responses ([`crate::placement::routes`]).
+//! Forwarding nodes also learn the load from responses ([`crate::placement::routes`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -21,22 +22,22 @@ use crate::crdt::Kind;
 use crate::model::component::Kind as ComponentKind;
 use crate::model::trial::TrialReport;
 
-/// How long saturation or a connection must last before all nodes are told: five load checks. Every
-/// single request saturates a function, and most take less. The end is broadcast at once, so this
-/// delay costs a hop at worst, and never keeps events from a free instance.
+/// Debounce time before saturation or a connection is broadcast: five load checks. Every request
+/// saturates a function, but most finish sooner. Decreases are broadcast immediately, so the delay
+/// costs at most a hop and never hides a free instance.
 const DEBOUNCE: Duration = Duration::from_millis(500);
 
-/// What was reported of one component.
+/// The last reported load of one component.
 #[derive(Debug, Default)]
 pub(super) struct Reported {
-    /// Since when saturation or connections have been above what was broadcast.
+    /// Time at which saturation or connections rose above the broadcast value.
     rising_since: Option<Mono>,
     events: Unicast<u32>,
     trial: Unicast<TrialReport>,
 }
 
 impl Reported {
-    /// Holds back increases in `load` until they have lasted. Returns whether to broadcast it.
+    /// Debounces increases in `load`. Returns whether to broadcast it.
     fn debounce(&mut self, known: &ComponentLoad, load: &mut ComponentLoad, now: Mono) -> bool {
         let since = self.rising_since.take().unwrap_or(now);
         if known.differs(load) {
@@ -80,7 +81,7 @@ impl<T: PartialEq + Serialize> Unicast<T> {
 }
 
 impl Node {
-    /// Samples the load of a component, and reports what has changed enough.
+    /// Samples a component's load and publishes significant changes.
     pub(super) fn publish_load(&mut self, name: &ComponentName, now: Mono) {
         let activation = self.instances.get(name);
         let is_job = activation.is_some_and(|one| one.component().kind == ComponentKind::Job);
@@ -110,7 +111,7 @@ impl Node {
         let is_broadcast = {
             let reported = self.reported.entry(name.clone()).or_default();
             if is_job {
-                // Each event starts an instance, of which all nodes hear anyway.
+                // Each event starts an instance, which is broadcast anyway.
                 load.min_events = events;
                 has_new_events
             } else {
@@ -129,7 +130,7 @@ impl Node {
         if is_broadcast {
             self.broadcast_load(name, Some(load));
         }
-        // Even without a change, because the readers may be others now.
+        // Always update, because the set of readers may have changed.
         self.unicast_load(name, now);
     }
 
@@ -146,7 +147,8 @@ impl Node {
         };
         let status = self.view.status();
         let is_peer = |node: &NodeId| *node != self.me;
-        // While nodes disagree on the members, whoever publishes a desired count acts as an owner.
+        // While membership views diverge, any node that publishes a desired count is treated as an
+        // owner.
         let acting = status
             .desired
             .get(name)
@@ -159,7 +161,8 @@ impl Node {
         let permits = status.load(name, self.me).map_or(0, |load| load.permits);
         let mut counts = BTreeMap::new();
         if events > permits {
-            // Not debounced, or two nodes with queues would forward them to each other.
+            // Not debounced, or two saturated nodes would forward their queued events to each
+            // other.
             let hosts = status.hosts(name).filter(is_peer);
             counts.extend(hosts.map(|host| (host, permits + 1)));
         }
@@ -182,8 +185,8 @@ impl Node {
     }
 }
 
-/// [`ComponentLoad::min_events`] for this many events. That no permit is free matters only if events
-/// have another node to go to.
+/// Computes [`ComponentLoad::min_events`]. Exact saturation is reported only if another node could
+/// take events.
 fn saturation(events: u32, permits: u32, has_alternative: bool) -> u32 {
     if events > permits {
         permits + 1
@@ -194,9 +197,8 @@ fn saturation(events: u32, permits: u32, has_alternative: bool) -> u32 {
     }
 }
 
-/// Whether the owner must be told of a new number of events: if it changed by more than an eighth,
-/// free permits ran out or came back, or events began or ceased to wait. The owner starts instances
-/// even for a single event that waits.
+/// Whether a new event count must be reported to the owner: it changed by more than an eighth, or
+/// it reached or crossed the permit count. The owner scales up even for a single queued event.
 fn events_differ(known: u32, now: u32, permits: u32) -> bool {
     known.cmp(&permits) != now.cmp(&permits) || known.abs_diff(now) > known / 8
 }

@@ -1,7 +1,6 @@
-//! What nodes report about themselves, and what follows from the reports: the nodes and loads that
-//! placement sees, and the destination of an event.
+//! Node status reports and the views derived from them: placement inputs and event routing.
 //!
-//! The daemon and the simulated worlds both use it. Must not know how rows are sent.
+//! Shared by the daemon and the simulations, and independent of row replication.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU32;
@@ -32,14 +31,14 @@ use crate::placement::routes::Routes;
 use crate::placement::scheduler::{Definition, DesiredCount, Observed, Running, needs};
 use crate::placement::{Engine, Node, PlacementSnapshot, Presence, Targets, active};
 
-/// The format of the rows: JSON, to which fields can be added.
+/// Row format version. Rows are JSON, so that fields can be added.
 pub const FORMAT: u16 = 1;
 
-/// How many instances a load lists individually; its counts include all. More would not fit into a
-/// row of 64 KiB.
+/// Maximum instances listed individually in a load report, to fit a 64 KiB row. The counts include
+/// all instances.
 const LISTED_MAX: usize = 128;
 
-/// What a node reports about itself.
+/// A node's self-reported capabilities and state.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct NodeInfo {
     pub name: String,
@@ -49,15 +48,15 @@ pub struct NodeInfo {
     pub draining: bool,
     /// The mode that an operator has set.
     pub mode: NodeMode,
-    /// While the node is drained, it keeps what no other node can run.
+    /// Whether a drain keeps instances that no other node can run.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub keeps_bound: bool,
-    /// The runtime does not answer: the node keeps its instances and gets no new ones.
+    /// The runtime is unresponsive: the node keeps its instances but gets no new ones.
     pub is_runtime_lost: bool,
-    /// Whether partitions of event sources can be assigned to the node. It must have listened to
-    /// the others first, and its disk must work.
+    /// Whether the node can own event source partitions. Requires a completed initial sync with
+    /// peers and a healthy disk.
     pub serves_sources: bool,
-    /// The disk does not work, but the node would still serve event sources if no other node can.
+    /// The disk has failed, but the node still serves event sources as a last resort.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lacks_disk: bool,
     /// Bytes that can be allocated to instances.
@@ -65,29 +64,29 @@ pub struct NodeInfo {
     pub labels: BTreeMap<String, String>,
     /// The images on the node, by their [`image_mark`].
     pub images: BTreeSet<u32>,
-    /// The named volumes on the node, as many as there is room for.
+    /// The node's named volumes, truncated to fit.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub volumes: BTreeSet<String>,
-    /// Removed nodes whose volumes are here although this node never met them: it seems to be the
-    /// same machine with a new ID.
+    /// Presumed former IDs of this machine: removed nodes whose volumes are here and that never
+    /// coexisted with this node.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub formerly: BTreeSet<NodeId>,
-    /// The components whose last instance here listened on every address of the node.
+    /// Components whose last instance here listened on the wildcard address.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub exposed: BTreeSet<ComponentName>,
-    /// The node has https and a certificate authority.
+    /// Whether the node has HTTPS and ACME enabled.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub orders_certificates: bool,
     /// The ID of the newest cluster secret that the node has installed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secret_id: Option<String>,
-    /// Programs that name no user run as the user of this node.
+    /// Whether processes without an explicit user run as the daemon's user.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub shares_user: bool,
     /// The last run of each global job here.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub ran: BTreeMap<ComponentName, GlobalRun>,
-    /// The problems that only this node can notice.
+    /// Problems that only this node can detect.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub problems: Vec<LocalProblem>,
 }
@@ -97,15 +96,15 @@ pub struct NodeInfo {
 pub struct GlobalRun {
     /// The fingerprint of the definition that has run.
     pub version: String,
-    /// Why it has failed.
+    /// The failure reason, if any.
     pub problem: Option<String>,
 }
 
-/// A short form of an image's name. Two names may have the same one, which only makes a node look as
-/// if it had an image. `None` if the name is invalid.
+/// Hashes an image reference. A collision only makes a node appear to have the image. Returns
+/// `None` if the reference is invalid.
 pub fn image_mark(name: &str) -> Option<u32> {
     let image = ImageRef::parse(name).ok()?;
-    // A digest and the tag under which a node keeps it are the same image.
+    // A digest and its retention tag identify the same image.
     let image = image.clone().kept().unwrap_or_else(|| image.listed());
     let name = image.to_string();
     Some((hash64(name.as_bytes()) >> 32) as u32)
@@ -123,8 +122,8 @@ pub struct InstanceStatus {
     pub started: u64,
 }
 
-/// The instances and the saturation of one component on one node. All nodes get it, so nothing in it may
-/// change with each request.
+/// Instances and saturation of one component on one node. Broadcast to all nodes, so it must not
+/// change per request.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct ComponentLoad {
     pub ready: u32,
@@ -132,20 +131,21 @@ pub struct ComponentLoad {
     pub starting: u32,
     /// The permits of all ready instances that take new clients.
     pub permits: u32,
-    /// A lower bound of the events in flight and waiting: `permits` if none is free, one more if events
-    /// wait, else 0. For a job it is their number. [`StatusView::events`] may know more.
+    /// Lower bound on in-flight and queued events: `permits` if saturated, one more if events are
+    /// queued, else 0. Exact for jobs. [`StatusView::events`] may be more precise.
     pub min_events: u32,
-    /// How many of the ready instances have WebSockets or event streams open.
+    /// Number of ready instances with open WebSockets or event streams.
     pub connected: u32,
-    /// The memory that an instance was seen to use, in bytes.
+    /// The observed memory usage of an instance, in bytes.
     pub used_memory: u64,
     pub instances: Vec<InstanceStatus>,
-    /// What keeps the node from reaching its target.
+    /// The reason the node has not reached its target.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub waits_for: Option<String>,
     /// The last failed start, unless one has succeeded since.
     pub failure: Option<StartFailure>,
-    /// The current revision has answered, so the node sends the owner a [`TrialReport`].
+    /// Whether the current revision has served responses, so that the node sends the owner a
+    /// [`TrialReport`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_trial: bool,
     /// The current revision fails requests here and may be rolled back: see [`Evidence::awaits_verdict`].
@@ -157,27 +157,27 @@ pub struct ComponentLoad {
 pub struct StartFailure {
     /// The fingerprint of the definition that failed to start.
     pub version: String,
-    /// How many starts of this version failed.
+    /// Number of failed starts of this version.
     pub failures: u32,
-    /// What failed: `pull`, `start` or `ready`.
+    /// The failed phase: `pull`, `start` or `ready`.
     pub phase: Phase,
     pub problem: String,
     /// Milliseconds since the epoch.
     pub at: u64,
 }
 
-/// The counters of a component on one node, which it gives to any node that asks.
+/// A component's counters on one node, served to peers on request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Counters {
     /// Events in flight and waiting.
     pub events: u32,
-    /// The answers of the current revision, from the first one on.
+    /// The current revision's bake report, available after its first response.
     pub trial: Option<TrialReport>,
 }
 
-/// A component on this node at one moment.
+/// A point-in-time sample of a component's local load.
 pub(super) struct LoadSample {
-    /// Without its saturation.
+    /// The load report, with saturation not filled in.
     pub(super) load: ComponentLoad,
     pub(super) events: u32,
     pub(super) trial: Option<TrialReport>,
@@ -189,7 +189,7 @@ impl LoadSample {
     pub(super) fn of(activation: &Activation, now: Mono) -> Option<Self> {
         let (waiting, waits_for) = (activation.waiting(), activation.waits_for(now));
         let trial = activation.trial_report();
-        // The instance of a job is gone as soon as it has failed.
+        // A job's instance is removed as soon as it fails.
         let is_job = activation.component().kind == ComponentKind::Job;
         let has_failures = is_job
             && trial
@@ -249,8 +249,8 @@ impl LoadSample {
 }
 
 impl ComponentLoad {
-    /// Whether peers that know `self` must be told of `now` at once. Saturation and connections are
-    /// debounced instead.
+    /// Whether the change from `self` to `now` must be broadcast immediately. Saturation and
+    /// connections are debounced instead.
     pub(super) fn differs(&self, now: &Self) -> bool {
         (self.ready, self.starting, self.permits) != (now.ready, now.starting, now.permits)
             || self.instances != now.instances
@@ -279,7 +279,7 @@ impl ComponentLoad {
     }
 }
 
-/// The key of a row about a component that only `reader` gets.
+/// The key of a per-component row that is unicast to `reader`.
 pub(super) fn unicast_key(kind: Kind, component: &ComponentName, reader: NodeId) -> Option<Key> {
     Key::new(kind, &format!("{component}@{reader}")).ok()
 }
@@ -296,12 +296,12 @@ pub struct StatusView {
     pub loads: BTreeMap<ComponentName, BTreeMap<NodeId, ComponentLoad>>,
     pub desired: BTreeMap<ComponentName, BTreeMap<NodeId, DesiredCount>>,
     pub partitions: BTreeMap<SourceName, BTreeMap<NodeId, PartitionClaim>>,
-    /// Event counts and trial counters: those of this node, and those that were sent to it.
+    /// Event counts, both local and unicast by peers. Likewise for the bake counters below.
     demand: BTreeMap<ComponentName, BTreeMap<NodeId, u32>>,
     trials: BTreeMap<ComponentName, BTreeMap<NodeId, TrialReport>>,
-    /// What forwarded requests have shown of the load of peers.
+    /// Peer load estimates learned from forwarded requests.
     pub routes: Routes,
-    /// How many events of a job each node is to have at the same time, according to the plan.
+    /// Planned concurrent events per node for each job.
     job_targets: BTreeMap<ComponentName, Targets>,
 }
 
@@ -347,7 +347,7 @@ impl StatusView {
                     self.set_partitions(&source, owner, value(row, &mut result));
                 }
             }
-            // A later release may send other kinds.
+            // Newer versions may send other kinds.
             _ => {}
         }
         result
@@ -399,7 +399,7 @@ impl StatusView {
         put(&mut self.partitions, source, of, claim);
     }
 
-    /// What a node has reported of a component.
+    /// Returns a node's reported load for a component.
     pub fn load(&self, component: &ComponentName, node: NodeId) -> Option<&ComponentLoad> {
         self.loads.get(component)?.get(&node)
     }
@@ -413,8 +413,8 @@ impl StatusView {
         loads.flat_map(BTreeMap::keys).copied()
     }
 
-    /// The events in flight and waiting on a node. Only that node and the component's owner know their
-    /// number; for the others this is a lower bound.
+    /// Returns a node's in-flight and queued events. Exact only on that node and on the component's
+    /// owner; a lower bound elsewhere.
     pub fn events(&self, component: &ComponentName, node: NodeId) -> u32 {
         let sent = self.demand.get(component).and_then(|all| all.get(&node));
         let least = self.load(component, node).map_or(0, |load| load.min_events);
@@ -425,7 +425,7 @@ impl StatusView {
         self.trials.get(component)?.get(&node)
     }
 
-    /// What this node knows of the counters of a node.
+    /// Returns a node's counters as known locally.
     pub fn counters(&self, component: &ComponentName, node: NodeId) -> Counters {
         Counters {
             events: self.events(component, node),
@@ -433,8 +433,8 @@ impl StatusView {
         }
     }
 
-    /// The name of a node for people, with its ID if another node has the same name. If the node is
-    /// unknown, its ID.
+    /// Returns a node's display name, with its ID appended if ambiguous. Falls back to the ID for
+    /// unknown nodes.
     pub fn node_name(&self, node: NodeId) -> String {
         let Some(NodeInfo { name, .. }) = self.nodes.get(&node) else {
             return node.to_string();
@@ -447,14 +447,14 @@ impl StatusView {
         }
     }
 
-    /// The names that several nodes have.
+    /// Returns duplicate node names.
     pub fn shared_names(&self) -> BTreeSet<String> {
         let mut seen = BTreeSet::new();
         let names = self.nodes.values().map(|info| &info.name);
         names.filter(|name| !seen.insert(*name)).cloned().collect()
     }
 
-    /// How many instances of each component a node has.
+    /// Returns a node's instance count per component.
     pub fn instance_counts(&self, node: NodeId) -> BTreeMap<ComponentName, u32> {
         let counts = self.loads.iter().filter_map(|(name, loads)| {
             let load = loads.get(&node)?;
@@ -463,9 +463,9 @@ impl StatusView {
         counts.filter(|(_, count)| *count > 0).collect()
     }
 
-    /// All nodes as placement sees them. `before` is the last result: the information about a node
-    /// is kept when its status is dropped, because one that is only missing keeps its place in the
-    /// plan. `is_frozen`: so many nodes vanished at once that the network is the likelier cause.
+    /// Builds the node set for placement. `before`, the previous result, supplies nodes whose
+    /// status was dropped, because a merely missing node keeps its place in the plan. `is_frozen`
+    /// indicates a mass failure.
     pub fn placement_nodes<'a>(
         &self,
         before: &BTreeMap<NodeId, Node>,
@@ -488,7 +488,7 @@ impl StatusView {
                     presence,
                     ..node_of(id, node_info)?
                 },
-                // The node is up, and its information will arrive in a moment.
+                // The node is up, but its status has not arrived yet.
                 (None, Some(old)) if state.is_live() => old.clone(),
                 (None, Some(old)) => Node {
                     presence,
@@ -501,8 +501,9 @@ impl StatusView {
         known.into_iter().filter_map(node).collect()
     }
 
-    /// The nodes for the assignment of partitions: one that cannot serve event sources yet gets no
-    /// new ones. If no disk of the cluster works, a schedule that makes room must still run.
+    /// Builds the node set for partition assignment, cordoning nodes that cannot serve event
+    /// sources yet. If every disk is failing, nodes stay eligible so that a cleanup schedule can
+    /// still run.
     pub fn source_nodes(&self, mut nodes: BTreeMap<NodeId, Node>) -> BTreeMap<NodeId, Node> {
         let serves = |id: &NodeId| self.nodes.get(id).is_none_or(|info| info.serves_sources);
         let lacks_disk = |id: &NodeId| self.nodes.get(id).is_some_and(|info| info.lacks_disk);
@@ -516,7 +517,7 @@ impl StatusView {
         nodes
     }
 
-    /// What the scheduler of node `me` must know of a component.
+    /// Builds a component's observed state for the scheduler on node `me`.
     pub fn observe(
         &self,
         me: NodeId,
@@ -546,8 +547,8 @@ impl StatusView {
         self.loads.contains_key(component) || self.desired.contains_key(component)
     }
 
-    /// The target that node `me` follows. A daemon that stops leaves its instances alone: the
-    /// operator's setting says whether they keep running.
+    /// Returns the effective target of node `me`. Only an operator-requested drain stops instances;
+    /// on daemon shutdown, the configuration decides.
     pub fn follow(&self, me: NodeId, target: NodeTarget) -> NodeTarget {
         let is_set_to_drain = || {
             let node_info = self.nodes.get(&me);
@@ -559,8 +560,8 @@ impl StatusView {
         }
     }
 
-    /// Where an event goes that found no free permit on node `me`. `avoid` and `is_sent` are those
-    /// of [`choose`].
+    /// Routes an event that found no free permit on node `me`. See [`choose`] for `avoid` and
+    /// `is_sent`.
     pub fn destination(
         &self,
         me: NodeId,
@@ -581,8 +582,8 @@ impl StatusView {
             } else if !avoid.contains(&node) {
                 let mut estimate = self.routes.load(&component.name, node);
                 if is_sent {
-                    // The scheduler knows where events wait, and an older estimate must not send
-                    // back what it has forwarded.
+                    // The scheduler has fresher queue data; a stale estimate must not bounce back
+                    // the events it forwarded.
                     estimate = estimate.min(load.permits);
                 }
                 let peer = PeerLoad {
@@ -600,10 +601,10 @@ impl StatusView {
             }
         }
         if local == 0 && peers.iter().all(|peer| peer.ready == 0) {
-            // A node that is being emptied serves until another one does.
+            // A draining node keeps serving until another node is ready.
             peers.extend(last);
         }
-        // An instance of a job starts for each event, so there is room where the plan has some.
+        // Jobs start an instance per event, so their capacity comes from the plan.
         let events = |node| self.events(&component.name, node);
         let targets = self.job_targets.get(&component.name).into_iter().flatten();
         for (&node, &permits) in targets.filter(|(node, _)| !avoid.contains(node)) {
@@ -628,7 +629,7 @@ impl StatusView {
         choose(me, local, &peers, is_sent, random, first)
     }
 
-    /// The node that has this instance, unless it is ending.
+    /// Returns the node that runs this instance, unless it is stopping.
     pub fn host_of(&self, instance: &InstanceId) -> Option<NodeId> {
         let has = |load: &ComponentLoad| {
             let mut instances = load.instances.iter();
@@ -671,8 +672,8 @@ impl StatusView {
         })
     }
 
-    /// What all nodes report of the answers of the definition with this fingerprint. Empty unless all
-    /// reports are here: a new owner must not judge a revision by the first ones that arrive.
+    /// Aggregates all nodes' bake reports for this fingerprint. Empty until all have arrived, so
+    /// that a new owner does not evaluate partial data.
     pub fn evidence(&self, name: &ComponentName, fingerprint: &str) -> Evidence {
         let loads = self.loads.get(name).into_iter().flatten();
         let on_trial = loads.filter(|(_, load)| load.has_trial);
@@ -687,7 +688,7 @@ impl StatusView {
         loads.any(|(_, load)| load.awaits_verdict)
     }
 
-    /// Whether instances of the definition with this fingerprint serve.
+    /// Whether any instance with this fingerprint is serving.
     pub fn serves(&self, name: &ComponentName, fingerprint: &str) -> bool {
         self.instance_reports(name)
             .any(|one| one.serves() && one.fingerprint == fingerprint)
@@ -702,7 +703,7 @@ impl StatusView {
         others.find(|one| one.version != *version)?.id.parse().ok()
     }
 
-    /// Tells of each node whether it has the image of a component, or that needs none.
+    /// Returns a predicate for nodes that have the component's image. Always true if it needs none.
     pub fn has_image(&self, component: &Component) -> impl Fn(NodeId) -> bool {
         let image = match &component.workload {
             Workload::Image(image) => image_mark(&image.resolved_reference()),
@@ -731,14 +732,14 @@ impl StatusView {
     }
 }
 
-/// Whether this node sees more than half of the nodes that belong to the cluster. `others`: those
-/// besides this one, also if they were last seen before its start.
+/// Whether this node sees a majority of the cluster. `others` counts the known peers, including
+/// those last seen before a restart.
 pub fn sees_majority(nodes: &BTreeMap<NodeId, Node>, others: usize) -> bool {
     let can_act = nodes.values().filter(|node| node.presence.can_act());
     can_act.count() * 2 > others + 1
 }
 
-/// Writes a value of a node's status.
+/// Serializes a value as a status row.
 pub fn row<T: Serialize>(value: &T) -> Option<Row> {
     // Structs of strings and numbers can always be serialized.
     Some(Row {
@@ -776,19 +777,20 @@ fn put<K: Ord + Clone, T>(
     }
 }
 
-/// The presence of a node for placement. `was`: its presence before.
+/// Maps a member state to its presence for placement. `was` is the previous presence.
 fn presence(state: State, was: Option<Presence>, is_frozen: bool) -> Presence {
     match state {
         State::Alive => Presence::Alive,
         State::Suspect => Presence::Suspect,
         State::Left => Presence::Left,
-        // A node that was given up stays down, even if others are lost later.
+        // A node already considered down stays down during a later mass failure.
         State::Down if is_frozen && was != Some(Presence::Down) => Presence::Missing,
         State::Down => Presence::Down,
     }
 }
 
-/// `None` if its name is invalid, which a node checks before it starts.
+/// Converts a node's report for placement. `None` if its name is invalid, which nodes check at
+/// startup.
 fn node_of(id: NodeId, node_info: &NodeInfo) -> Option<Node> {
     let mib = u32::try_from(node_info.memory >> 20).unwrap_or(u32::MAX);
     let engine = if node_info.runtime == Engine::Docker.to_string() {

@@ -17,14 +17,14 @@ use crate::crdt::status::{Cursor, DeltaAck, DeltaError, StatusDelta, StatusRepli
 use crate::crdt::{Key, Row};
 use crate::gossip::Peer;
 
-/// Changes within this time are sent as one delta. No warm request waits for it, and a cold start
-/// takes longer. At a thousand changes a second it saves nine of ten deltas.
+/// Batching window for deltas. Warm requests never wait for it, and a cold start takes longer. At
+/// 1,000 changes per second it saves 90 % of deltas.
 const BATCH_TIME: Duration = Duration::from_millis(10);
 
-/// The pauses after requests that failed.
+/// Backoff after failed requests.
 const RETRY: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(2));
 
-/// The replicated status of all nodes, and how much of its own this node has sent to each peer.
+/// The replicated status of all nodes, with per-peer replication progress.
 #[derive(Debug)]
 pub(super) struct StatusSync {
     replica: StatusReplica,
@@ -41,7 +41,7 @@ pub(super) struct StatusSync {
     rng: Rng,
 }
 
-/// How much of this node's status a peer has received.
+/// Replication progress of this node's status to one peer.
 #[derive(Debug)]
 struct PeerState {
     peer: Peer,
@@ -67,7 +67,7 @@ impl PeerState {
     }
 }
 
-/// What to send to a peer.
+/// A status replication request for a peer.
 #[derive(Debug)]
 pub(super) enum StatusRequest {
     Delta(StatusDelta),
@@ -93,7 +93,7 @@ impl StatusSync {
         self.has_broadcast |= self.replica.set(key, row);
     }
 
-    /// Sets or removes a row that only `reader` gets.
+    /// Sets or removes a row that is unicast to `reader`.
     pub(super) fn set_for(&mut self, reader: NodeId, key: Key, row: Option<Row>, now: Mono) {
         if self.replica.set_for(reader, key, row)
             && let Some(state) = self.peers.get_mut(&reader)
@@ -189,7 +189,7 @@ impl StatusSync {
         });
     }
 
-    /// The next request that is due. `number` identifies its answer.
+    /// Returns the next request that is due. `number` correlates its response.
     pub(super) fn poll_request(&mut self, now: Mono, number: u64) -> Option<(Peer, StatusRequest)> {
         if std::mem::take(&mut self.has_broadcast) {
             for state in self.peers.values_mut() {
@@ -209,7 +209,7 @@ impl StatusSync {
         Some((state.peer, StatusRequest::Delta(delta)))
     }
 
-    /// Processes the answer to the delta with this number. `None` if there was none.
+    /// Handles the response to delta `number`, or `None` if the call failed.
     pub(super) fn handle_ack(
         &mut self,
         node: NodeId,
@@ -244,7 +244,7 @@ impl StatusSync {
         }
     }
 
-    /// Processes the answer to the [`StatusRequest::Refresh`] with this number.
+    /// Handles the response to the [`StatusRequest::Refresh`] with this number.
     pub(super) fn handle_refresh(
         &mut self,
         node: NodeId,
@@ -265,7 +265,7 @@ impl StatusSync {
         }
     }
 
-    /// When to call [`Self::poll_request`] again.
+    /// Returns the next deadline for [`Self::poll_request`].
     pub(super) fn poll_timeout(&self) -> Option<Mono> {
         let next = [&self.deltas, &self.refreshes].map(Timers::first);
         next.into_iter().flatten().map(|(due, _)| *due).min()

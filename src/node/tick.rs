@@ -1,5 +1,5 @@
-//! One turn of the node: passes what each core has decided to the others, until none has anything
-//! more to do.
+//! The node's tick: feeds each state machine's outputs to the others until they reach a fixed
+//! point.
 
 use std::time::Duration;
 
@@ -16,34 +16,33 @@ use crate::gossip::{Event, Member, Output as Gossip, State};
 use crate::placement::assignments::{Assignments, Output as Assignment};
 use crate::placement::scheduler::{Definition, Output as Plan};
 
-/// How often one turn goes through all cores at most. Some rounds are enough; a node that needs more
-/// has two cores that answer each other without end.
+/// Maximum rounds per tick. A few normally suffice; reaching this indicates a livelock between
+/// state machines.
 const ROUNDS_MAX: u32 = 1000;
 
-/// How often the load of each component is compared with the one that was published.
+/// Interval for comparing each component's load with the published value.
 const LOAD_CHECK: Duration = Duration::from_millis(100);
 
-/// How long a starting node waits for a peer before it treats itself as the only node: a handshake
-/// whose first packet was lost, and a second more. If there are peers, it takes some tens of
-/// milliseconds.
+/// Time a starting node waits for a peer before acting alone: a handshake with one retransmission,
+/// plus one second. Live peers normally respond within tens of milliseconds.
 const PEER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long it waits for the status of all live members. The first attempt of a peer may go to the
-/// process that ran before, which costs the peer two seconds ([`STATUS_TIMEOUT`]).
+/// Time a starting node waits for the status of all live members. A peer's first attempt may go to
+/// the previous process and time out after two seconds ([`STATUS_TIMEOUT`]).
 const START_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long a peer may take to acknowledge a delta: many round trips.
+/// Timeout for a delta acknowledgement: many round trips.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long another node may take to send its votes. A later answer would still count, but the next
-/// request does as well.
+/// Timeout for a vote response. Later votes would still be valid, but the next request collects
+/// them anyway.
 const VOTE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How often a node has a turn at least, so that a longer pause is noticed as a standstill.
+/// Maximum time between ticks, so that a longer gap reveals a stall.
 const TURN_INTERVAL: Duration = Duration::from_millis(500);
 
 impl Node {
-    /// Lets all cores work until they have nothing more to do.
+    /// Runs all state machines until none makes progress.
     pub fn settle(&mut self, now: Now) {
         self.notice_standstill(now);
         self.handle_timeouts(now);
@@ -63,12 +62,12 @@ impl Node {
         self.outputs.push_back(Output::Restless);
     }
 
-    /// The next thing to do.
+    /// Returns the next action to execute.
     pub fn poll_output(&mut self) -> Option<Output> {
         self.outputs.pop_front()
     }
 
-    /// When to call [`Self::settle`] again at the latest.
+    /// Returns the next deadline for [`Self::settle`].
     pub fn poll_timeout(&self) -> Option<Mono> {
         let assignments = self.assignments.as_ref().filter(|_| self.has_planned);
         let cores = [
@@ -86,8 +85,8 @@ impl Node {
         cores.into_iter().flatten().min()
     }
 
-    /// If this node stood still, others may have worked its event sources. Then it listens to them as
-    /// after a start, and the source workers fire nothing until it has.
+    /// Detects a stall, during which peers may have taken over this node's event sources. The node
+    /// then resynchronizes as at startup, and source workers fire nothing until it has.
     fn notice_standstill(&mut self, now: Now) {
         let paused = self.last_turn.replace(now).map(|last| now.since(last));
         if let Some(assignments) = &mut self.assignments
@@ -96,7 +95,8 @@ impl Node {
             assignments.listen(now.mono);
             self.outputs.push_back(Output::StoodStill(paused));
         }
-        // What the last turn wanted is carried out, so the workers know which partitions were lost.
+        // The previous tick's outputs have been executed, so workers of lost partitions have been
+        // notified.
         let assignments = self.assignments.as_ref();
         let is_current = assignments.is_some_and(|assignments| !assignments.is_listening());
         self.view.set_current(is_current, now);
@@ -128,7 +128,7 @@ impl Node {
 
     // ---- members ----
 
-    /// Starts with a converged member list. For simulations that are too large to play every join.
+    /// Starts with a converged member list, for simulations too large to run every join.
     pub fn preload(&mut self, members: &[Member], now: Now) {
         self.membership.preload(members, now.mono);
         self.update_members(now.mono);
@@ -173,9 +173,8 @@ impl Node {
         self.outputs.push_back(Output::Registry(change));
     }
 
-    /// Tells the registry which nodes are alive and which belong to the cluster. It also waits for
-    /// nodes that were seen before the last restart: they may have writes of this node that its disk
-    /// has lost.
+    /// Notifies the registry of the live and known nodes. The latter include nodes seen before the
+    /// last restart, which may hold writes that this node's disk lost.
     pub(super) fn update_members(&mut self, now: Mono) {
         self.update_known(now);
         self.status_sync.prune(|node| {
@@ -198,7 +197,7 @@ impl Node {
         }
     }
 
-    /// Removes the status of a node that is gone from the view.
+    /// Removes a departed node's status from the view.
     fn drop_status(&mut self, node: NodeId) {
         let name = self.view.status().node_name(node);
         let instances = self.view.status().instance_counts(node);
@@ -222,7 +221,7 @@ impl Node {
                 continue;
             }
             if matches!(effect, Effect::Forward(_)) {
-                // The event must not be counted here any more when the other node counts it.
+                // Update the load first, so that the event is not counted on both nodes.
                 self.publish_load(&name, now.mono);
             }
             self.outputs.push_back(Output::Component(name, effect));
@@ -288,7 +287,8 @@ impl Node {
         true
     }
 
-    /// If this node is to be empty and has only what no other node can run, that stops too.
+    /// Last step of a full drain: stops the instances that no other node can run, once only they
+    /// remain.
     fn stop_the_last(&mut self) -> bool {
         let is_last = |one: &Activation| one.instance_count() == 0 || one.is_kept();
         let is_planned = self.has_planned && !self.changes.nodes && !self.keeps_instances;
@@ -300,8 +300,8 @@ impl Node {
         true
     }
 
-    /// Whether there is anything to plan for a component. Most are idle, and to read the definitions of
-    /// all would stop a node that joins a large cluster for seconds.
+    /// Whether a component needs planning. Most are idle, and loading every definition would stall
+    /// a node joining a large cluster for seconds.
     fn is_in_use(&self, name: &ComponentName) -> bool {
         self.scheduler.knows(name)
             || self.definitions.has_minimum(name)
@@ -327,7 +327,7 @@ impl Node {
             && alive.all(|member| status.nodes.contains_key(&member.peer.node))
     }
 
-    /// When to make the first plan even without the status of all others.
+    /// Deadline for making the first plan even without every peer's status.
     fn plans_at(&self) -> Mono {
         match (self.has_peers, self.membership.alive_count()) {
             (false, _) => self.started,

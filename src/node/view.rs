@@ -1,5 +1,4 @@
-//! What the rest of the process reads of the node while it works: the status of all nodes, and the
-//! plan. Only the node changes it.
+//! Read-only view of the node for other tasks: all nodes' status and the placement plan.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,8 +14,8 @@ use crate::placement::PlacementSnapshot;
 use crate::placement::controller::ElectionView;
 use crate::placement::forwarding::Destination;
 
-/// A node that did nothing for longer than this stood still: its process was stopped, or its machine
-/// suspended. The others need about as long to take it for dead.
+/// A longer gap between ticks is a stall, e.g. a stopped process or suspended machine. Peers take
+/// about as long to declare a node dead.
 pub(super) const STANDSTILL: Duration = Duration::from_secs(1);
 
 /// The cluster as one node sees it.
@@ -25,8 +24,8 @@ pub struct ClusterView {
     me: NodeId,
     status: RwLock<StatusView>,
     placement: ArcSwap<PlacementSnapshot>,
-    /// Since when the node knows what the others do, and its last turn; `None` while it listens to
-    /// them.
+    /// Time since which the view has been up to date, and the last tick. `None` while
+    /// resynchronizing.
     current: RwLock<Option<(Mono, Now)>>,
 }
 
@@ -45,8 +44,8 @@ impl ClusterView {
         self.me
     }
 
-    /// The status of all live nodes, including this one. Call nothing else of this type while you
-    /// hold it: the node may wait to change it, and would let no second reader in.
+    /// Returns the status of all live nodes, including this one. Do not call other methods while
+    /// holding the guard: a pending writer would deadlock a second read.
     pub fn status(&self) -> RwLockReadGuard<'_, StatusView> {
         self.status.read()
     }
@@ -55,11 +54,11 @@ impl ClusterView {
         self.status.write()
     }
 
-    /// Since when this node knows what the others do. `None` at first, and for some seconds after a
-    /// standstill: then it must fire nothing, because others may have done so.
+    /// Returns the time since which the view has been up to date. `None` at startup and for a few
+    /// seconds after a stall, when nothing may fire because peers may have done so.
     ///
-    /// A worker may wake up before the node does, so this compares the time with the node's last
-    /// turn. When there is a time again, the workers of lost partitions have been told to stop.
+    /// A worker may wake before the node does, so this also checks the age of the last tick. By the
+    /// time it returns `Some` again, workers of lost partitions have been signalled to stop.
     pub fn current_since(&self, now: Now) -> Option<Mono> {
         let current = *self.current.read();
         let (since, last_turn) = current?;
@@ -82,7 +81,7 @@ impl ClusterView {
         }
     }
 
-    /// Records a turn of the node.
+    /// Records a tick.
     pub(super) fn set_current(&self, is_current: bool, now: Now) {
         let mut current = self.current.write();
         let since = current.map_or(now.mono, |(since, _)| since);
@@ -98,8 +97,8 @@ impl ClusterView {
         self.placement.store(Arc::new(placement));
     }
 
-    /// Where an event goes that found no free permit on this node. `avoid` and `is_sent` are those
-    /// of [`crate::placement::forwarding::choose`].
+    /// Routes an event that found no free local permit. See
+    /// [`crate::placement::forwarding::choose`] for `avoid` and `is_sent`.
     pub fn destination(
         &self,
         component: &Component,

@@ -1,5 +1,6 @@
-//! Finds a home before the first start: for components that share a volume, which would otherwise start
-//! on several nodes, and for jobs, which may end before the cluster has seen where they ran.
+//! Resolves node bindings before the first start. Needed for components that share a volume, which
+//! could otherwise start on different nodes, and for jobs, which may exit before their location is
+//! reported.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,21 +16,21 @@ use crate::placement::scheduler::needs;
 #[derive(Debug, Default)]
 pub struct Sharers {
     pub components: Vec<Arc<Component>>,
-    /// The volumes that they share with it, and that its home does not have yet.
+    /// Shared volumes that the component's binding does not cover yet.
     pub volumes: BTreeSet<String>,
 }
 
-/// The volumes of a component are on these nodes, so it cannot have all of them.
+/// A component's volumes are spread over these nodes, so it cannot mount them all.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Apart(pub BTreeSet<NodeId>);
 
 impl Places<'_> {
-    /// The home that a component needs because of its sharers, or because it is a job. `None` if it needs
-    /// no new one, or no node can run it now. Nodes with the same facts choose the same node, and for
-    /// whichever sharer they ask.
+    /// Returns the binding required by shared volumes or by a job. `None` if no new binding is
+    /// needed or no node fits. Given the same view, every node picks the same result for every
+    /// sharing component.
     ///
     /// # Errors
-    /// The component and its sharers have different homes already.
+    /// The components are already bound to different nodes.
     pub fn shared_home(
         &self,
         component: &Component,
@@ -62,7 +63,7 @@ impl Places<'_> {
         }))
     }
 
-    /// A node with an instance, rather one that serves.
+    /// Returns a node with an instance, preferring a ready one.
     fn running(&self, component: &Component) -> Option<NodeId> {
         let mut loads = self.status.loads.get(&component.name)?.iter();
         let starting = loads.find(|(_, load)| load.starting > 0);
@@ -70,7 +71,7 @@ impl Places<'_> {
         self.serving(component).next().or(starting)
     }
 
-    /// The node for all of these components together.
+    /// Selects a node that satisfies all of these components.
     fn fitting(&self, all: &[&Component], placement: &PlacementSnapshot) -> Option<NodeId> {
         let first = all.first()?;
         let mut together = needs(first);

@@ -1,5 +1,4 @@
-//! Decides which component tries next, when a fact about one component frees or needs what all of them
-//! share: starts and memory.
+//! Arbitrates the resources that components share: start slots and memory.
 
 use std::mem::take;
 
@@ -8,21 +7,21 @@ use crate::activation::{Activation, Fact};
 use crate::base::id::ComponentName;
 use crate::base::time::{Mono, Now};
 
-/// A piece of work. It may lead to further steps, which come before those that were planned earlier.
+/// A work item. Its follow-up steps run depth-first, before previously queued ones.
 pub(super) enum Step {
     Apply(ComponentName, Fact),
-    /// A start is over: the components that wait for one try again.
+    /// A start slot was freed: retry the components waiting for one.
     OfferStart,
-    /// The components that wait for memory try again, and so does the one that is named here.
+    /// Memory was freed: retry the components waiting for it, plus the given one.
     OfferMemory(Option<ComponentName>),
     /// Records whether a component waits for memory.
     SetShort(ComponentName, bool),
-    /// A component needs this many bytes from the others.
+    /// Evict other components' instances to free this many bytes.
     MakeRoom(ComponentName, u64),
 }
 
 impl Instances {
-    /// Applies a fact, and everything that follows from it for other components.
+    /// Applies an input event and all its knock-on effects on other components.
     pub(super) fn run(&mut self, name: ComponentName, fact: Fact, now: Now) {
         let mut steps = vec![Step::Apply(name, fact)];
         while let Some(step) = steps.pop() {
@@ -40,15 +39,16 @@ impl Instances {
         }
     }
 
-    /// The component whose event has waited longest comes first; those without events come last.
+    /// Retries components waiting for a start slot, oldest queued event first. Those without events
+    /// come last.
     fn offer_start(&mut self) -> Vec<Step> {
         let mut names = Vec::from_iter(take(&mut self.waiting_to_start));
         names.sort_by_key(|name| self.waits_since(name).unwrap_or(Mono(u64::MAX)));
         names.into_iter().map(tick).collect()
     }
 
-    /// Components with waiting events come first: memory that was freed for them must not go back to
-    /// the component that gave it.
+    /// Retries components waiting for memory. Those with queued events come first, so that an
+    /// evicted component does not reclaim the memory.
     fn offer_memory(&mut self, also: Option<ComponentName>) -> Vec<Step> {
         self.short_of_memory.extend(also);
         let mut names = Vec::from_iter(take(&mut self.short_of_memory));
@@ -56,9 +56,8 @@ impl Instances {
         names.into_iter().map(tick).collect()
     }
 
-    /// Stops unused instances of other components, the longest unused first and no more than
-    /// necessary, so that `reserve` bytes become free. If all of them together are not enough, none
-    /// is stopped, and the component gets [`Fact::NoRoom`].
+    /// Evicts just enough idle instances of other components, in LRU order, to free `reserve`
+    /// bytes. If that is impossible, evicts none and sends the component [`Fact::NoRoom`].
     fn make_room(&self, name: ComponentName, reserve: u64, now: Now) -> Vec<Step> {
         let capacity = self.capacity;
         let left = capacity.saturating_sub(self.totals.reserved);
