@@ -1,8 +1,8 @@
-//! Decides for one alert which problems its receiver is told, and when. Knows no address and no transport.
+//! Sans-IO alerting: decides which problems to send to an alert's receiver, and when.
 //!
-//! Every node has a [`Notifier`] for each alert, and one of them, the owner, sends. What is to be told goes into the
-//! [`Ledger`] before it is sent, and is marked as told afterwards. So an owner that dies in between causes a
-//! second message, and never a lost one.
+//! Every node runs a [`Notifier`] per alert, but only the owner sends. Notifications are written to
+//! the [`Ledger`] before sending and marked as delivered afterwards, so delivery is at-least-once
+//! even if the owner dies.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -19,38 +19,38 @@ mod tests;
 pub use message::Message;
 pub use notification_log::{Ledger, Mark, Problem};
 
-/// How long a receiver may take for one message.
+/// Timeout for delivering one notification.
 pub const SEND_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The pauses after failed deliveries, and after failed writes of the ledger.
+/// Backoff after failed deliveries and failed notification log writes.
 const RETRY: Backoff = Backoff::new(Duration::from_secs(5), Duration::from_secs(300));
 
-/// How often a heartbeat is sent, and how often Alertmanager hears of open problems. It forgets them after five
-/// minutes.
+/// Interval for heartbeats and for resending open problems to Alertmanager, which expires them
+/// after five minutes.
 const REPEAT: Duration = Duration::from_secs(60);
 
-/// A new owner waits so much longer than [`Alert::wait`] for the marks of the last one. By default that is longer
-/// than a delivery and than the pause between two comparisons of the registry.
+/// Time beyond [`Alert::wait`] that a new owner waits for the previous owner's entries. By default
+/// the total exceeds both a delivery and the anti-entropy interval.
 const TAKEOVER: Duration = Duration::from_secs(5);
 
-/// After such a pause between two turns, another node may have been the owner.
+/// A longer gap between ticks is a stall, during which another node may have been the owner.
 const STANDSTILL: Duration = Duration::from_secs(10);
 
-/// How long a message waits for a disk that is full or hangs.
+/// Maximum time a notification waits for a full or hung disk.
 const SAVE_PATIENCE: Duration = Duration::from_secs(3);
 
-/// A problem that keeps coming back must be gone so many times longer: an hour by default.
+/// Quiet time multiplier for flapping problems, giving an hour by default.
 const FLAPPING_FACTOR: u32 = 12;
 
-/// For how long a problem is remembered after its end. It is also the longest `Retry-After` that is obeyed.
+/// Retention of resolved problems, and the cap on `Retry-After`.
 const HOUR: Duration = Duration::from_secs(3600);
 
-/// Why a message was not delivered.
+/// A failed notification delivery.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Undelivered {
-    /// For users. It has no part of the address.
+    /// User-facing message. Never contains any part of the URL.
     pub reason: String,
-    /// The pause that the receiver has asked for.
+    /// Delay requested by the receiver.
     pub retry_after: Option<Duration>,
 }
 
@@ -63,24 +63,24 @@ impl From<String> for Undelivered {
     }
 }
 
-/// A write of the ledger. It must fail if the registry no longer has `before`.
+/// A compare-and-swap of the notification log. Must fail unless the registry still holds `before`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Save {
     pub before: Ledger,
     pub after: Ledger,
 }
 
-/// A problem as this node has seen it.
+/// A locally observed problem.
 #[derive(Debug)]
 struct Sighting {
     problem: Problem,
     first: Mono,
     last: Now,
-    /// Whether the ledger has had it as open.
+    /// Whether the notification log has recorded it as open.
     is_marked: bool,
 }
 
-/// Something that is tried again after a failure.
+/// Retry state with exponential backoff.
 #[derive(Debug, Default)]
 struct Attempts {
     failures: u32,
@@ -94,22 +94,22 @@ impl Attempts {
     }
 }
 
-/// One alert on one node.
+/// The notification state machine for one alert on one node.
 #[derive(Debug)]
 pub struct Notifier {
     alert: Alert,
-    /// Tells the ledgers that this notifier wrote from all others.
+    /// Writer ID that identifies this notifier's own log writes.
     id: u64,
     rng: Rng,
     sightings: BTreeMap<String, Sighting>,
     is_all_well: bool,
     last_turn: Mono,
     owner_since: Option<Mono>,
-    /// The ledger with all that this node has done. A node that cannot write goes by it.
+    /// Working copy of the log, including unsaved changes. Authoritative if this node cannot write.
     ledger: Ledger,
-    /// What the registry had at the last turn.
+    /// The registry's copy at the last tick.
     stored: Ledger,
-    /// The last ledger of another writer that was taken in.
+    /// The last log merged from another writer.
     foreign: Ledger,
     unsaved_since: Option<Mono>,
     untold_since: Option<Mono>,
@@ -143,8 +143,8 @@ impl Notifier {
         }
     }
 
-    /// Takes the open problems, and the ledger that the registry has. Is called about once a second, and before
-    /// each poll.
+    /// Updates the open problems and the stored log. Call about once a second, and before each
+    /// poll.
     pub fn handle_turn(
         &mut self,
         mut open: Vec<Problem>,
@@ -175,7 +175,7 @@ impl Notifier {
         self.untold_since = is_untold.then(|| self.untold_since.unwrap_or(now.mono));
     }
 
-    /// The next write of the ledger. [`Self::handle_saved`] takes its result.
+    /// Returns the next log write. Pass its result to [`Self::handle_saved`].
     pub fn poll_save(&mut self, now: Mono) -> Option<Save> {
         if self.unsaved_since.is_none() || self.saving.is_some() || now < self.saves.not_before {
             return None;
@@ -197,7 +197,8 @@ impl Notifier {
         self.unsaved_since = (saved.as_ref() != Some(&self.ledger)).then_some(now);
     }
 
-    /// The next message, which is empty for a heartbeat. [`Self::handle_sent`] takes its result.
+    /// Returns the next notification, which is empty for a heartbeat. Pass its result to
+    /// [`Self::handle_sent`].
     pub fn poll_send(&mut self, now: Mono) -> Option<Message> {
         let is_saved = self
             .unsaved_since
@@ -251,7 +252,7 @@ impl Notifier {
                 let asked = retry_after.unwrap_or_default().min(HOUR);
                 self.sends.fail(asked, now.mono, &mut self.rng);
                 if self.alert.format == AlertFormat::Heartbeat {
-                    // A long pause would be a false alarm.
+                    // Cap the backoff, because a long heartbeat gap would raise a false alarm.
                     self.sends.failures = self.sends.failures.min(3);
                 }
             }
@@ -267,7 +268,7 @@ impl Notifier {
             .is_some_and(|since| now.since(since) >= self.takeover())
     }
 
-    /// Takes in what others have written. The registry also shows our own writes, and undoes those that fail.
+    /// Merges other writers' changes. Our own writes, including rolled-back ones, are ignored.
     fn take_in(&mut self, stored: Ledger) {
         if stored.writer != self.id && stored != self.foreign {
             self.ledger = match self.unsaved_since {
@@ -307,14 +308,15 @@ impl Notifier {
             let sighting = sighting.or_insert_with(|| new(&problem));
             (sighting.problem, sighting.last) = (problem, now);
         }
-        // For a problem that only others have seen, the quiet time begins now.
+        // For a problem observed only by other nodes, the quiet time starts now.
         for (key, mark) in marks.iter().filter(|(_, mark)| mark.is_open()) {
             let sighting = self.sightings.entry(key.clone());
             sighting.or_insert_with(|| new(&mark.problem)).is_marked = true;
         }
     }
 
-    /// Marks new problems. Any node does so for a problem that the owner has missed, such as during its restart.
+    /// Records new problems. Any node does so for problems that the owner missed, e.g. while
+    /// restarting.
     fn begin(&mut self, now: Now) {
         let (acts, missed_after) = (self.acts(now.mono), self.takeover() * 2);
         for sighting in self.sightings.values_mut().filter(|one| !one.is_marked) {
@@ -324,7 +326,7 @@ impl Notifier {
         }
     }
 
-    /// Marks problems as over, and forgets old ones.
+    /// Resolves problems and expires old entries.
     fn end(&mut self, now: Now) {
         if !self.acts(now.mono) {
             return;
@@ -351,8 +353,8 @@ impl Notifier {
             (mark.is_open() && mark.is_told).then_some((mark, last.wall, overdue))
         });
         let ending = Vec::from_iter(ending);
-        // Ends are collected before they are marked, and then sent at once. A problem that returned in between
-        // would be told a second time.
+        // Batch resolutions before recording them, then send immediately. Otherwise a problem that
+        // recurred in between would be notified twice.
         if self.sending.is_none() && ending.iter().any(|(_, _, overdue)| *overdue >= alert.wait) {
             for (mark, until, _) in ending {
                 (mark.until, mark.is_told) = (Some(until), false);

@@ -1,8 +1,7 @@
-//! The entries of the event log: what happened in the cluster, where, when and why.
+//! Sans-IO data structures of the cluster event log.
 //!
-//! Each node keeps its latest entries in blocks that are replicated as rows of its node status.
-//! Whoever reads the log merges the blocks of all nodes by time. A core without IO: it knows
-//! nothing of how blocks are replicated, and must be told when a node is gone.
+//! Each node keeps its latest entries in blocks, replicated as rows of its node status. Readers
+//! merge all nodes' blocks by time. The caller handles replication and reports node departures.
 
 use serde::{Deserialize, Serialize};
 
@@ -15,42 +14,43 @@ mod ring;
 pub use merged::{EventRecord, Filter, Timeline};
 pub use ring::{BLOCKS, Block, KEPT, Ring};
 
-/// The maximum length of a text in bytes; a longer one is cut. It fits two lines of a wide
-/// terminal: a reason, and the last line that an instance wrote.
+/// Maximum text length in bytes; longer texts are truncated. Fits two wide terminal lines: a reason
+/// and an instance's last output line.
 pub const TEXT_MAX: usize = 400;
 
-/// A node that does not know a variant drops the whole block of entries, so prefer an existing one.
+/// The resource that an event is about. Prefer existing variants: older nodes drop the whole block
+/// if it contains an unknown one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Subject {
-    /// By name.
+    /// A component name.
     Component(String),
-    /// By id.
+    /// An instance ID.
     Instance(String),
-    /// By name.
+    /// An event source name.
     Source(String),
-    /// By name.
+    /// A setting name.
     Setting(String),
-    /// By name.
+    /// A node name.
     Node(String),
-    /// By name.
+    /// A project name.
     Project(String),
-    /// By name.
+    /// An alert name.
     Alert(String),
-    /// By host.
+    /// A certificate's host name.
     Certificate(String),
-    /// Of the admin API, by name.
+    /// An admin API token name.
     Token(String),
-    /// Of the cluster, by number.
+    /// A cluster secret's generation number.
     Secret(String),
-    /// By name.
+    /// A volume name.
     Volume(String),
-    /// By name.
+    /// A queue name.
     Queue(String),
 }
 
 impl Subject {
-    /// The kind as a word, and the name or id.
+    /// The subject's kind label and its name or ID.
     #[must_use]
     pub fn parts(&self) -> (&'static str, &str) {
         match self {
@@ -73,7 +73,7 @@ impl Subject {
 /// One entry of the event log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
-    /// The time on the clock of the node that wrote the entry.
+    /// The timestamp, from the writing node's clock.
     pub at: Wall,
     pub what: EventKind,
     pub subject: Subject,
@@ -82,11 +82,10 @@ pub struct Entry {
     pub component: Option<String>,
     /// The reason and other details; at most [`TEXT_MAX`] bytes.
     pub text: String,
-    /// A key for what several nodes observe independently. Of all entries with the same key only
-    /// one is shown.
+    /// Deduplication key for events that several nodes observe independently.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub once: Option<String>,
-    /// Who has asked for it, and from where.
+    /// Identity and origin of the caller that caused the event.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub by: Option<String>,
 }
@@ -122,7 +121,7 @@ impl Entry {
         }
     }
 
-    /// Marks the entry as one that several nodes write, with the key that they share.
+    /// Sets the deduplication key, for an event that several nodes record.
     #[must_use]
     pub fn once(self, key: String) -> Self {
         Self {

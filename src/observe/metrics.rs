@@ -1,7 +1,7 @@
-//! The numbers of components: requests, their statuses and times, cold starts, and what instances use.
+//! Sans-IO component metrics: requests, status classes, latency, cold starts and resource usage.
 //!
-//! The data plane counts in a [`Meter`]. The daemon empties the meters into [`Sums`] about once a second, and
-//! gives those to the [`Recorder`]. Does no IO and reads no clock.
+//! The data plane counts in a [`Meter`]. About once a second, the daemon drains the meters into
+//! [`Sums`] and passes those to the [`Recorder`].
 
 pub mod blocks;
 mod histogram;
@@ -16,43 +16,43 @@ pub use meter::{Class, Meter, Question, Sender};
 pub use recorder::{Recorder, Span};
 pub use spikes::Wave;
 
-/// What was counted in some time. Its fields are stored in this order, so a new field needs a new
-/// [`blocks::FORMAT`].
+/// Metrics accumulated over an interval. Field order is the storage format, so a new field needs a
+/// new [`blocks::FORMAT`].
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Sums {
     /// Requests by their [`Class`].
     pub classes: [u64; 5],
-    /// The times until the heads of the answers, with the wait for an instance.
+    /// Latency to the response headers, including queueing for an instance.
     pub times: Histogram,
-    /// The sum of these times in microseconds.
+    /// Total latency in microseconds.
     pub micros: u64,
     /// Instances that became ready while requests waited.
     pub cold_starts: u64,
-    /// The microseconds that these took for the image, the start and the readiness.
+    /// Total cold start time in microseconds, split into pull, start and readiness.
     pub cold_micros: [u64; 3],
-    /// The processor time of the instances in microseconds.
+    /// Instance CPU time in microseconds.
     pub processor_micros: u64,
-    /// The highest levels in this time.
+    /// Peak gauge values in the interval.
     pub peak: Levels,
 }
 
-/// What a component has at one moment.
+/// A component's point-in-time gauges.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Levels {
     pub instances: u64,
     pub in_flight: u64,
     pub waiting: u64,
-    /// In bytes.
+    /// Memory usage in bytes.
     pub memory: u64,
 }
 
 impl Sums {
-    /// Adds the same time of another revision, component or node.
+    /// Merges another revision, component or node for the same interval. Gauges are summed.
     pub fn add(&mut self, other: &Self) {
         self.merge(other, u64::saturating_add);
     }
 
-    /// Adds another time of the same instances.
+    /// Merges another interval of the same instances. Gauges take the maximum.
     pub fn append(&mut self, other: &Self) {
         self.merge(other, u64::max);
     }
@@ -77,7 +77,7 @@ impl Sums {
         self.classes.iter().copied().fold(0, u64::saturating_add)
     }
 
-    /// Requests that got a 5xx or no answer.
+    /// Counts requests that got a 5xx or no response.
     pub fn errors(&self) -> u64 {
         let of = |class| self.classes[class as usize];
         of(Class::ServerError).saturating_add(of(Class::Unanswered))
@@ -94,7 +94,7 @@ mod tests {
 
     use super::*;
 
-    /// So many good answers that took so many milliseconds each, and so many errors.
+    /// Builds metrics for `good` successes and `errors` failures of `millis` each.
     pub(crate) fn sums(good: u64, millis: u64, errors: u64) -> Sums {
         let meter = Meter::default();
         let time = Duration::from_millis(millis);

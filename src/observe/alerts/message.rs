@@ -1,4 +1,4 @@
-//! A message of an alert, in the form that each kind of receiver takes.
+//! Renders alert notifications for each kind of receiver.
 
 use jiff::Timestamp;
 use serde_json::{Value, json};
@@ -8,14 +8,15 @@ use crate::base::hash::hash64;
 use crate::base::time::Wall;
 use crate::model::alert::ProblemKind;
 
-/// The longest text for people, in bytes. ntfy makes an attachment of more than 4,096, and Slack cuts at 4,000.
+/// Maximum text length in bytes. ntfy turns more than 4,096 into an attachment, and Slack truncates
+/// at 4,000.
 const TEXT_MAX: usize = 3500;
 
-/// Problems that have begun or ended at about the same time.
+/// A batch of problems that fired or resolved at about the same time.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Message {
     pub marks: Vec<Mark>,
-    /// How many further problems wait for room in the ledger.
+    /// Number of further problems waiting for space in the notification log.
     pub more: usize,
 }
 
@@ -46,7 +47,7 @@ impl Message {
         }
     }
 
-    /// For an incoming webhook of Slack or Mattermost.
+    /// Renders a Slack or Mattermost incoming webhook payload.
     pub fn slack(&self) -> Value {
         let sign = if self.has_open() {
             ":rotating_light:"
@@ -57,7 +58,7 @@ impl Message {
         json!({"text": text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;")})
     }
 
-    /// For the root address of an ntfy server.
+    /// Renders a payload for an ntfy server's root URL.
     pub fn ntfy(&self, topic: &str) -> Value {
         let (priority, tag) = if self.has_open() {
             (4, "rotating_light")
@@ -67,12 +68,12 @@ impl Message {
         json!({"topic": topic, "title": self.title(), "message": self.text(), "priority": priority, "tags": [tag]})
     }
 
-    /// For `/api/v2/alerts` of Alertmanager.
+    /// Renders a payload for Alertmanager's `/api/v2/alerts`.
     pub fn alertmanager(&self) -> Value {
         self.marks.iter().map(alert).collect()
     }
 
-    /// What Alertmanager sends to a webhook, which many receivers read, and a `text` for people.
+    /// Renders Alertmanager's widely supported webhook payload, plus a human-readable `text`.
     pub fn webhook(&self, receiver: &str) -> Value {
         let status = |is_open| if is_open { "firing" } else { "resolved" };
         let alerts = self.marks.iter().map(|mark| {
@@ -100,7 +101,8 @@ impl Message {
         })
     }
 
-    /// For `sendmail -t`. The same news get the same `Message-ID`, by which mail programs drop the second copy.
+    /// Renders an email for `sendmail -t`. The `Message-ID` is deterministic, so that mail clients
+    /// drop duplicates.
     pub fn mail(&self, to: &str) -> String {
         let news = self.marks.iter().map(|mark| {
             let (key, since) = (&mark.problem.key, mark.problem.since);
@@ -122,7 +124,7 @@ impl Message {
         self.marks.iter().any(Mark::is_open)
     }
 
-    /// The open problems first.
+    /// Iterates over the entries, open problems first.
     fn sorted(&self) -> impl Iterator<Item = &Mark> {
         let over = self.marks.iter().filter(|mark| !mark.is_open());
         self.marks.iter().filter(|mark| mark.is_open()).chain(over)
@@ -177,14 +179,14 @@ fn details(mark: &Mark) -> String {
     }
 }
 
-/// Such as `2026-12-26 14:05:09 UTC`.
+/// Formats a time like `2026-12-26 14:05:09 UTC`.
 fn moment(at: Wall) -> String {
     format!("{:.0}", Timestamp::from(at))
         .replace('T', " ")
         .replace('Z', " UTC")
 }
 
-/// A problem in the terms of Prometheus. Its labels identify it.
+/// Converts a problem to a Prometheus alert, identified by its labels.
 fn alert(mark: &Mark) -> Value {
     let Problem {
         key,
@@ -215,7 +217,8 @@ fn alert(mark: &Mark) -> Value {
         alert["labels"]["component"] = json!(component);
     }
     if let Some(until) = mark.until {
-        // Two clocks may have given the two times, and Alertmanager refuses an end before the start.
+        // The times may come from different clocks, and Alertmanager rejects an end before the
+        // start.
         alert["endsAt"] = json!(until.max(*since).to_string());
     }
     alert

@@ -1,4 +1,4 @@
-//! What the receiver of an alert was told and is still to be told, as a row of the registry keeps it.
+//! An alert's log of sent and pending notifications, stored as a registry row.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -10,20 +10,20 @@ use crate::base::time::Wall;
 use crate::model::alert::ProblemKind;
 use crate::model::terminal::sanitized;
 
-/// How many problems a ledger takes. A mark has about a kilobyte at most, so two merged ledgers fit into a row.
+/// Maximum entries per log. Each takes at most about 1 KB, so two merged logs fit in a row.
 pub(super) const MARKS_MAX: usize = 100;
 
-/// The longest title and the longest text of a mark, in bytes.
+/// Maximum title and text lengths of an entry, in bytes.
 const TITLE_MAX: usize = 150;
 const TEXT_MAX: usize = 600;
 
-/// A problem flaps when it begins so often within an hour.
+/// Occurrences per hour at which a problem counts as flapping.
 const FLAPPING: u32 = 3;
 
-/// Something that needs a person.
+/// A condition that needs operator attention.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Problem {
-    /// The same on every node, such as `crash/shop`.
+    /// Cluster-wide deduplication key, such as `crash/shop`.
     pub key: String,
     pub kind: ProblemKind,
     pub subject: String,
@@ -33,15 +33,15 @@ pub struct Problem {
     pub since: Wall,
 }
 
-/// The state of one problem.
+/// Notification state of one problem.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Mark {
     pub problem: Problem,
-    /// When it was last seen, if it is over.
+    /// Time last observed, if resolved.
     pub until: Option<Wall>,
-    /// Whether the receiver has certainly heard this state last.
+    /// Whether this is known to be the last state delivered to the receiver.
     pub is_told: bool,
-    /// How often it has begun since `first`.
+    /// Number of occurrences since `first`.
     pub times: u32,
     pub first: Wall,
 }
@@ -55,8 +55,8 @@ impl Mark {
         self.times >= FLAPPING
     }
 
-    /// If two copies disagree, nobody knows what the receiver has heard last, so it is told again. The end of a
-    /// problem never takes the place of a beginning that was not told.
+    /// Merges a concurrent entry. On disagreement the receiver's state is unknown, so it is
+    /// notified again. A resolution never replaces an undelivered firing.
     fn merge(&mut self, other: Self) {
         let agree = self.is_open() == other.is_open();
         let is_told = agree && self.is_told && other.is_told;
@@ -74,21 +74,21 @@ impl Mark {
     }
 }
 
-/// The state of one alert.
+/// The notification log of one alert.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Ledger {
-    /// By the key of the problem.
+    /// Entries by problem key.
     pub marks: BTreeMap<String, Mark>,
-    /// When the receiver last took a message.
+    /// Time of the last successful delivery.
     pub delivered: Option<Wall>,
-    /// When and why the last attempt failed.
+    /// Time and error of the last attempt, if it failed.
     pub failed: Option<(Wall, String)>,
-    /// The notifier that wrote it, or 0 after a merge.
+    /// The notifier that last wrote this record, or 0 after a merge.
     pub(super) writer: u64,
 }
 
 impl Ledger {
-    /// Joins two copies that were written at the same time.
+    /// Merges two concurrently written logs.
     #[must_use]
     pub fn merge(mut self, other: Self) -> Self {
         let attempt = |one: &Self| one.failed.as_ref().map(|(at, _)| *at).or(one.delivered);
@@ -105,7 +105,7 @@ impl Ledger {
         self
     }
 
-    /// Notes that a problem has begun. Returns false if there is no room for it.
+    /// Records a problem as open. Returns false if the log is full.
     pub(super) fn open(&mut self, problem: &Problem, now: Wall) -> bool {
         let earlier = self.marks.remove(&problem.key);
         if earlier.is_none() && self.marks.len() >= MARKS_MAX {
@@ -133,7 +133,7 @@ impl Ledger {
         true
     }
 
-    /// Notes that the receiver has taken these marks. One that has changed meanwhile is still to be told.
+    /// Marks these entries as delivered. Entries that changed meanwhile stay pending.
     pub(super) fn told(&mut self, sent: &[Mark]) {
         for sent in sent {
             let mark = self.marks.entry(sent.problem.key.clone());

@@ -1,4 +1,5 @@
-//! One notifier with a disk and a receiver. `simulations/alerts.rs` has several nodes.
+//! Tests of a single notifier with a fake disk and receiver. `simulations/alerts.rs` covers
+//! multiple nodes.
 
 use std::ops::Range;
 
@@ -8,10 +9,10 @@ use crate::model::alert::ProblemKind;
 
 struct Rig {
     format: AlertFormat,
-    /// The subject of each problem, and the seconds in which it is open.
+    /// Each problem's subject and active time range, in seconds.
     problems: Vec<(String, Range<u64>)>,
     is_disk_full: bool,
-    /// The receiver refuses messages before this second, and asks for a pause of 100 s.
+    /// Until this second, the receiver rejects messages with a `Retry-After` of 100 s.
     busy_until: u64,
 }
 
@@ -28,7 +29,7 @@ fn rig(format: AlertFormat, problems: &[(&str, Range<u64>)]) -> Rig {
 }
 
 impl Rig {
-    /// The messages that are sent, each with its second.
+    /// Runs the scenario and returns the sent messages with their times in seconds.
     fn play(&self, seconds: u64) -> Vec<(u64, Message)> {
         let mut notifier = Notifier::new(Alert::usual(self.format), Rng::from_seed(1));
         let (mut stored, mut sent) = (Ledger::default(), Vec::new());

@@ -1,7 +1,5 @@
-//! The entries of all nodes, merged into one event log. Entries of nodes that are gone are kept as
-//! long as there is room.
-//!
-//! Knows nothing of how blocks are replicated.
+//! Merges all nodes' entries into one event log. Entries of a bounded number of departed nodes are
+//! retained.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -12,8 +10,8 @@ use crate::base::id::NodeId;
 use crate::base::time::Wall;
 use crate::observe::events::{Block, Entry, KEPT, Subject};
 
-/// How many nodes that are gone keep their entries, some 100 KiB each. To find out what went wrong,
-/// people look at the last few nodes that died.
+/// Number of departed nodes whose entries are retained, at about 100 KiB each. Troubleshooting
+/// needs only the last few.
 const GONE_MAX: usize = 16;
 
 /// An entry and the node that wrote it.
@@ -23,7 +21,7 @@ pub struct EventRecord {
     pub name: String,
     /// The incarnation of the node when it wrote the entry.
     pub incarnation: u64,
-    /// The number of the entry in that incarnation.
+    /// Sequence number within that incarnation.
     pub number: u64,
     pub entry: Entry,
 }
@@ -58,24 +56,24 @@ impl Filter {
     }
 }
 
-/// The incarnation, and the number of the entry in it.
+/// An entry's incarnation and sequence number.
 type Position = (u64, u64);
 
-/// The entries of all nodes. Invariant: at most [`KEPT`] per node, and of at most 16 nodes that are
-/// gone.
+/// The merged entries of all nodes. Invariant: at most [`KEPT`] per node, and at most 16 departed
+/// nodes.
 #[derive(Debug, Default)]
 pub struct Timeline {
     nodes: BTreeMap<NodeId, BTreeMap<Position, Arc<EventRecord>>>,
     /// The last entry that each node itself has reported.
     reported: BTreeMap<NodeId, Position>,
-    /// Nodes that are gone, the earliest first.
+    /// Departed nodes, oldest first.
     gone: VecDeque<NodeId>,
     /// The `once` keys of all entries that are held.
     once_keys: BTreeSet<String>,
 }
 
 impl Timeline {
-    /// Adds a block that its own node has reported, which is therefore alive. Returns the new
+    /// Merges a block published by its origin node, marking that node as alive. Returns the new
     /// entries in order.
     pub fn take(&mut self, node: NodeId, block: Block) -> Vec<Arc<EventRecord>> {
         self.gone.retain(|gone| *gone != node);
@@ -93,7 +91,7 @@ impl Timeline {
         added
     }
 
-    /// Adds a block that another node remembers.
+    /// Merges a historical block fetched from a third node.
     pub fn add_remembered(&mut self, node: NodeId, block: Block) {
         if !self.nodes.contains_key(&node) {
             self.gone.push_back(node);
@@ -102,7 +100,7 @@ impl Timeline {
         self.drop_oldest();
     }
 
-    /// Marks a node as gone. Its entries are kept as long as there is room.
+    /// Marks a node as departed. Its entries are retained until evicted by later departures.
     pub fn mark_gone(&mut self, node: NodeId) {
         if self.nodes.contains_key(&node) && !self.gone.contains(&node) {
             self.gone.push_back(node);
@@ -194,8 +192,8 @@ impl Timeline {
         all
     }
 
-    /// The blocks that no node reports about itself any more: those of nodes that are gone, and of
-    /// earlier incarnations of the others. It also includes everything known of `asker`.
+    /// Returns the blocks that their origin no longer publishes: those of departed nodes and
+    /// earlier incarnations. Also includes all entries of `asker`.
     #[must_use]
     pub fn past(&self, asker: NodeId) -> Vec<(NodeId, Block)> {
         let mut blocks = Vec::new();
@@ -387,7 +385,7 @@ mod tests {
             (timeline.nodes.len(), timeline.gone.len()),
             (1 + GONE_MAX, GONE_MAX)
         );
-        // A node that is back is not dropped with those that are gone.
+        // A rejoined node is not evicted with the departed ones.
         let back = NodeId(1 + 2 * GONE_MAX as u64);
         timeline.take(back, block(back.0, 1, vec![entry(9, "a")]));
         assert!(!timeline.gone.contains(&back));

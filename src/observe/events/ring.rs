@@ -1,6 +1,4 @@
-//! The latest entries of one node, in blocks that are replicated as they are.
-//!
-//! Knows nothing of other nodes.
+//! Ring buffer of one node's latest entries, in blocks that are the unit of replication.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -14,19 +12,19 @@ use crate::observe::events::Entry;
 /// 200 bytes per entry that is 1.5 KiB to each peer on average, about two packets.
 const BLOCK_ENTRIES: usize = 16;
 
-/// A block with this many bytes takes no more entries, so that long texts do not make it larger
-/// than many entries would. A row may have 64 KiB.
+/// Size in bytes at which a block is sealed, so that long texts do not inflate it. The row limit is
+/// 64 KiB.
 const BLOCK_BYTES: usize = 4096;
 
-/// How many blocks a node keeps. Their 512 entries cover 170 instances from start to end, and take
-/// at most 150 KiB, usually 100. All nodes keep the blocks of all others: some 5 MiB with 50 nodes.
+/// Blocks retained per node. Their 512 entries cover 170 instance lifecycles and take 100 to 150
+/// KiB. Every node holds all nodes' blocks: about 5 MiB with 50 nodes.
 pub const BLOCKS: usize = 32;
 
-/// How many entries are kept per node.
+/// Maximum entries retained per node.
 pub const KEPT: usize = BLOCKS * BLOCK_ENTRIES;
 
-/// A clock that is set back by more than this was wrong before. Entries then have the new time, or a search
-/// by time would not find them.
+/// Largest backward clock step that is clamped. After a larger one, entries use the corrected time
+/// so that time-range queries find them.
 const SET_BACK_MAX: Duration = Duration::from_secs(60);
 
 /// Consecutive entries of one node.
@@ -35,17 +33,17 @@ pub struct Block {
     /// The incarnation of the node that wrote them.
     pub incarnation: u64,
     pub name: String,
-    /// The number of the first entry, counted from the start of the node.
+    /// The sequence number of the first entry, counted since node startup.
     pub first: u64,
-    /// In the order in which they were written.
+    /// The entries, oldest first.
     pub entries: Vec<Entry>,
 }
 
 impl Block {
-    /// Encodes the block as the value of a row: JSON, to which later releases can add fields.
+    /// Encodes the block as a JSON row value, so that newer versions can add fields.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        // A struct of texts and numbers can always be serialized.
+        // Serializing strings and integers cannot fail.
         serde_json::to_vec(self).unwrap_or_default()
     }
 
@@ -94,9 +92,8 @@ impl Ring {
         }
     }
 
-    /// Adds an entry. Returns the block that holds it, and the index of that block among
-    /// [`BLOCKS`]. If the clock was set back a little, the entry gets the time of the last one, so that the
-    /// order is kept.
+    /// Appends an entry, and returns its block with that block's index among [`BLOCKS`]. Timestamps
+    /// are clamped across small backward clock steps to preserve order.
     pub fn push(&mut self, mut entry: Entry) -> (u64, &Block) {
         let last = self.blocks.back().and_then(|block| block.entries.last());
         let last = last.filter(|last| last.at.since(entry.at) <= SET_BACK_MAX);

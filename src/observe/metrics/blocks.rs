@@ -1,7 +1,7 @@
-//! The numbers of past minutes and hours as they lie in files, and their sums in steps of time.
+//! On-disk format of per-minute and per-hour metrics, and their aggregation into query steps.
 //!
-//! A file is a row of blocks, and grows only at its end. Each block has its length and a checksum in front, so a
-//! reader stops where a write was cut off. Blocks with the same time count together.
+//! A file is an append-only sequence of blocks. Each is prefixed with its length and checksum, so
+//! readers stop at a torn write. Blocks with the same timestamp are merged.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,16 +15,16 @@ use crate::base::wire;
 pub const MINUTE_MS: u64 = 60_000;
 pub const HOUR_MS: u64 = 60 * MINUTE_MS;
 
-/// The version of a block, which is part of the names of the files.
+/// Block format version, included in file names.
 pub const FORMAT: u32 = 1;
 
-/// The longest block in bytes: some 50,000 busy components.
+/// Maximum block size in bytes: about 50,000 active components.
 const BLOCK_MAX: usize = 16 << 20;
 
-/// What ran on one node in one minute or hour.
+/// One node's metrics for one minute or hour.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Block {
-    /// When the minute or hour begins.
+    /// Start of the minute or hour.
     pub at: Wall,
     pub records: Vec<Record>,
 }
@@ -32,14 +32,14 @@ pub struct Block {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
     pub component: String,
-    /// The number of the revision; 0 for requests that no instance answered.
+    /// Revision number; 0 for requests that no instance handled.
     pub revision: u32,
     pub sums: Sums,
 }
 
 impl Block {
     pub fn encode(&self) -> Vec<u8> {
-        // Names and numbers can always be encoded.
+        // Encoding names and integers cannot fail.
         let body = wire::encode(self).unwrap_or_default();
         let length = u32::try_from(body.len()).unwrap_or(u32::MAX);
         [
@@ -50,7 +50,7 @@ impl Block {
         .concat()
     }
 
-    /// Takes the next block from the front of `bytes`. `None` at their end, or where they are damaged.
+    /// Decodes the next block from `bytes`. Returns `None` at the end or on corruption.
     pub fn take(bytes: &mut &[u8]) -> Option<Self> {
         let (length, rest) = bytes.split_first_chunk()?;
         let (checksum, rest) = rest.split_first_chunk()?;
@@ -63,7 +63,7 @@ impl Block {
         Some(block)
     }
 
-    /// The hour that begins `at`, from its minutes.
+    /// Rolls up minute blocks into the hour starting at `at`.
     pub fn hour(at: Wall, minutes: impl Iterator<Item = Self>) -> Self {
         let mut all: BTreeMap<(String, u32), Sums> = BTreeMap::new();
         for record in minutes.flat_map(|minute| minute.records) {
@@ -80,19 +80,19 @@ impl Block {
     }
 }
 
-/// Asks for the numbers of a range of time.
+/// A metrics range query.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Range {
-    /// `None` for all components together.
+    /// The component to query; `None` aggregates all.
     pub component: Option<String>,
-    /// Multiples of the step.
+    /// Start of the range. Both bounds are multiples of the step.
     pub since: Wall,
     pub until: Wall,
-    /// A multiple of a minute, and not zero.
+    /// Step size: a non-zero multiple of a minute.
     pub step_ms: u64,
 }
 
-/// The numbers of one step.
+/// Aggregated metrics of one query step.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Step {
     pub revisions: BTreeSet<u32>,
@@ -100,7 +100,7 @@ pub struct Step {
 }
 
 impl Range {
-    /// Adds a block to the step that it belongs to, if that is in the range.
+    /// Adds a block to its time bucket, if that is within the range.
     pub fn add(&self, steps: &mut BTreeMap<Wall, Step>, block: &Block) {
         if !(self.since..self.until).contains(&block.at) {
             return;

@@ -1,7 +1,7 @@
-//! Times in buckets, ten for each power of ten, from 100 microseconds to 1,000 seconds.
+//! Log-scale latency histogram with ten buckets per decade, from 100 microseconds to 1,000 seconds.
 //!
-//! Histograms of several nodes can be added, which percentiles cannot. A percentile is off by 13 % at most.
-//! The usual limits of Prometheus (1, 2.5, 5) are limits of buckets.
+//! Unlike percentiles, histograms can be merged across nodes. Percentile error is at most 13 %.
+//! Prometheus's usual bounds (1, 2.5, 5) coincide with bucket bounds.
 
 use std::time::Duration;
 
@@ -9,7 +9,8 @@ use serde::{Deserialize, Serialize};
 
 pub(super) const BUCKETS: usize = 71;
 
-/// The longest time of each bucket, in microseconds. The last bucket also has all longer times.
+/// Inclusive upper bound of each bucket in microseconds. The last bucket also holds all larger
+/// values.
 const LIMITS: [u64; BUCKETS] = {
     const STEPS: [u64; 10] = [100, 125, 160, 200, 250, 315, 400, 500, 630, 800];
     let (mut limits, mut index) = ([0; BUCKETS], 0);
@@ -20,12 +21,12 @@ const LIMITS: [u64; BUCKETS] = {
     limits
 };
 
-/// The bucket of a time in microseconds.
+/// Returns the bucket index for a latency in microseconds.
 pub(super) fn bucket(micros: u64) -> usize {
     LIMITS[..BUCKETS - 1].partition_point(|limit| *limit < micros)
 }
 
-/// The buckets that are not empty, in order, each with its count.
+/// A sparse histogram: sorted non-empty buckets with their counts.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Histogram(pub(super) Vec<(u8, u64)>);
 
@@ -43,14 +44,14 @@ impl Histogram {
         self.count_up_to(Duration::MAX)
     }
 
-    /// How many times are in the buckets that end at or before `limit`.
+    /// Counts the samples in buckets whose upper bound is at most `limit`.
     pub fn count_up_to(&self, limit: Duration) -> u64 {
         let is_within = |bucket: u8| u128::from(limit_of(bucket)) <= limit.as_micros();
         let within = self.0.iter().filter(|(bucket, _)| is_within(*bucket));
         within.fold(0, |sum, (_, count)| sum.saturating_add(*count))
     }
 
-    /// The time that this share of all times does not exceed, such as 0.95. Zero if there are none.
+    /// Estimates a quantile, such as 0.95. Returns zero if the histogram is empty.
     pub fn quantile(&self, share: f64) -> Duration {
         let mut left = self.count() as f64 * share;
         for &(bucket, count) in &self.0 {
@@ -64,14 +65,14 @@ impl Histogram {
         Duration::ZERO
     }
 
-    /// Halves all counts, so that later times weigh more.
+    /// Halves all counts, for exponential decay.
     pub(super) fn halve(&mut self) {
         self.0.iter_mut().for_each(|(_, count)| *count /= 2);
         self.0.retain(|(_, count)| *count > 0);
     }
 }
 
-/// A file or a peer may name a bucket that does not exist.
+/// Returns a bucket's upper bound. Clamps the index, which may come from a file or a peer.
 fn limit_of(bucket: u8) -> u64 {
     LIMITS[usize::from(bucket).min(BUCKETS - 1)]
 }

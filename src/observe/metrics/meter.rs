@@ -1,4 +1,4 @@
-//! Where the data plane counts the requests of one revision on one node. A good answer takes no lock.
+//! Data plane request counters for one revision on one node. The success path is lock-free.
 
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering::Relaxed;
@@ -11,15 +11,15 @@ use super::histogram::{BUCKETS, bucket};
 use super::{Histogram, Sums};
 use crate::model::trial::{CLIENTS, LAST_ANSWERS, Tally, Usual};
 
-/// How a request ended.
+/// The status class of a completed request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Class {
-    /// 2xx, or a change of the protocol.
+    /// 2xx, or a protocol upgrade.
     Success,
     Redirect,
     ClientError,
     ServerError,
-    /// No instance answered.
+    /// No instance responded.
     Unanswered,
 }
 
@@ -37,40 +37,40 @@ impl Class {
     }
 }
 
-/// Whose request an instance has failed, as a hash.
+/// The hashed origin of a failed request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Sender {
     /// The address of a client, or the name of a caller.
     Client(u64),
-    /// A run or a message. It counts once, however often it is tried.
+    /// A run or message, counted once regardless of retries.
     Event(u64),
 }
 
 /// The counters of one revision on one node.
 #[derive(Debug)]
 pub struct Meter {
-    /// The fingerprint of the revision; empty for the requests that no instance answered.
+    /// The revision's fingerprint; empty for requests that no instance handled.
     pub fingerprint: String,
     classes: [AtomicU32; 5],
     buckets: [AtomicU32; BUCKETS],
     micros: AtomicU64,
-    /// The good answers of the [`Tally`].
+    /// Success count of the [`Tally`].
     good: AtomicU64,
     has_visitors: AtomicBool,
     rare: Mutex<Rare>,
 }
 
-/// What is not counted for each request.
+/// Slow-path counters, which are not updated on every request.
 #[derive(Debug, Default)]
 struct Rare {
     sums: Sums,
-    /// Without its good answers.
+    /// Response counts, excluding successes.
     tally: Tally,
-    /// The last failures: who sent each, and how many answers there were by then.
+    /// Recent failures, each with its origin and the response count at the time.
     last: VecDeque<(Sender, u64)>,
 }
 
-/// A request that the standby has. It does not count if it is dropped before its end.
+/// Guard for a request retried on the standby. Dropping it before completion discards the attempt.
 #[derive(Debug)]
 pub struct Question<'a> {
     meter: &'a Meter,
@@ -78,7 +78,7 @@ pub struct Question<'a> {
 }
 
 impl Question<'_> {
-    /// `is_answered`: with a status below 500.
+    /// Records the result. `is_answered` means a status below 500.
     pub fn end(mut self, is_answered: bool) {
         self.is_answered = Some(is_answered);
     }
@@ -87,7 +87,7 @@ impl Question<'_> {
 impl Drop for Question<'_> {
     fn drop(&mut self) {
         let tally = &mut self.meter.rare.lock().tally;
-        // The tally may have begun anew meanwhile.
+        // Saturate, because the counts may have been reset meanwhile.
         tally.asked = tally
             .asked
             .saturating_sub(u64::from(self.is_answered.is_none()));
@@ -116,7 +116,7 @@ impl Meter {
         }
     }
 
-    /// Counts a request that has ended after `time`.
+    /// Records a completed request and its latency.
     pub fn count(&self, class: Class, time: Duration) {
         let micros = micros(time);
         self.classes[class as usize].fetch_add(1, Relaxed);
@@ -124,7 +124,7 @@ impl Meter {
         self.micros.fetch_add(micros, Relaxed);
     }
 
-    /// Counts an instance for which requests have waited, with the times for its image, start and readiness.
+    /// Records a cold start with its pull, start and readiness durations.
     pub fn count_cold_start(&self, phases: [Duration; 3]) {
         self.rare.lock().sums.add(&Sums {
             cold_starts: 1,
@@ -138,9 +138,9 @@ impl Meter {
         *sum = sum.saturating_add(micros(time));
     }
 
-    /// Returns what was counted since the last call. The [`Tally`] stays.
+    /// Drains the counters. The [`Tally`] is not reset.
     pub fn take(&self) -> Sums {
-        // Most counters are zero, and to read one is cheaper than to swap it.
+        // Most counters are zero, and a load is cheaper than a swap.
         let take = |counter: &AtomicU32| match counter.load(Relaxed) {
             0 => 0,
             _ => u64::from(counter.swap(0, Relaxed)),
@@ -154,7 +154,7 @@ impl Meter {
         }
     }
 
-    /// Records that the revision gets requests of clients, and not only runs and messages.
+    /// Records that the revision receives client requests, not only runs and messages.
     pub fn note_visitor(&self) {
         if !self.has_visitors() {
             self.has_visitors.store(true, Relaxed);
@@ -165,12 +165,12 @@ impl Meter {
         self.has_visitors.load(Relaxed)
     }
 
-    /// Adds a good answer to the [`Tally`].
+    /// Adds a success to the [`Tally`].
     pub fn tally_good(&self) {
         self.good.fetch_add(1, Relaxed);
     }
 
-    /// Adds a failure to the [`Tally`]: a 5xx, a broken connection, or no answer in time.
+    /// Adds a failure to the [`Tally`]: a 5xx, a broken connection or a timeout.
     pub fn tally_failure(&self, sender: Sender) {
         let Rare { tally, last, .. } = &mut *self.rare.lock();
         let hash = match sender {
@@ -179,7 +179,7 @@ impl Meter {
         };
         tally.failed += 1;
         if tally.clients.len() < CLIENTS {
-            // Enough to tell a few clients apart, and too little to find their addresses.
+            // 16 bits distinguish a few clients without revealing their addresses.
             tally.clients.insert(hash as u16);
         }
         if last.len() as u64 == LAST_ANSWERS {
@@ -188,8 +188,8 @@ impl Meter {
         last.push_back((sender, self.good.load(Relaxed) + tally.failed));
     }
 
-    /// Adds to the [`Tally`] that the standby gets a request that this revision has failed. Until the standby has
-    /// answered, it counts as failing too: in an outage both may hang.
+    /// Records in the [`Tally`] that a failed request is retried on the standby. The retry counts
+    /// as failed until it completes, because in an outage both revisions may hang.
     pub fn ask_standby(&self) -> Question<'_> {
         let tally = &mut self.rare.lock().tally;
         tally.asked += 1;
@@ -207,20 +207,20 @@ impl Meter {
         }
     }
 
-    /// Begins a new [`Tally`].
+    /// Resets the [`Tally`].
     pub fn reset_tally(&self) {
         self.forget_failures();
         self.good.store(0, Relaxed);
     }
 
-    /// Keeps only the good answers of the [`Tally`].
+    /// Clears the failures in the [`Tally`], keeping the successes.
     pub fn forget_failures(&self) {
         let mut rare = self.rare.lock();
         rare.tally = Tally::default();
         rare.last.clear();
     }
 
-    /// The [`Tally`] as a measure for the next revision.
+    /// Returns the [`Tally`] as a baseline for the next revision.
     pub fn usual(&self) -> Usual {
         let rare = self.rare.lock();
         let answers = self.good.load(Relaxed) + rare.tally.failed;

@@ -1,5 +1,5 @@
-//! What a node remembers of its components: the last seconds and minutes, the totals since its start, and the
-//! minute that goes to the disk next.
+//! In-memory component metrics: recent sliding windows, totals since startup, and the current
+//! minute awaiting persistence.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -12,7 +12,7 @@ use super::{Levels, Sums};
 use crate::base::id::ComponentName;
 use crate::base::time::{Mono, Now, Wall};
 
-/// The most recent time for which there are sums.
+/// A sliding window of recent metrics.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Span {
     TenSeconds,
@@ -27,7 +27,7 @@ impl Span {
         }
     }
 
-    /// A span has ten slots, of which the oldest is dropped as a whole.
+    /// Returns the slot length. A window has ten slots, which expire one at a time.
     fn slot(self) -> Duration {
         self.length() / 10
     }
@@ -35,28 +35,28 @@ impl Span {
 
 const SPANS: [Span; 2] = [Span::TenSeconds, Span::FiveMinutes];
 
-/// The numbers of one component.
+/// The metrics of one component.
 #[derive(Debug, Default)]
 struct Series {
-    /// For each span, its slots with the time at which each begins.
+    /// The slots of each window, with their start times.
     slots: [VecDeque<(Mono, Sums)>; 2],
     total: Sums,
     levels: Levels,
     waves: Waves,
 }
 
-/// The numbers of all components on one node.
+/// The metrics of all components on one node.
 #[derive(Debug, Default)]
 pub struct Recorder {
     components: BTreeMap<ComponentName, Series>,
-    /// When the open minute begins, and what each revision has in it.
+    /// Start of the minute currently being accumulated.
     minute: Wall,
     open: BTreeMap<(ComponentName, u32), Sums>,
 }
 
 impl Recorder {
-    /// Adds what each revision has counted since the last call, with its levels now. Returns the last minute
-    /// if another one has begun.
+    /// Records each revision's counter deltas and current gauges. Returns the previous minute's
+    /// block when the minute rolls over.
     pub fn record(
         &mut self,
         samples: BTreeMap<(ComponentName, u32), Sums>,
@@ -77,7 +77,7 @@ impl Recorder {
         ended.filter(|block| !block.records.is_empty())
     }
 
-    /// The open minute so far.
+    /// Returns the current, incomplete minute.
     pub fn minute(&self) -> Block {
         let record = |((component, revision), sums): (&(ComponentName, u32), &Sums)| Record {
             component: component.to_string(),
@@ -90,19 +90,20 @@ impl Recorder {
         }
     }
 
-    /// The same, and the minute begins anew.
+    /// Returns the current minute and resets it.
     pub fn take_minute(&mut self) -> Block {
         let block = self.minute();
         self.open.clear();
         block
     }
 
-    /// Forgets the other components.
+    /// Retains only the components that pass `is_kept`.
     pub fn retain(&mut self, is_kept: impl Fn(&ComponentName) -> bool) {
         self.components.retain(|name, _| is_kept(name));
     }
 
-    /// The components that had requests in a span, or have some now. The levels are those of now.
+    /// Returns metrics of the components with requests in `span` or in progress. Gauges are current
+    /// values.
     pub fn recent(&self, span: Span) -> Vec<(ComponentName, Sums)> {
         let of = |(name, series): (&ComponentName, &Series)| {
             let mut sums = Sums::default();
@@ -115,13 +116,13 @@ impl Recorder {
         self.components.iter().filter_map(of).collect()
     }
 
-    /// What each component has counted since the start of the node, and its levels now.
+    /// Returns each component's counters since startup and its current gauges.
     pub fn totals(&self) -> impl Iterator<Item = (&ComponentName, &Sums, Levels)> {
         let components = self.components.iter();
         components.map(|(name, series)| (name, &series.total, series.levels))
     }
 
-    /// The waves of errors and of slow answers that last now.
+    /// Returns the ongoing error and latency spikes.
     pub fn waves(&self) -> impl Iterator<Item = (&ComponentName, &Wave)> {
         let components = self.components.iter();
         components.flat_map(|(name, series)| series.waves.open().map(move |wave| (name, wave)))

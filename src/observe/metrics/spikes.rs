@@ -1,6 +1,7 @@
-//! Notices when a component answers with far more errors, or far more slowly, than it usually does on this node.
+//! Detects error and latency spikes relative to a component's baseline on this node.
 //!
-//! Requests are judged in windows that are long enough to tell. Windows without a wave make up what is usual.
+//! Requests are evaluated in windows large enough to be significant. Windows without a spike feed
+//! the baseline.
 
 use std::time::Duration;
 
@@ -9,39 +10,39 @@ use crate::base::time::{Now, Wall};
 use crate::model::alert::ProblemKind;
 use crate::model::trial::{Usual, is_too_many, is_unusual};
 
-/// A window ends when it has this time and these requests, or after [`WINDOW_MAX`].
+/// Minimum duration and request count of a window. It closes regardless after [`WINDOW_MAX`].
 const WINDOW: (Duration, u64) = (Duration::from_secs(10), 20);
 const WINDOW_MAX: Duration = Duration::from_secs(300);
 
-/// An answer is slow if it takes this many times the usual 95th percentile, and [`SLOW_LEAST`] more.
+/// A response is slow if it exceeds the baseline p95 both by this factor and by [`SLOW_LEAST`].
 const SLOW_FACTOR: u32 = 3;
 const SLOW_LEAST: Duration = Duration::from_millis(100);
 
-/// Before so many answers, nothing is known of the usual time.
+/// Minimum samples for a latency baseline.
 const KNOWN_AFTER: u64 = 100;
 
-/// After this time what was usual weighs half, and a component that has been slow for so long is slow no more.
+/// Half-life of the baseline. A latency spike that lasts this long becomes the new baseline.
 const HALF_LIFE: Duration = Duration::from_secs(6 * 3600);
 
-/// A time with too many errors or slow answers.
+/// A period of elevated errors or latency.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Wave {
     pub kind: ProblemKind,
     pub since: Wall,
-    /// The numbers with which it was noticed, as a sentence.
+    /// Description of the measurements that triggered detection.
     pub text: String,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Waves {
-    /// The open window, and when its first request came.
+    /// The current window and the time of its first request.
     window: Option<(Now, Sums)>,
     first_error: Option<Wall>,
     usual: Usual,
     usual_times: Histogram,
     halved: Now,
     errors: Option<Wave>,
-    /// When the first of the slow windows in a row began. One alone may be a cold start.
+    /// Start of the current run of slow windows. A single one may be just a cold start.
     slow_since: Option<Now>,
     slow: Option<Wave>,
     last_request: Now,
@@ -78,7 +79,7 @@ impl Waves {
         }
         let is_suspect = is_unusual(errors, requests, self.usual.share());
         let length = now.mono.since(began.mono);
-        // A few errors may become enough.
+        // Keep a suspicious window open, since its errors may yet become significant.
         let needs_more = requests < WINDOW.1 || (is_suspect && self.errors.is_none());
         if length >= if needs_more { WINDOW_MAX } else { WINDOW.0 } {
             self.end_window(is_suspect, now);
@@ -138,7 +139,8 @@ mod tests {
     struct Site(Waves, u64);
 
     impl Site {
-        /// Has the same requests in each of some seconds. Returns the waves then, with their first seconds.
+        /// Feeds the same traffic for `seconds` seconds. Returns the open spikes with their start
+        /// times.
         fn has(&mut self, seconds: u64, each: &Sums) -> Vec<(ProblemKind, u64)> {
             for _ in 0..seconds {
                 self.1 += 1;
