@@ -1,10 +1,11 @@
-//! Decides when the certificate of a name is ordered, renewed, tried again and forgotten.
+//! Sans-IO certificate lifecycle: ordering, renewal, retry and cleanup.
 //!
-//! Each name has a [`Record`] in the registry. One node at a time is the orderer: it asks [`next`] for a step,
-//! carries it out, and saves [`Record::after`]. An order is saved before the certificate authority (CA) is asked
-//! to check it. So if the orderer dies, the next one completes the same order, and nothing is issued twice.
+//! Each name has a [`Record`] in the registry. One node at a time acts as the ACME controller: it
+//! gets a step from [`next`], executes it and saves [`Record::after`]. Orders are persisted before
+//! the CA validates them, so after a failover the same order is completed and nothing is issued
+//! twice.
 //!
-//! Does no IO, and knows neither ACME nor keys: these are encrypted texts here.
+//! ACME state and keys are opaque encrypted strings here.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -16,26 +17,27 @@ use crate::base::time::{Backoff, Wall};
 const MINUTE: Duration = Duration::from_secs(60);
 const HOUR: Duration = Duration::from_secs(3600);
 
-/// After a failure that the CA does not count, such as a name that DNS does not know yet.
+/// Backoff after failures that do not count against CA rate limits, such as DNS not resolving yet.
 const RETRY: Backoff = Backoff::new(Duration::from_secs(2), MINUTE.saturating_mul(5));
 
-/// After a refusal. Let's Encrypt allows five failed checks of a name in an hour, and these pauses allow no more.
+/// Backoff after a CA rejection. Stays within Let's Encrypt's limit of five failed validations per
+/// name and hour.
 const RETRY_REFUSED: Backoff = Backoff::new(MINUTE.saturating_mul(5), HOUR.saturating_mul(6));
 
-/// Failures are a problem after this time, and a refusal at once.
+/// Time after which transient failures raise a problem. Rejections raise one immediately.
 const PATIENCE: Duration = MINUTE.saturating_mul(10);
 
-/// A certificate that a user has put is a problem so long before its end, or in the last third of its life.
+/// Expiry warning period for user-supplied certificates, capped at a third of their lifetime.
 const NOTICE: Duration = HOUR.saturating_mul(14 * 24);
 
-/// For how long one key encrypts session tickets. It decrypts them for as long again.
+/// Rotation period of TLS session ticket keys. A key still decrypts for one more period.
 pub const TICKET_PERIOD: Duration = HOUR.saturating_mul(12);
 
-/// All that the cluster knows of the certificate of one name.
+/// The replicated certificate state of one name.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
     pub certificate: Option<Certificate>,
-    /// The URL and the private key of an order that is under way, encrypted.
+    /// Encrypted URL and private key of the pending order.
     pub order: Option<String>,
     pub failures: Option<Failures>,
 }
@@ -43,39 +45,39 @@ pub struct Record {
 /// A certificate and its key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Certificate {
-    /// PEM, beginning with the certificate of the name.
+    /// PEM certificate chain, leaf first.
     pub chain: String,
     /// The private key, encrypted.
     pub key: String,
     pub issuer: String,
     pub not_before: Wall,
     pub not_after: Wall,
-    /// When it was stored, by the clock of that node.
+    /// Time it was stored, by the storing node's clock.
     pub stored: Wall,
-    /// A user has put it, so it is not renewed.
+    /// Whether it is user-supplied, and therefore not renewed.
     pub is_own: bool,
 }
 
-/// The attempts that have failed since the last certificate.
+/// Failed attempts since a certificate was last issued.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Failures {
     pub since: Wall,
-    /// Of the last one, in the words of the CA if it has said any.
+    /// The last error, as worded by the CA if available.
     pub reason: String,
     pub next_try: Wall,
     pub count: u32,
-    /// How many of them the CA has refused.
+    /// Number of attempts that the CA rejected.
     pub refusals: u32,
 }
 
-/// What the orderer does next for a name.
+/// The ACME controller's next action for a name.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Step {
-    /// Check that the name leads to the cluster, and place an order.
+    /// Verify that the name resolves to the cluster, and place an order.
     Order,
-    /// Take this order from whatever state it has to its certificate.
+    /// Resume this order until its certificate is issued.
     Complete(String),
-    /// No source has the name any more.
+    /// Clean up, because no event source uses the name any more.
     Abandon,
 }
 
@@ -88,14 +90,14 @@ pub enum Outcome {
     Failed(Fault, String),
 }
 
-/// What a failure means for the order.
+/// Classification of an order failure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
-    /// The CA was not asked, or did not answer. The order stays.
+    /// The CA was not contacted or did not respond. The order is kept.
     Passing,
-    /// The CA does not know the order, or not under this account.
+    /// The order does not exist at the CA, or belongs to another account.
     OrderLost,
-    /// The CA has said no, and may count that against a limit.
+    /// The CA rejected the request, which may count against a rate limit.
     Refused,
 }
 
@@ -104,12 +106,13 @@ impl Certificate {
         self.not_after.since(self.not_before)
     }
 
-    /// When two thirds of its life are over.
+    /// Returns the renewal time, at two thirds of the lifetime.
     pub fn renews_at(&self) -> Wall {
         self.not_before.after(self.life() / 3 * 2)
     }
 
-    /// A node whose clock is far ahead would find each new certificate due at once, and use up the limits of the CA.
+    /// Whether renewal is due. Requires a minimum age, or a node with a fast clock would renew
+    /// endlessly and exhaust the CA's rate limits.
     fn is_due(&self, now: Wall) -> bool {
         let age = now.since(self.stored).max(self.stored.since(now));
         now >= self.renews_at() && age >= self.life() / 10
@@ -117,8 +120,8 @@ impl Certificate {
 }
 
 impl Record {
-    /// Of two records that were written at the same time, the better one: a user's certificate, or the one that
-    /// lasts longer, or the one with an order. If they are equally good, `self`.
+    /// Resolves concurrent writes. Prefers a user-supplied certificate, then the later expiry, then
+    /// a pending order. Ties go to `self`.
     #[must_use]
     pub fn merge(self, other: Self) -> Self {
         let rank = |record: &Self| {
@@ -142,12 +145,13 @@ impl Record {
         }
     }
 
-    /// Whether a user has put its certificate.
+    /// Whether the certificate is user-supplied.
     pub fn is_own(&self) -> bool {
         self.certificate.as_ref().is_some_and(|one| one.is_own)
     }
 
-    /// Whether a new certificate can be ordered now, although this one may not be due: its key may be known to others.
+    /// Whether a replacement can be ordered now even if renewal is not due, for when the key may be
+    /// compromised.
     pub fn may_replace(&self, now: Wall) -> bool {
         let without = Self {
             certificate: None,
@@ -168,7 +172,7 @@ impl Record {
             return (is_over || self.order.is_some() || self.failures.is_some())
                 .then_some(Step::Abandon);
         }
-        // A longer pause was planned by a wrong clock.
+        // Ignore delays above the maximum backoff, which come from a wrong clock.
         let pause = self
             .failures
             .as_ref()
@@ -184,8 +188,9 @@ impl Record {
         }
     }
 
-    /// The record after a step; `None` if nothing is left of it. A certificate that nobody uses stays until its
-    /// end, so that a name that comes back needs no order. `random` is any number.
+    /// Applies a step's outcome, returning `None` if the record should be deleted. An unused
+    /// certificate is kept until expiry, so that re-adding its name needs no order. `random`
+    /// supplies backoff jitter.
     pub fn after(mut self, outcome: Outcome, now: Wall, random: u64) -> Option<Self> {
         match outcome {
             Outcome::Ordered(order) => self.order = Some(order),
@@ -220,7 +225,7 @@ impl Record {
         Some(self)
     }
 
-    /// Since when a person is needed, and why.
+    /// Returns the start time and text of the problem to alert on, if any.
     pub fn problem(&self, now: Wall) -> Option<(Wall, String)> {
         if let Some(own) = self.certificate.as_ref().filter(|one| one.is_own) {
             let since = own
@@ -255,13 +260,13 @@ impl From<Certificate> for Record {
     }
 }
 
-/// The entry for a host: its own, or else that of the wildcard one label above.
+/// Looks up a host's entry, falling back to the matching wildcard.
 pub fn covering<'a, T>(by_name: &'a BTreeMap<String, T>, host: &str) -> Option<&'a T> {
     (by_name.get(host)).or_else(|| by_name.get(&format!("*.{}", host.split_once('.')?.1)))
 }
 
-/// Of the hosts of event sources, those for which certificates are ordered: no wildcards, addresses, single
-/// words and `.localhost`, and none that a certificate of a user covers.
+/// Selects the event source hosts to order certificates for. Excludes wildcards, IP addresses,
+/// single-label names, `.localhost` and hosts covered by a user-supplied certificate.
 pub fn wanted<'a>(
     hosts: impl Iterator<Item = &'a str>,
     records: &BTreeMap<String, Record>,
@@ -280,7 +285,7 @@ pub fn wanted<'a>(
     hosts.filter(is_wanted).map(str::to_owned).collect()
 }
 
-/// The next step, with its name. Names that fail come last, so that they delay no other.
+/// Returns the next step and its name. Failing names come last, so that they do not block others.
 pub fn next(
     wanted: &BTreeSet<String>,
     records: &BTreeMap<String, Record>,

@@ -1,8 +1,9 @@
-//! The secrets of a cluster over time, and when an earlier one ends.
+//! Cluster secret rotation and expiry.
 //!
-//! A rotation adds a secret. Nodes accept each other while they share a *live* secret, so the earlier one stays live
-//! until all nodes have the new one, or until a deadline. Ended secrets are kept, because they decrypt what was
-//! stored in their time. All are in one row of the registry, whose copies merge in any order.
+//! A rotation adds a secret. Nodes accept each other while they share a *live* secret, so the
+//! previous one stays live until all nodes have the new one or a deadline passes. Expired secrets
+//! are kept to decrypt older data. All are stored in one registry row, whose merge is
+//! order-independent.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -13,30 +14,31 @@ use serde::{Deserialize, Serialize};
 
 use crate::base::time::{Mono, Wall};
 
-/// The name of the row.
+/// Name of the keyring's registry row.
 pub const ROW: &str = "keyring";
 
-/// How long an earlier secret waits for a node that is away, unless a rotation says otherwise.
+/// Default grace period in which the previous secret stays valid for offline nodes.
 pub const GRACE: Duration = Duration::from_hours(24);
 
-/// How many ended secrets a node still proves itself to. Each one adds some 300 bytes to a handshake.
+/// Number of expired secrets under which a node still proves its identity. Each adds about 300
+/// bytes to a handshake.
 const ENDED_SHOWN: usize = 8;
 
 /// One secret of the cluster.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Generation {
-    /// Counts rotations. Two that are made at the same time have the same number.
+    /// Rotation counter. Concurrent rotations share a number.
     pub number: u32,
     pub secret: [u8; 32],
     pub created: Wall,
-    /// When all earlier secrets end at the latest.
+    /// Deadline at which all earlier secrets expire.
     pub deadline: Wall,
-    /// Whether they have ended.
+    /// Whether all earlier secrets have expired.
     pub is_complete: bool,
 }
 
 impl Generation {
-    /// Names it without telling anything about the secret.
+    /// Returns an identifier that reveals nothing about the secret.
     pub fn id(&self) -> String {
         format!("{}-{:x}", self.number, self.created.0)
     }
@@ -58,11 +60,11 @@ impl fmt::Debug for Generation {
 pub struct Keyring(Vec<Generation>);
 
 impl Keyring {
-    /// Merges the generations of all copies of the row. `own` is the secret with which the node has joined. If the row
-    /// lacks it, the row is of before the join, or there was no rotation yet.
+    /// Merges the generations of all siblings of the row. `own` is the secret this node joined
+    /// with. If it is missing, the row predates the join or no rotation has happened.
     pub fn new(own: [u8; 32], stored: impl IntoIterator<Item = Generation>) -> Self {
         let mut all = Vec::from_iter(stored);
-        // Of the copies of one secret, the first one stays.
+        // Sort the preferred duplicate of each secret first, since `dedup` keeps it.
         all.sort_by_key(|one| (one.secret, !one.is_complete, u32::MAX - one.number));
         all.dedup_by_key(|one| one.secret);
         all.sort_by_key(|one| (one.number, one.secret));
@@ -83,14 +85,15 @@ impl Keyring {
         &self.0
     }
 
-    /// The secrets that let a node in, the oldest first. Never empty. Every member has the first one.
+    /// Returns the secrets valid for authentication, oldest first. Never empty. Every member has
+    /// the first one.
     pub fn live(&self) -> &[Generation] {
         let first = self.0.iter().rposition(|one| one.is_complete);
         &self.0[first.unwrap_or(0)..]
     }
 
-    /// The last secrets that have ended. They let no node in. But a node that has only one of them can verify who
-    /// refuses it, so a stranger cannot make it believe that it has missed a rotation.
+    /// Returns the most recently expired secrets. They grant no access, but let an outdated node
+    /// authenticate a rejection, so an attacker cannot fake a missed rotation.
     pub fn ended(&self) -> &[Generation] {
         let count = self.0.len() - self.live().len();
         &self.0[count.saturating_sub(ENDED_SHOWN)..count]
@@ -101,7 +104,7 @@ impl Keyring {
         &self.0[self.0.len() - 1]
     }
 
-    /// When the oldest live secret ends at the latest. `None` if no rotation is under way.
+    /// Returns the oldest live secret's expiry deadline, or `None` if no rotation is in progress.
     pub fn deadline(&self) -> Option<Wall> {
         self.live()[1..].iter().map(|one| one.deadline).min()
     }
@@ -119,8 +122,8 @@ impl Keyring {
         self
     }
 
-    /// The keyring after earlier secrets have ended, if they must now. `holders` has an item for each node of the
-    /// cluster: the [`Generation::id`] of its newest secret, or `None` if it is away.
+    /// Returns the keyring with earlier secrets expired, if that is due. `holders` has one item per
+    /// cluster node: the [`Generation::id`] of its newest secret, or `None` if it is offline.
     pub fn completed(&self, holders: &[Option<String>], now: Wall) -> Option<Self> {
         let newest = self.newest().id();
         let has_it = |holder: &Option<String>| holder.as_ref() == Some(&newest);
@@ -138,11 +141,11 @@ impl Keyring {
     }
 }
 
-/// Whether a node stops when a peer has told it that its secret has ended. It knows `others` nodes besides itself, and
-/// `reached` of them accept it.
+/// Whether a node must stop after a peer reports its secret as expired. Of its `others` known
+/// peers, `reached` accept it.
 ///
-/// Alone it would run the schedules of the cluster a second time, and serve old versions. But the peer may be the one
-/// that was away and has rotated alone, so a majority goes on.
+/// An isolated node would duplicate the cluster's schedules and serve stale versions. But the peer
+/// may itself have rotated in isolation, so a majority continues.
 pub fn must_stop(reached: usize, others: usize) -> bool {
     let is_majority = reached > 0 && (reached + 1) * 2 > others + 1;
     !is_majority
