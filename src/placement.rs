@@ -1,15 +1,14 @@
-//! Placement: which node runs which instances and works which event sources. Every node computes
-//! the same answer from the status of all nodes.
+//! Sans-IO placement of instances and event sources. Every node computes the same result from the
+//! status of all nodes.
 //!
-//! The [`owner`] of a component turns demand into a desired count ([`scale`]). From the counts and
-//! the nodes, [`planner`] computes how many instances of each component every node should run, and
-//! each node acts on its own target. Targets are absolute, so an action that was lost or done twice
-//! is corrected by the next one. [`poller`] elects the node that works a partition of an event
-//! source, and [`assignments`] hands partitions over. For an event that finds no free permit where it
-//! arrived, [`dispatch`] decides what to do next, and [`forwarding`] chooses the node.
+//! A component's [`owner`] turns demand into a desired count ([`scale`]). From the counts and
+//! nodes, [`planner`] computes per-node instance targets, and each node reconciles its own. Targets
+//! are absolute, so a lost or duplicated action is corrected by the next one. [`poller`] elects the
+//! owner of an event source partition, and [`assignments`] hands partitions over. For an event that
+//! finds no free local permit, [`dispatch`] decides the next step and [`forwarding`] chooses the
+//! node.
 //!
-//! A core without IO. It knows nothing of membership, the registry or runtimes: the daemon passes
-//! it facts.
+//! The daemon supplies membership, registry and runtime state as inputs.
 
 pub mod assignments;
 pub mod controller;

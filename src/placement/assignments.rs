@@ -1,17 +1,13 @@
-//! Decides which partitions of the event sources this node works.
+//! Sans-IO assignment of event source partitions to nodes.
 //!
-//! Partitions are assigned by rendezvous hashing. Each node announces the partitions that it holds
-//! and those that it is leaving. A node starts a partition that is assigned to it once no other
-//! node claims it. A node that loses a partition takes no new events, finishes, and then withdraws
-//! its claim. A claim counts until its node is known to be gone, so a crash delays the takeover
-//! only by the time of its detection.
+//! Partitions are assigned by rendezvous hashing. Each node announces the partitions it holds or is
+//! releasing, and starts an assigned partition once no other node claims it. A node that loses a
+//! partition drains it, then withdraws its claim. Claims last until their node is declared gone, so
+//! failover takes only the failure detection time.
 //!
-//! Two nodes work the same partition only while their views of the cluster differ. When the network
-//! is split, each side works all partitions; when it heals, the node that is not elected stops.
-//! Work that must not be done twice even then needs a claim granted by a majority: see the event
-//! sources.
-//!
-//! Knows nothing of schedules or queues, and has no clock.
+//! Two nodes own the same partition only while their cluster views differ. During a network split
+//! each side runs all partitions; after it heals, the node that is not elected stops. Work that
+//! must never be duplicated needs a majority grant: see the event sources.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -27,42 +23,42 @@ use super::view::{Node, NodeMode};
 #[cfg(test)]
 mod tests;
 
-/// How long a node only listens after its start or a standstill, before it takes partitions. The
-/// claims of a peer arrive with its first status delta, some milliseconds after connecting. Joining
-/// takes a second if the first packet is lost (the next try comes after one).
+/// Time a node only observes peers' claims, after startup or a stall, before taking partitions.
+/// Claims arrive with the first status delta, milliseconds after connecting, but a lost first
+/// packet delays joining by a second.
 pub const LISTEN: Duration = Duration::from_secs(2);
 
-/// When a node that listens after its start announces that it may be elected: 250 ms before it takes
-/// partitions. Until the others know, they take what will be assigned to this node, and their claims
-/// must arrive here first. News of a node reach all others within some ten milliseconds.
+/// Delay before a starting node announces that it is eligible, 250 ms before it takes partitions.
+/// Until peers receive this they may claim its partitions, and those claims must arrive first.
+/// Propagation takes tens of milliseconds.
 const ANNOUNCED_AFTER: Duration = Duration::from_millis(1750);
 
-/// How long a node takes no partitions after it was uncordoned or its disk works again. Several nodes may
-/// come back at once, and each must hear of the others before it takes partitions.
+/// Delay before taking partitions after an uncordon or disk recovery. Nodes that return together
+/// must see each other first.
 const LISTEN_AGAIN: Duration = Duration::from_millis(250);
 
-/// How long a node may take to leave a partition. After that it withdraws its claim, finished or
-/// not, and the next node starts beside it. Longer than most handlers take, shorter than people
-/// wait for a queue that nobody reads. The caller enforces it.
+/// Timeout for draining a partition, enforced by the caller. The claim is then withdrawn
+/// regardless, and the next node starts concurrently. Longer than most handlers take, yet an
+/// acceptable gap in queue processing.
 pub const HANDOVER: Duration = Duration::from_secs(30);
 
-/// The pause before a partition is taken again whose worker stopped by itself. It limits the log to
-/// one message about the cause per second.
+/// Delay before restarting a partition whose worker exited unexpectedly. Limits the error log to
+/// one message per second.
 pub const RESTART_PAUSE: Duration = Duration::from_secs(1);
 
 /// The maximum number of partitions of one source. One poller of a queue receives some 2,000
 /// messages a second; 64 pollers exceed what SQS delivers.
 pub const PARTITIONS_MAX: u32 = 64;
 
-/// What a node announces about its partitions of one source.
+/// A node's announced claims on one source's partitions.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PartitionClaim {
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub held: BTreeSet<u32>,
-    /// The node takes no new events for these and finishes the current ones.
+    /// Partitions that the node is draining.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub leaving: BTreeSet<u32>,
-    /// How many partitions the source should have; set only by the holder of partition 0.
+    /// The source's desired partition count; set only by the holder of partition 0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub partitions: Option<u32>,
 }
@@ -73,15 +69,15 @@ impl PartitionClaim {
     }
 }
 
-/// What the caller has to do.
+/// An action for the caller to execute.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Output {
-    /// The node will take partitions in a moment: announce that it may be elected. Until
-    /// [`Assignments::handle_nodes`] reports it as active, this node counts as cordoned.
+    /// Announce that this node is eligible for partitions. It counts as cordoned until
+    /// [`Assignments::handle_nodes`] reports it as active.
     Ready,
-    /// Start working this partition.
+    /// Start this partition's worker.
     Start(SourceName, u32),
-    /// Stop working this partition, and call [`Assignments::stopped`] when that is done.
+    /// Stop this partition's worker, then call [`Assignments::stopped`].
     Stop(SourceName, u32),
     /// Announce this claim to the other nodes, or withdraw it if `None`.
     Announce(SourceName, Option<PartitionClaim>),
@@ -94,13 +90,13 @@ pub enum Output {
 enum LocalState {
     Held,
     Leaving,
-    /// Its worker stopped by itself. The partition is not taken again before this time.
+    /// The worker exited unexpectedly and is not restarted before this time.
     Paused(Mono),
 }
 
 #[derive(Debug, Default)]
 struct Source {
-    /// Whether the source exists and should be worked.
+    /// Whether the source exists and should run.
     is_wanted: bool,
     /// The claims of other nodes.
     claims: BTreeMap<NodeId, PartitionClaim>,
@@ -119,7 +115,7 @@ impl Source {
             .any(|claim| claim.held.contains(&partition) || claim.leaving.contains(&partition))
     }
 
-    /// Begins to leave the partitions that other nodes claim as well, and returns them.
+    /// Starts releasing the partitions that other nodes also claim, and returns them.
     fn leave_taken(&mut self) -> Vec<u32> {
         let held = self.local.iter();
         let held = held.filter(|(_, local)| **local == LocalState::Held);
@@ -138,15 +134,15 @@ impl Source {
 #[derive(Debug)]
 pub struct Assignments {
     me: NodeId,
-    /// When to announce that this node may be elected. `None` after that.
+    /// Time at which to announce eligibility; `None` once announced.
     announces_at: Option<Mono>,
-    /// `None` after [`LISTEN`] has passed.
+    /// End of the [`LISTEN`] period; `None` once it has passed.
     listens_until: Option<Mono>,
-    /// This node may be elected again.
+    /// Whether this node has just become eligible again.
     is_back: bool,
     nodes: BTreeMap<NodeId, Node>,
     sources: BTreeMap<SourceName, Source>,
-    /// Sources to look at in the next [`Self::settle`].
+    /// Sources to reconcile in the next [`Self::settle`].
     dirty: BTreeSet<SourceName>,
     timers: BTreeSet<(Mono, SourceName)>,
     outputs: VecDeque<Output>,
@@ -178,7 +174,7 @@ impl Assignments {
         self.dirty.extend(self.sources.keys().cloned());
     }
 
-    /// Sets the sources that should be worked.
+    /// Sets the sources that should run.
     pub fn handle_sources(&mut self, wanted: &BTreeSet<SourceName>) {
         for (name, source) in &mut self.sources {
             if source.is_wanted != wanted.contains(name) {
@@ -240,7 +236,7 @@ impl Assignments {
         }
     }
 
-    /// Reports that the worker of this partition has ended.
+    /// Handles the exit of a partition's worker.
     pub fn stopped(&mut self, name: &SourceName, partition: u32, now: Mono) {
         let Some(source) = self.sources.get_mut(name) else {
             return;
@@ -257,8 +253,8 @@ impl Assignments {
         self.dirty.insert(name.clone());
     }
 
-    /// Listens again, because this node stood still: others may have taken its partitions. Those that
-    /// are claimed by another node in the end are left.
+    /// Restarts the observation period after a stall, since peers may have taken over partitions.
+    /// Those claimed by a peer when it ends are released.
     pub fn listen(&mut self, now: Mono) {
         self.listens_until = Some(now.after(LISTEN));
         if let Some(at) = &mut self.announces_at {
@@ -266,12 +262,12 @@ impl Assignments {
         }
     }
 
-    /// Whether this node does not know yet what the others do.
+    /// Whether this node is still collecting peers' claims.
     pub fn is_listening(&self) -> bool {
         self.listens_until.is_some()
     }
 
-    /// Whether this node works no partition.
+    /// Whether this node owns no partition.
     pub fn is_idle(&self) -> bool {
         !self
             .sources
@@ -280,7 +276,7 @@ impl Assignments {
             .any(|local| !matches!(local, LocalState::Paused(_)))
     }
 
-    /// When to call [`Assignments::settle`] again.
+    /// Returns the next deadline for [`Assignments::settle`].
     pub fn poll_timeout(&self) -> Option<Mono> {
         self.timers
             .first()

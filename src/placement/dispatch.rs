@@ -1,10 +1,9 @@
-//! How a request finds an instance: which peer is asked next, when the request waits on the node
-//! where it arrived, and when it fails.
+//! Per-request dispatch state machine: whether to forward to a peer, queue locally or fail.
 //!
-//! The proxy and the simulations carry out each [`Step`] and report the result. A request first returns
-//! to the instance that its client had before. A request that a peer forwarded gets an instance of this
-//! node or none. A call of another component waits where a request from outside would be refused: its
-//! caller is a program, which would take the refusal for a broken database.
+//! The proxy and the simulations execute each [`Step`] and report the result. A sticky request
+//! tries its previous instance first. A request forwarded by a peer is served locally or not at
+//! all. Service mesh calls wait where external requests would be rejected, because the calling
+//! application would treat a rejection as an outage of its dependency.
 
 use std::time::Duration;
 
@@ -14,60 +13,59 @@ use crate::model::Component;
 use crate::model::failure::{Failure, Phase};
 use crate::placement::forwarding::Destination;
 
-/// The most peers that are asked to take one request; then it waits on this node. Each one costs a
-/// round trip, and peers further down the ranking are no better.
+/// Maximum peers tried per request before it queues locally. Each costs a round trip, and
+/// lower-ranked peers are no better.
 const PEERS_MAX: u8 = 3;
 
-/// How often a request begins again because this node cannot run the component and its peers did not
-/// take it. With the pauses that is longer than nodes need to learn that an instance has stopped: until
-/// then, each peer believes that another one has it.
+/// Maximum retry rounds when neither this node nor its peers accept a request. With the delays,
+/// this outlasts the propagation of an instance stop, during which peers redirect to each other.
 const ROUNDS_MAX: u8 = 10;
 
-/// The pauses of a call whose callee can run nowhere: thousands may wait, for minutes.
+/// Backoff for mesh calls whose callee cannot be placed. Thousands may wait for minutes.
 const CALL_PAUSES: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_millis(500));
 
-/// A call outlasts failed starts of its callee while the next start is so near. After a few failures in
-/// a row it is later, and the callee is taken for broken.
+/// A mesh call waits through its callee's failed starts while the restart backoff is at most this.
+/// Beyond it, the callee is considered broken.
 const NEXT_START_MAX: Duration = Duration::from_secs(2);
 
-/// The request waits on this node, and admission may send it to another one.
+/// Queue locally, allowing admission to forward the request later.
 const WAITS: Step = Step::Wait {
     must_not_forward: false,
     waits_for_memory: false,
 };
 
-/// What to do with a request that finds no free permit on this node.
+/// The next action for a request that found no free local permit.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Step {
-    /// Ask this peer to take it.
+    /// Forward the request to this peer.
     Forward(NodeId),
     /// Wait for a permit on this node.
     Wait {
-        /// Peers were asked in vain, so it waits until it is served.
+        /// Forwarding has already failed, so the request stays queued here.
         must_not_forward: bool,
-        /// No node has memory for another instance, so it waits until one has.
+        /// No node has memory for another instance, so the request waits for memory to be freed.
         waits_for_memory: bool,
     },
-    /// Wait a moment and begin again: by then, other nodes may have room.
+    /// Back off briefly and retry, since peers may have capacity by then.
     Pause,
     Fail(Failure),
 }
 
-/// Why a peer did not take a request.
+/// The reason a peer did not accept a forwarded request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NotTaken {
-    /// It believes that other nodes have the instances. That changes within moments.
+    /// In the peer's view, the instances are on other nodes. Transient.
     Elsewhere,
-    /// It cannot run the component, or cannot start an instance.
+    /// The peer cannot run the component or start an instance.
     Refused,
-    /// It could not be reached, or the connection to it was lost.
+    /// The peer was unreachable, or the connection was lost.
     Unreachable,
-    /// Its starts of the component keep failing.
+    /// The component repeatedly fails to start on the peer.
     Failing,
 }
 
 impl NotTaken {
-    /// For a failure of a peer after which the request [`may_go_elsewhere`].
+    /// Classifies a peer failure for which [`may_go_elsewhere`] holds.
     pub fn of(failure: &Failure) -> Self {
         if matches!(failure, Failure::NotStarted { .. }) && !is_passing(failure) {
             Self::Failing
@@ -77,49 +75,49 @@ impl NotTaken {
     }
 }
 
-/// What a call of another component has beside a request.
+/// Additional dispatch state of a service mesh call.
 #[derive(Debug, Clone, Copy)]
 struct Call {
     /// The only node that can run the callee.
     home: Option<NodeId>,
-    /// How often it has begun again instead of failing.
+    /// Number of retries so far.
     rounds: u32,
 }
 
-/// Which instances may get a request.
+/// The instances eligible for a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Scope {
-    /// Those of all nodes: the request arrived on this node.
+    /// Any instance in the cluster; the request arrived on this node.
     Cluster,
-    /// Those of this node: a peer forwarded the request.
+    /// Local instances only; a peer forwarded the request.
     Node,
-    /// Only the instance that the request names, on whatever node.
+    /// Only the instance named in the request, on any node.
     Instance,
 }
 
-/// The state of one request on one node. The default is that of a new client's request.
+/// Dispatch state of one request on one node. The default is a request without affinity.
 #[derive(Debug, Clone)]
 pub struct Dispatch {
     scope: Scope,
-    /// The instance that the client had before, until it was tried.
+    /// The client's sticky instance, until it has been tried.
     instance: Option<InstanceId>,
-    /// Nodes that did not take it.
+    /// Nodes that did not accept the request.
     tried: Vec<NodeId>,
-    /// How many more peers may be asked.
+    /// Remaining forwarding attempts.
     peers_left: u8,
-    /// Admission sent it to other nodes, and none of them has refused it since.
+    /// Admission redirected the request to peers, and none has rejected it since.
     is_redirected: bool,
-    /// A peer that should have taken it was unreachable: admission must not send it there again.
+    /// A selected peer was unreachable, so admission must not redirect there again.
     peer_unreachable: bool,
-    /// A peer has pointed to other nodes, so the component runs somewhere.
+    /// A peer redirected the request, so the component is running somewhere.
     runs_elsewhere: bool,
     must_pause: bool,
     waits_for_memory: bool,
-    /// How many more times it may begin again.
+    /// Remaining retry rounds.
     rounds_left: u8,
-    /// Why it got no permit on this node.
+    /// The local admission failure.
     failure: Option<Failure>,
-    /// Set while a call waits for its callee to come back.
+    /// Set for mesh calls, which wait for an unavailable callee.
     call: Option<Call>,
 }
 
@@ -143,7 +141,7 @@ impl Default for Dispatch {
 }
 
 impl Dispatch {
-    /// `instance` is the one that the client had before.
+    /// Creates the dispatch state. `instance` is the client's sticky instance, if any.
     pub fn new(scope: Scope, instance: Option<InstanceId>) -> Self {
         Self {
             scope,
@@ -152,8 +150,8 @@ impl Dispatch {
         }
     }
 
-    /// For a call of another component, or a TCP connection. It waits while its callee has no node, until
-    /// [`Self::stop_waiting`].
+    /// Creates the state for a mesh call or TCP connection. It waits while the callee has no node,
+    /// until [`Self::stop_waiting`].
     pub fn call(callee: &Component) -> Self {
         let home = callee.home.as_ref().map(|home| home.node);
         Self {
@@ -162,38 +160,38 @@ impl Dispatch {
         }
     }
 
-    /// The same for a client that had this instance before.
+    /// Sets the client's sticky instance.
     #[must_use]
     pub fn returning_to(self, instance: Option<InstanceId>) -> Self {
         Self { instance, ..self }
     }
 
-    /// The deadline has passed: from now on a call fails as a request does.
+    /// Makes a mesh call fail like an ordinary request, once its deadline has passed.
     pub fn stop_waiting(&mut self) {
         self.call = None;
     }
 
-    /// The length of a [`Step::Pause`], if a call waits for its callee to come back.
+    /// Returns the backoff for a [`Step::Pause`] if a mesh call is waiting for its callee.
     pub fn long_pause(&self, random: impl FnOnce() -> u64) -> Option<Duration> {
         let call = self.call.filter(|call| call.rounds > 0)?;
         Some(CALL_PAUSES.pause(call.rounds, random()))
     }
 
-    /// Lets a call begin again after a pause. False if the failure is final.
+    /// Schedules a retry of a mesh call after a transient failure. Returns false if the failure is
+    /// final.
     fn outlasts(&mut self, failure: &Failure) -> bool {
         let Some(call) = self.call.as_mut().filter(|_| is_passing(failure)) else {
             return false;
         };
         call.rounds += 1;
         self.begin_again();
-        // The node that was away may be back.
+        // The unreachable node may have recovered.
         self.peer_unreachable = false;
         true
     }
 
-    /// The instance that the request returns to. While there is one, the request takes no permit of
-    /// another instance, names this one to admission and to a peer, and gets its steps from
-    /// [`Self::next_return`].
+    /// Returns the sticky instance. While set, the request takes no other instance's permit, passes
+    /// this ID to admission and peers, and gets its steps from [`Self::next_return`].
     pub fn instance(&self) -> Option<&InstanceId> {
         self.instance.as_ref()
     }
@@ -207,8 +205,8 @@ impl Dispatch {
         }
     }
 
-    /// The next step towards [`Self::instance`], which runs on `host`; `me` is this node. `None` if the
-    /// instance is gone: the request then begins again like that of a new client.
+    /// Returns the next step towards [`Self::instance`], which runs on `host`; `me` is this node.
+    /// `None` if the instance is gone, in which case the request restarts without affinity.
     pub fn next_return(&mut self, me: Option<NodeId>, host: Option<NodeId>) -> Option<Step> {
         if self.scope == Scope::Node || (host.is_some() && host == me) {
             return Some(WAITS);
@@ -217,12 +215,13 @@ impl Dispatch {
         host.map(Step::Forward)
     }
 
-    /// The next step. `destination` chooses a node as [`super::forwarding::choose`] does, from the
-    /// nodes that were tried and whether admission sent the request to other nodes.
+    /// Returns the next step. `destination` selects a node like [`super::forwarding::choose`],
+    /// given the nodes already tried and whether admission redirected the request.
     pub fn next(&mut self, destination: impl FnOnce(&[NodeId], bool) -> Destination) -> Step {
         if self.scope == Scope::Node {
             return Step::Wait {
-                // An instance may have had it, and the peer would not count that attempt.
+                // An instance may already have received the request, and the peer would not count
+                // that attempt.
                 must_not_forward: self.peers_left == 0,
                 waits_for_memory: false,
             };
@@ -237,8 +236,8 @@ impl Dispatch {
             Destination::First(node) if !needs_running => Some(node),
             Destination::First(_) | Destination::Local => None,
         };
-        // A node that is about to be upgraded gets no requests, but its own last requests may need this
-        // call.
+        // Fall back to the callee's bound node. It is skipped while draining for an upgrade, but
+        // its in-flight requests may depend on this call.
         let home = self.call.and_then(|call| call.home);
         let home = home.filter(|home| self.failure.is_some() && !self.tried.contains(home));
         if let Some(node) = node.or(home).filter(|_| self.peers_left > 0) {
@@ -256,7 +255,7 @@ impl Dispatch {
                     ..Self::default()
                 };
             }
-            // That this node cannot start the component says nothing about the others.
+            // A local start failure says nothing about the peers.
             Some(_) if self.runs_elsewhere && self.rounds_left > 0 => {
                 self.rounds_left -= 1;
                 self.begin_again();
@@ -280,7 +279,7 @@ impl Dispatch {
         self.is_redirected || self.peers_left == 0 || self.peer_unreachable
     }
 
-    /// The peer did not take the request.
+    /// Records that the peer did not accept the request.
     pub fn peer_failed(&mut self, why: NotTaken) {
         if self.instance.take().is_some() {
             return;
@@ -291,13 +290,13 @@ impl Dispatch {
         self.call.take_if(|_| why == NotTaken::Failing);
     }
 
-    /// Admission sent the waiting request to other nodes: one of them has room, or no instance may
-    /// start on this one.
+    /// Records that admission redirected the queued request, because a peer has capacity or no
+    /// instance may start here.
     pub fn redirected(&mut self) {
         if self.instance.take().is_some() && self.scope != Scope::Node {
             return;
         }
-        // The nodes that had no memory a moment ago are not asked again at once.
+        // Back off before retrying nodes that were just out of memory.
         if (self.must_not_forward() || self.waits_for_memory) && self.scope != Scope::Node {
             self.begin_again();
         } else {
@@ -315,11 +314,11 @@ impl Dispatch {
         };
     }
 
-    /// Admission refused the request on node `me`, this one.
+    /// Records that admission on this node, `me`, rejected the request.
     ///
     /// # Errors
-    /// The failure, unless a peer may have what this node lacks: memory, the image, a working
-    /// runtime or an instance.
+    /// Returns the failure, unless a peer may have what this node lacks: memory, the image, a
+    /// working runtime or an instance.
     pub fn refused(&mut self, me: Option<NodeId>, failure: Failure) -> Result<(), Failure> {
         let may_fit_elsewhere = matches!(
             failure,
@@ -330,7 +329,7 @@ impl Dispatch {
                     ..
                 }
         );
-        // One that waited for memory in vain has no time left, or needs more than there is.
+        // A request that already waited for memory has run out of time, or needs more than exists.
         let was_in_vain = self.waits_for_memory
             && (matches!(failure, Failure::NoRoom { .. }) || self.rounds_left == 0);
         let is_bound = self.scope == Scope::Node || self.instance.is_some();
@@ -350,9 +349,9 @@ impl Dispatch {
         Ok(())
     }
 
-    /// An instance of this node failed with the request. If it may have got the request, that stays on
-    /// this node: a request that crashes its handler must not crash those of other nodes. The
-    /// return to the client's instance does not count.
+    /// Records a local instance failure. A request that may have reached the instance is not
+    /// forwarded, so that a poison request cannot crash instances on other nodes. Attempts on the
+    /// sticky instance are exempt.
     pub fn instance_failed(&mut self, is_sent: bool) {
         self.failure = None;
         if self.instance.take().is_none() && is_sent {
@@ -361,7 +360,7 @@ impl Dispatch {
     }
 }
 
-/// Whether a failure may be over in a while, and no instance has got the event.
+/// Whether a failure is transient and the event was not delivered.
 fn is_passing(failure: &Failure) -> bool {
     matches!(
         failure,
@@ -380,8 +379,8 @@ fn is_never_ready(failure: &Failure) -> bool {
     )
 }
 
-/// Whether a peer's failure means that no instance got the request and another node may do better.
-/// Not so for a full queue: the component has as many instances as it may have.
+/// Whether a request can be retried on another node after this peer failure. Not after a full
+/// queue, because the component is already at its maximum scale.
 pub fn may_go_elsewhere(failure: &Failure) -> bool {
     match failure {
         Failure::Draining
@@ -410,7 +409,7 @@ mod tests {
         waits_for_memory: false,
     };
 
-    /// The next step if these nodes could take the request, the first ones rather than the others.
+    /// Returns the next step, given candidate nodes in order of preference.
     fn next(dispatch: &mut Dispatch, nodes: &[u64]) -> Step {
         dispatch.next(|tried, _| {
             let nodes = nodes.iter().map(|&node| NodeId(node));

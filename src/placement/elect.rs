@@ -1,10 +1,9 @@
-//! Elects the node that owns the desired count of a component, and the node that works a partition
-//! of an event source.
+//! Elects the owners of components and of event source partitions.
 //!
-//! The first node in the order of a [`Key`] that can act is elected, so all nodes agree without
-//! messages. While their views of the cluster differ, two nodes may both consider themselves
-//! elected. For counts that is harmless, because they are absolute and the later one wins. Work
-//! that must not be done twice also needs a claim or an orderly handover.
+//! The first eligible node in a [`Key`]'s rendezvous order wins, so nodes agree without messages.
+//! While cluster views differ, two nodes may both consider themselves elected. That is harmless for
+//! desired counts, which are absolute and last-writer-wins. Work that must not be duplicated also
+//! needs a claim or an orderly handover.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU32;
@@ -69,9 +68,8 @@ pub fn owner(component: &ComponentName, nodes: &BTreeMap<NodeId, Node>) -> Optio
     )
 }
 
-/// The node that works this partition of an event source, that is, polls the queue or fires the
-/// schedule. A node that is draining or cordoned is not elected; a node that has just started
-/// counts as cordoned. `None` if no other node is there.
+/// Elects the node that owns a partition, i.e. polls the queue or fires the schedule. Draining,
+/// cordoned and newly started nodes are ineligible. Returns `None` if no node is eligible.
 pub fn poller(
     source: &SourceName,
     partition: u32,
@@ -80,7 +78,7 @@ pub fn poller(
     elected(&Key::partition(source, partition), active(nodes))
 }
 
-/// The nodes that take new work.
+/// The schedulable nodes.
 pub fn active(nodes: &BTreeMap<NodeId, Node>) -> impl Iterator<Item = (NodeId, NonZeroU32)> {
     let active = nodes
         .iter()

@@ -1,15 +1,13 @@
-//! Chooses the node for an event that found no free permit on the node where it arrived.
+//! Load balancing for events that found no free local permit.
 //!
-//! Every node decides alone, based on what the others reported a moment ago. If a component runs
-//! nowhere yet, all nodes with the same plan choose the same one, so that events that arrive
-//! everywhere at once start one instance and not one per node. A wrong choice costs one hop: the
-//! chosen node queues the event, or refuses it and another node is tried.
-//!
-//! Knows nothing of requests, connections or time.
+//! Each node decides independently, from peers' recent reports. If a component has no instances,
+//! all nodes with the same plan pick the same node, so simultaneous events cause one cold start
+//! rather than one per node. A wrong choice costs one hop: the chosen node queues the event, or
+//! rejects it and another node is tried.
 
 use crate::base::id::NodeId;
 
-/// What another node reported of its instances of the component.
+/// A peer's reported load for one component.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PeerLoad {
     pub node: NodeId,
@@ -17,9 +15,9 @@ pub struct PeerLoad {
     pub ready: u32,
     /// Instances that are starting or frozen.
     pub starting: u32,
-    /// How many events the ready instances can handle at once.
+    /// Total concurrency of the ready instances.
     pub permits: u32,
-    /// Events in flight and waiting there.
+    /// In-flight and queued events on that node.
     pub load: u32,
 }
 
@@ -28,7 +26,7 @@ impl PeerLoad {
         self.ready > 0 && self.load < self.permits
     }
 
-    /// Whether it uses a smaller fraction of its capacity.
+    /// Whether this peer has lower utilization than `other`.
     fn is_freer_than(&self, other: &Self) -> bool {
         u64::from(self.load) * u64::from(other.permits.max(1))
             < u64::from(other.load) * u64::from(self.permits.max(1))
@@ -40,9 +38,9 @@ impl PeerLoad {
 pub enum Destination {
     /// This node: it queues the event and starts an instance if needed.
     Local,
-    /// This one, which has an instance or is starting one.
+    /// A peer that has an instance or is starting one.
     Node(NodeId),
-    /// This one, to start the first instance of all.
+    /// A peer that should start the component's first instance.
     First(NodeId),
 }
 
@@ -64,7 +62,8 @@ pub fn choose(
         return Destination::Node(best.node);
     }
     if is_sent {
-        // Events sent from here make the node look full, but it is full only if some wait there.
+        // Events forwarded from here inflate a peer's load, so treat it as full only if it is
+        // queueing.
         let open: Vec<&PeerLoad> = peers
             .iter()
             .filter(|peer| peer.ready > 0 && peer.load <= peer.permits)
@@ -73,8 +72,8 @@ pub fn choose(
             return Destination::Node(best.node);
         }
     }
-    // The event waits here even if others do too: waiting events on any node raise the desired
-    // count, and a waiting event is told when another node has room.
+    // Queue locally even behind other events: queued events raise the desired count, and are
+    // redirected once a peer has capacity.
     if local > 0 {
         return Destination::Local;
     }
@@ -91,8 +90,8 @@ pub fn choose(
     }
 }
 
-/// The less loaded of two random nodes. This balances nearly as well as choosing the least loaded
-/// of all, and outdated reports do not send all events to the same node.
+/// Power of two choices: picks the less loaded of two random nodes. Nearly as balanced as
+/// least-loaded, and avoids herding on stale reports.
 fn better_of_two<'a>(of: &[&'a PeerLoad], random: u64) -> Option<&'a PeerLoad> {
     let count = of.len();
     let first = of.get((random & 0xffff_ffff) as usize % count.max(1))?;

@@ -1,23 +1,19 @@
-//! Singleton leases: which node may run a strict singleton, of which two instances must never run,
-//! and for how long.
+//! Sans-IO majority leases for strict singletons, which must never run two instances.
 //!
-//! A node may run a strict singleton while more than half of the known nodes vote for it. A vote is
-//! for one component and one node, and expires by itself. The holder counts from the time of its
-//! request, the voter from the later time of its answer, and the holder's term is shorter. So a
-//! voter is free to vote for another node only after the last holder has stopped, whatever messages
-//! were lost, and no clocks are compared. Votes are not stored. A process that follows an earlier
-//! one therefore gives no votes until all earlier ones have expired.
+//! A node holds a lease while a majority of the known nodes votes for it. Each vote covers one
+//! component and one node, and expires. The holder's term starts at its request and is shorter than
+//! the vote, which starts at the later response. A voter can therefore switch only after the
+//! previous holder has stopped, regardless of message loss and without comparing clocks. Votes are
+//! not persisted, so a restarted process abstains until its earlier votes have expired.
 //!
-//! A node that joins a cluster gives no votes either, until more than half of the nodes that were
-//! there count it as known. Otherwise some that join and are cut off at once would be a majority of
-//! all that they know, while the others know nothing of them. It takes over the votes of the others,
-//! so a holder keeps its lease. The same holds for a node that returns after it had left: the others
-//! do not count one that leaves, and go on with a smaller majority. Its earlier process may have voted
-//! for another node than the votes that it takes over name. Until those votes have expired, its votes
-//! therefore only renew a lease and begin none.
+//! A joining node also abstains until a majority of the existing nodes counts it as known.
+//! Otherwise a group that joins and is partitioned immediately could form its own majority. It
+//! inherits its peers' votes, so the holder keeps its lease. The same applies to a node that
+//! rejoins after leaving, since the quorum shrank when it left. Its earlier process may have voted
+//! differently from the inherited votes, so until those earlier votes expire it can only renew
+//! leases, not start them.
 //!
-//! Does no IO. Knows nothing of placement: it is told which components this node wants to run, and
-//! answers which it may run.
+//! The caller supplies the components this node wants to run, and receives the leases it holds.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -28,69 +24,67 @@ use crate::base::id::{ComponentName, NodeId};
 use crate::base::mutants::{self, Bug};
 use crate::base::time::Mono;
 
-/// How long a vote binds the voter. It is the longest time that a component can be without an
-/// instance after its node was lost, and no longer than the phases below require.
+/// Duration for which a vote binds the voter. Bounds a component's downtime after a node loss, so
+/// it is no longer than the phases below require.
 pub const VOTE: Duration = Duration::from_secs(10);
 
-/// How long the holder may run after its request. The rest of [`VOTE`] allows for clocks that run
-/// at different speeds: 10 % is a thousand times the deviation of quartz clocks.
+/// Lease duration, measured from the holder's request. The rest of [`VOTE`] is a margin for clock
+/// drift: 10 % is a thousand times that of quartz clocks.
 pub const TERM: Duration = Duration::from_secs(9);
 
-/// How long the holder continues without a majority before it begins to stop. Four renewals may be
-/// lost, and a node that is slow for a moment stops nothing. The four seconds until the end of
-/// [`TERM`] are for stopping.
+/// Time without a majority after which the holder begins to stop. Tolerates four lost renewals or a
+/// brief slowdown, and leaves four seconds of [`TERM`] for stopping.
 pub const HOLD: Duration = Duration::from_secs(5);
 
-/// How often a holder renews its lease.
+/// Lease renewal interval.
 const RENEW_EVERY: Duration = Duration::from_secs(1);
 
-/// How often a node asks that has no lease yet. It gets the lease at most this long after the last
-/// holder has given it up.
+/// Lease acquisition retry interval, which bounds the delay after a release.
 const ACQUIRE_EVERY: Duration = Duration::from_millis(250);
 
-/// The request of one node to another for its votes.
+/// A request for a peer's votes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeaseRequest {
-    /// The incarnation of the sender and the number of its request. Requests that arrive out of
-    /// order are ignored.
+    /// The sender's incarnation and request sequence number. Out-of-order requests are ignored.
     pub number: (u64, u64),
     /// All components that the sender runs or wants to run.
     pub claims: Vec<ComponentName>,
-    /// The sender gives no votes yet.
+    /// Whether the sender is still joining and does not vote yet.
     pub is_newcomer: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct LeaseResponse {
-    /// The components for which the sender gets the vote.
+    /// The components for which the vote is granted to the requester.
     pub granted: Vec<ComponentName>,
-    /// The components for which another node has the vote.
+    /// The components whose vote is held by another node.
     pub taken: Vec<ComponentName>,
-    /// Votes that an earlier process of the voter has given may still be valid.
+    /// The votes may only renew a lease, because those of the voter's previous process may still be
+    /// valid.
     pub only_renews: bool,
-    /// How many nodes the voter knows.
+    /// Cluster size according to the voter.
     pub known: u32,
-    /// The voter gives no votes yet.
+    /// Whether the voter is still joining and does not vote yet.
     pub is_newcomer: bool,
-    /// The voter counts the sender of the request as known.
+    /// Whether the requester is among the voter's known nodes.
     pub is_counted: bool,
-    /// For a newcomer: the votes that the voter has given.
+    /// The voter's current votes, for a joining node to inherit.
     pub votes: Vec<(ComponentName, NodeId)>,
 }
 
 /// The votes that this node has collected for one lease.
 #[derive(Debug, Default)]
 struct Candidacy {
-    /// The first request that included this claim. Answers to earlier ones are ignored.
+    /// The first request that included this claim. Responses to earlier ones are ignored.
     from: u64,
     /// For each voter, the time of the last request that it granted.
     votes: BTreeMap<NodeId, Mono>,
     reported: Option<Mono>,
-    /// Another node got a vote that was given to this one.
+    /// A vote granted to this node has since gone to another node.
     is_lost: bool,
 }
 
-/// What another node has told this newcomer.
+/// A peer's response to this node while it is joining.
 #[derive(Debug, Clone, Copy)]
 struct Introduction {
     is_newcomer: bool,
@@ -109,19 +103,19 @@ pub struct SingletonLeases {
     me: NodeId,
     start: u64,
     last_number: u64,
-    /// The times of the latest requests, which may still be answered.
+    /// Send times of recent requests that may still get responses.
     request_times: VecDeque<Mono>,
     next_request: Option<Mono>,
     /// All known nodes, including this one.
     known: BTreeSet<NodeId>,
-    /// How many nodes each voter knows.
+    /// Cluster size according to each voter.
     known_by_voter: BTreeMap<NodeId, u32>,
     claims: BTreeMap<ComponentName, Candidacy>,
     votes: BTreeMap<ComponentName, Vote>,
     last_requests: BTreeMap<NodeId, (u64, u64)>,
-    /// While this node is a newcomer, what the others have told it.
+    /// Peers' responses while this node is joining; `None` once it is a voter.
     introductions: Option<BTreeMap<NodeId, Introduction>>,
-    /// This newcomer has belonged to the cluster before.
+    /// Whether this node is rejoining after a leave.
     has_left: bool,
     /// No other node has left, as far as this one knows.
     is_only_one_away: bool,
@@ -130,13 +124,13 @@ pub struct SingletonLeases {
     changed: BTreeSet<ComponentName>,
 }
 
-/// How many requests may be answered late. An answer to an older one would grant a term that is
-/// over.
+/// Number of requests for which late responses are accepted. Older ones would grant an expired
+/// term.
 const REQUESTS_KEPT: usize = 64;
 
 impl SingletonLeases {
-    /// The state of a node that knows no others. `start` must grow with each start of the process.
-    /// `has_voted` tells whether an earlier process may have given votes.
+    /// Creates the state of a node without peers. `start` must increase with each process start.
+    /// `has_voted` says whether an earlier process may have voted.
     #[must_use]
     pub fn new(me: NodeId, start: u64, has_voted: bool, now: Mono) -> Self {
         Self {
@@ -158,7 +152,7 @@ impl SingletonLeases {
         }
     }
 
-    /// The same for a node that joins a cluster, or returns to it because `has_left`.
+    /// Marks the node as joining a cluster, or rejoining it if `has_left`.
     #[must_use]
     pub fn newcomer(self, has_left: bool, now: Mono) -> Self {
         Self {
@@ -169,17 +163,17 @@ impl SingletonLeases {
         }
     }
 
-    /// Makes this newcomer the first voter of a new cluster, in which nobody can have voted yet.
+    /// Makes this joining node the first voter of a new cluster, in which no votes can exist yet.
     pub fn bootstrap(&mut self) {
         self.introductions = None;
     }
 
-    /// Sets whether this newcomer is the only node that had left.
+    /// Sets whether this rejoining node is the only one that had left.
     pub fn set_only_one_away(&mut self, is_only_one_away: bool) {
         self.is_only_one_away = is_only_one_away;
     }
 
-    /// Whether the nodes that were there before do not count this one yet.
+    /// Whether the existing nodes do not count this one as a voter yet.
     pub fn is_newcomer(&self) -> bool {
         self.introductions.is_some()
     }
@@ -203,7 +197,7 @@ impl SingletonLeases {
                 self.claims.insert(component.clone(), claim);
                 true
             }
-            // Ask at once, so that the others learn of it and the next node need not wait.
+            // Send a request immediately, which releases the votes for the next holder.
             (false, true) => self.claims.remove(component).is_some(),
             _ => false,
         };
@@ -238,12 +232,12 @@ impl SingletonLeases {
         Some(request)
     }
 
-    /// When to call [`Self::poll_request`] again; `None` if nothing is claimed.
+    /// Returns the next deadline for [`Self::poll_request`]; `None` if nothing is claimed.
     pub fn poll_timeout(&self) -> Option<Mono> {
         self.next_request
     }
 
-    /// Answers the request of another node.
+    /// Handles a vote request.
     pub fn handle_request(
         &mut self,
         from: NodeId,
@@ -298,7 +292,7 @@ impl SingletonLeases {
         response
     }
 
-    /// Processes the answer of a node to the request with this number.
+    /// Handles a node's response to request `number`.
     pub fn handle_response(
         &mut self,
         from: NodeId,
@@ -330,15 +324,15 @@ impl SingletonLeases {
             if is_older && is_valid && response.granted.contains(component) {
                 claim.votes.insert(from, asked);
             } else if is_older && response.taken.contains(component) {
-                // Another node got the vote before it expired for this one, so one of the clocks
-                // has stopped.
+                // The vote went to another node before it expired locally, so one of the clocks
+                // must have stalled.
                 claim.is_lost |= claim.votes.remove(&from).is_some();
             }
             self.changed.insert(component.clone());
         }
     }
 
-    /// Learns as a newcomer whether the others count this node, and which votes they have given.
+    /// While joining, records whether a peer counts this node, and inherits its votes.
     fn meet(&mut self, from: NodeId, response: &LeaseResponse, now: Mono) {
         let Some(introductions) = &mut self.introductions else {
             return;
@@ -358,7 +352,7 @@ impl SingletonLeases {
             };
             self.votes.insert(component.clone(), vote);
         }
-        // Those that have not answered may have been there long before.
+        // Nodes that have not responded must be assumed to be established voters.
         let others = self.known.iter().filter(|node| **node != self.me);
         let others = others.map(|node| introductions.get(node));
         let residents: Vec<_> = others
@@ -366,11 +360,11 @@ impl SingletonLeases {
             .collect();
         let counted = residents.iter().flatten().filter(|one| one.is_counted);
         let needed = if self.has_left && residents.is_empty() {
-            // All nodes had left, so none of them has gone on with a smaller majority.
+            // All nodes had left, so none continued with a smaller quorum.
             0
         } else if self.has_left && self.is_only_one_away {
-            // The nodes that do not count this one yet are at most half, which is no majority, and no
-            // other node has left that could join them.
+            // At most half of the nodes have not readmitted this one, so they cannot form a
+            // majority, and no other departed node could join them.
             residents.len().div_ceil(2)
         } else {
             residents.len() / 2 + 1
@@ -391,7 +385,7 @@ impl SingletonLeases {
             let Some(claim) = self.claims.get_mut(&name) else {
                 continue;
             };
-            // With another node the majority may be larger. What the last one granted stays valid.
+            // A new node may enlarge the quorum, but a term already granted stays valid.
             let until = if std::mem::take(&mut claim.is_lost) {
                 until
             } else {
@@ -405,8 +399,8 @@ impl SingletonLeases {
         None
     }
 
-    /// When the instance must begin to stop, according to the votes of a majority. The majority is
-    /// taken from the largest number of nodes that this node or one of its voters knows.
+    /// Returns the stop deadline that a majority's votes support. The quorum is based on the
+    /// largest cluster size known to this node or its voters.
     fn term(&self, claim: &Candidacy) -> Option<Mono> {
         let votes = claim
             .votes
@@ -451,7 +445,7 @@ mod tests {
 
     struct Cluster {
         nodes: BTreeMap<NodeId, SingletonLeases>,
-        /// The speed of the clock of each node that is not normal, in thousandths.
+        /// Clock rates of drifting nodes, in thousandths.
         speeds: BTreeMap<NodeId, u64>,
         terms: BTreeMap<NodeId, Mono>,
         now: Mono,
@@ -486,7 +480,7 @@ mod tests {
                 .handle_claim(&name(), is_claimed, now);
         }
 
-        /// Lets time pass while only the nodes in `together` are connected.
+        /// Advances time with only the nodes in `together` connected.
         fn pass(&mut self, time: Duration, together: &[u64]) {
             let end = self.now.after(time);
             while self.now < end {
@@ -615,7 +609,7 @@ mod tests {
         cluster.claim(1, true);
         cluster.pass(VOTE * 2, &[1, 3]);
         assert_eq!(cluster.holders(), [1]);
-        // The holder is cut off, and its voter restarts and has forgotten its vote.
+        // The lease holder is partitioned, and its voter restarts and loses its vote.
         let mut again = SingletonLeases::new(NodeId(3), 2, true, cluster.now);
         again.handle_known((1..=3).map(NodeId).collect());
         cluster.nodes.insert(NodeId(3), again);
@@ -667,8 +661,8 @@ mod tests {
         );
     }
 
-    /// `count` nodes join those of the cluster. They know all; `counted` tells which of those that
-    /// were there know them.
+    /// Adds `count` joining nodes that know the whole cluster. `counted` selects the existing nodes
+    /// that know them.
     fn join(cluster: &mut Cluster, count: u64, mut counted: impl FnMut(NodeId) -> bool) {
         let old: BTreeSet<NodeId> = cluster.nodes.keys().copied().collect();
         let last = old.last().expect("one").0;
@@ -717,7 +711,7 @@ mod tests {
         }
     }
 
-    /// A node of the cluster starts again after it had left the others.
+    /// Restarts a node that had left the cluster.
     fn return_to(cluster: &mut Cluster, node: u64, is_only_one_away: bool) {
         let all: BTreeSet<NodeId> = cluster.nodes.keys().copied().collect();
         let mut back = SingletonLeases::new(NodeId(node), 2, true, cluster.now);
@@ -758,8 +752,8 @@ mod tests {
         let mut cluster = Cluster::new(7);
         return_to(&mut cluster, 6, false);
         return_to(&mut cluster, 7, false);
-        // The first three know of five nodes, of which they are a majority. The others are four of
-        // the seven that they know.
+        // The first three nodes are a majority of their five known nodes. The other four are a
+        // majority of their seven.
         cluster.claim(4, true);
         cluster.pass(VOTE * 3, &[4, 5, 6, 7]);
         assert_eq!(cluster.holders(), [0; 0]);
@@ -803,7 +797,7 @@ mod tests {
             for _ in 0..20 {
                 if rng.below(3) == 0 && cluster.nodes.len() < 9 {
                     let count = 1 + rng.below(3);
-                    // Those that know nothing of them were cut off from them from the beginning.
+                    // Nodes unaware of the joiners were partitioned from them from the start.
                     let knows = rng.below(4);
                     join(&mut cluster, count, |_| rng.below(4) < knows);
                 }
@@ -812,7 +806,7 @@ mod tests {
                 let node = ids[rng.below(ids.len() as u64) as usize];
                 cluster.claim(node, true);
                 cluster.pass(MS * (100 + rng.below(12_000) as u32), &together);
-                // Who is connected hears of the others.
+                // Connected nodes learn the full membership.
                 let known: BTreeSet<NodeId> = ids.iter().map(|id| NodeId(*id)).collect();
                 for id in &together {
                     let node = cluster.nodes.get_mut(&NodeId(*id)).expect("there");
@@ -845,7 +839,7 @@ mod tests {
                 let together: Vec<u64> =
                     together.into_iter().filter(|_| rng.below(4) > 0).collect();
                 let node = ids[rng.below(ids.len() as u64) as usize];
-                // Only an instance that has stopped may be given up.
+                // A claim may be released only after its instance has stopped.
                 if rng.below(3) == 0 {
                     cluster.terms.remove(&node);
                     cluster.claim(node.0, false);

@@ -1,41 +1,36 @@
-//! Decides how many instances of each component every node should run.
+//! Computes each node's instance count per component, using rendezvous hashing with bounded loads.
 //!
 //! # The rule
 //!
-//! An *edge* is a request of one component for one more instance on one node. All edges of the
-//! cluster are sorted:
+//! An *edge* is one component's request for one more instance on one node. All edges in the cluster
+//! are sorted:
 //!
-//! 1. edges that respect the load bound of the node come before those that do not (the *hard*
-//!    ones);
-//! 2. then by the number of instances that the component already has on the node, so that instances
-//!    are spread over different nodes as long as possible;
-//! 3. then by [cost](super::rendezvous), by node id and by component name, the lowest first. A component
-//!    that only one node can run has lower costs than all others, which can go elsewhere.
+//! - edges within the node's load bound come before those that exceed it (*hard* edges);
+//! - then by the component's existing instance count on the node, which spreads instances across
+//!   nodes;
+//! - then by ascending [cost](super::rendezvous), node ID and component name. Components pinned to
+//!   one node have lower costs than all others.
 //!
-//! The edges are processed in this order. Each one places an instance on its node if the component
-//! still needs one and the node accepts it. For that the node must be able to run the component (it
-//! is present and active, has the engine and the labels, is large enough, and has fewer than
-//! `max_per_node` of its instances) and have enough memory left. Unless the edge is hard, its load
-//! must also be below its bound.
+//! Edges are processed greedily in this order. An edge places an instance if the component still
+//! needs one and the node accepts it. The node must be eligible (present, active, with the engine
+//! and labels, large enough, and below `max_per_node`) and have enough free memory. Unless the edge
+//! is hard, its load must also be below its bound.
 //!
-//! The bound is [`FACTOR`] times the node's fair share (the bytes that all components need, divided
-//! among the nodes that take work by their weights), or half of the node's memory if that is more.
-//! The last instance may cross the bound. A node is further above it only if no node within its
-//! bound could take the instance.
+//! The bound is [`FACTOR`] times the node's fair share (total required bytes, divided among the
+//! schedulable nodes by weight), or half its memory if that is more. The last instance may cross
+//! the bound. A node exceeds it further only if no node within its bound could take the instance.
 //!
-//! Every component tries its preferred nodes first, and a node prefers the components that prefer
-//! it, so no instance is displaced by a component for which the node is only second choice. The
-//! result depends only on the nodes, the components and [`View::majority`], not on where instances
-//! run now: nodes with different news of the instances would disagree. Rendezvous hashing is what
-//! keeps instances where they are.
+//! Components try their preferred nodes first, and nodes favor the components that prefer them, so
+//! no instance is displaced by another component's second choice. The result depends only on the
+//! nodes, the components and [`View::majority`]. It ignores where instances currently run, because
+//! nodes with different views of that would disagree. Rendezvous hashing keeps placements stable.
 //!
 //! # Incremental updates
 //!
-//! [`Planner`] keeps the result and corrects it after a change. A decision depends only on earlier
-//! edges, so `walk` revisits the edges that a change touches, in order, and follows every decision
-//! that comes out differently. The result does not depend on the history of changes. How far a
-//! change spreads depends on how many nodes are full or at their bound: if all have room, losing a
-//! node moves only its own instances.
+//! [`Planner`] caches the result and repairs it after a change. A decision depends only on earlier
+//! edges, so `walk` revisits the affected edges in order and propagates every changed decision. The
+//! result is independent of the change history. How far a change spreads depends on how many nodes
+//! are full or at their bound: if all have headroom, losing a node moves only its own instances.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
@@ -57,10 +52,9 @@ mod walk;
 
 pub use explain::{Explanation, Needs, Refusal, Verdict};
 
-/// How far a node may be loaded above its fair share, as a fraction: a quarter more. With a hundred
-/// instances of usual sizes per node, chance alone loads 2 nodes of 100 that much, so few instances
-/// are placed elsewhere, and a node at its bound has a fifth less headroom than the average node.
-/// HAProxy and Envoy recommend 1.25 to 1.5 for the same purpose.
+/// Load bound as a multiple of a node's fair share: 1.25. With a hundred typical instances per
+/// node, only 2 % of nodes reach it by chance, so few instances spill over, and a node at its bound
+/// has a fifth less headroom than average. HAProxy and Envoy recommend 1.25 to 1.5.
 pub const FACTOR: (u64, u64) = (5, 4);
 
 /// The bound of a node is never below its memory divided by this. In a cluster with little load the
@@ -72,14 +66,14 @@ const BOUND_DIVISOR: u64 = 2;
 /// small clusters.
 const REBUILD_DIVISOR: usize = 16;
 
-/// Up to this many tasks are always corrected: either way takes microseconds.
+/// Up to this many tasks are always applied incrementally, since either approach takes
+/// microseconds.
 const REBUILD_MIN: usize = 64;
 
-/// How many instances of a component each node should run. Nodes without one are omitted.
+/// A component's target instance count per node. Zero counts are omitted.
 pub type Targets = BTreeMap<NodeId, u32>;
 
-/// The position of an edge in the order of the rule, except for the component's name, which comes
-/// last.
+/// An edge's sort key, without the final tie-break on the component name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct EdgeKey {
     /// The number of instances that the component has on the node already, plus
@@ -89,7 +83,7 @@ struct EdgeKey {
     node: NodeId,
 }
 
-/// An edge to decide. The fields are in the order of the rule.
+/// An edge to evaluate. Field order defines the sort order.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct Task {
     at: EdgeKey,
@@ -113,8 +107,8 @@ struct Host {
     inverse_weight: InverseWeight,
     allocations: Allocations,
     limit: u64,
-    /// Whether the node may have refused an edge for lack of memory or because of its bound. It can
-    /// be true without a refusal, but never false after one.
+    /// Whether the node may have rejected an edge because of memory or its load bound. False
+    /// positives are allowed, false negatives are not.
     may_have_refused: bool,
 }
 
@@ -124,7 +118,7 @@ impl Host {
     }
 }
 
-/// A component and its placed instances, in the order of the rule.
+/// A component and its placed instances, in edge order.
 #[derive(Debug)]
 struct Entry {
     name: ComponentName,
@@ -149,11 +143,11 @@ pub struct Planner {
     entry_of: BTreeMap<ComponentName, u32>,
     free_entries: Vec<u32>,
     majority: bool,
-    /// The sum over all nodes that take work.
+    /// Total weight of the schedulable nodes.
     weights: u64,
     /// The memory in bytes that all components need.
     total: u128,
-    /// Components that a node may have refused. May hold too many, never too few.
+    /// A superset of the components that some node has rejected.
     spilled: BTreeSet<u32>,
     tasks: BinaryHeap<Reverse<Task>>,
     /// For components touched since the last [`Self::settle`]: their targets at that time.
@@ -161,7 +155,7 @@ pub struct Planner {
 }
 
 impl Planner {
-    /// Plans a whole view.
+    /// Computes a plan for the whole view from scratch.
     #[must_use]
     pub fn of(view: &View) -> Self {
         let mut planner = Self::default();
@@ -176,8 +170,7 @@ impl Planner {
         planner
     }
 
-    /// Adds, changes or removes a node. A node that is gone may be kept: it costs little and
-    /// returns faster.
+    /// Adds, updates or removes a node. Keeping a departed node is cheap and speeds up its return.
     pub fn handle_node(&mut self, id: NodeId, node: Option<Node>) {
         match (self.host_of.get(&id).copied(), node) {
             (None, None) => {}
@@ -246,8 +239,8 @@ impl Planner {
             .unwrap_or_default()
     }
 
-    /// How many of the component's first `count` instances, in the order of the rule, belong on
-    /// this node.
+    /// Returns how many of the component's first `count` instances, in edge order, are placed on
+    /// `node`.
     pub fn first(&self, name: &ComponentName, node: NodeId, count: u32) -> u32 {
         let Some(entry) = self
             .entry_of
@@ -264,7 +257,7 @@ impl Planner {
         u32::try_from(first.count()).unwrap_or(u32::MAX)
     }
 
-    /// How many instances of each component this node should run.
+    /// Returns a node's target instance count per component.
     pub fn target(&self, node: NodeId) -> BTreeMap<ComponentName, u32> {
         let mut instances = BTreeMap::new();
         if let Some(host) = self.host_of.get(&node) {
@@ -410,7 +403,7 @@ impl Planner {
         }
     }
 
-    /// Schedules the end of the walk again, where instances are to be added or removed.
+    /// Re-evaluates the tail of a component's edges, where instances are added or removed.
     fn recount(&mut self, entry: u32) {
         let this = &self.entries[entry as usize];
         let count = this.want.count() as usize;
@@ -497,7 +490,7 @@ fn demand(want: &ComponentNeeds) -> u128 {
     u128::from(want.count()) * u128::from(want.reserve)
 }
 
-/// Stores a value in a free place, or at the end, and returns its index.
+/// Inserts a value into a slab, reusing a free slot if possible, and returns its index.
 fn store<T>(all: &mut Vec<T>, free: &mut Vec<u32>, new: T) -> u32 {
     if let Some(index) = free.pop() {
         all[index as usize] = new;

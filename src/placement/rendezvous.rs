@@ -1,22 +1,18 @@
-//! Weighted rendezvous hashing: each key ranks all nodes in its own order, in which a node with
-//! twice the weight comes first twice as often. Adding or removing a node does not change the order
-//! of the others.
+//! Weighted rendezvous hashing: each key ranks all nodes in its own order, and a node with twice
+//! the weight comes first twice as often. Adding or removing a node does not reorder the others.
 //!
-//! Each pair of a key and a node has a cost: a random number with an exponential distribution,
-//! derived from a hash, divided by the node's weight. The node with the lowest cost comes first; if
-//! costs are equal, the lower node id does. All arithmetic is on integers, so that every machine
-//! gets the same result: the logarithms of C libraries may differ in the last bit.
-//!
-//! Knows nothing of memory, components or event sources: a key is a hash, and a node an id with a
-//! weight.
+//! The cost of a key and node pair is an exponentially distributed value derived from a hash,
+//! divided by the node's weight. The lowest cost wins, with ties broken by the lower node ID. All
+//! arithmetic is integer, because C libraries' logarithms may differ in the last bit between
+//! machines.
 
 use std::num::NonZeroU32;
 
 use crate::base::hash::Hash64;
 use crate::base::id::{ComponentName, NodeId, SourceName};
 
-/// Intervals in the table of logarithms. Linear interpolation between the entries is wrong by at
-/// most one part in 2,000, which a thousand nodes cannot tell from chance.
+/// Intervals in the logarithm table. The interpolation error is at most 1 in 2,000,
+/// indistinguishable from noise with 1,000 nodes.
 const STEPS: usize = 1024;
 
 /// Fractional bits of a logarithm. The integer part is at most 64, and two more bits make the cost
@@ -60,11 +56,11 @@ fn minus_log2(hash: u64) -> u64 {
     (u64::from(zeros) << POINT) + LOG[step] - u64::try_from(fall).unwrap_or(0)
 }
 
-/// The hash of what is placed or elected.
+/// A rendezvous hashing key for a component or partition.
 #[derive(Debug, Clone)]
 pub struct Key {
     hash: Hash64,
-    /// By how many bits each cost is lowered.
+    /// Right shift applied to each cost.
     lowered: u32,
 }
 
@@ -77,7 +73,7 @@ impl Key {
         Self { hash, lowered: 0 }
     }
 
-    /// The same order of nodes, at costs below those of all other keys.
+    /// Returns a key with the same node order, but costs below those of all other keys.
     #[must_use]
     pub(super) fn first(self) -> Self {
         Self {
@@ -91,7 +87,8 @@ impl Key {
     pub fn partition(source: &SourceName, partition: u32) -> Self {
         let mut hash = Hash64::default();
         hash.bytes(source.as_str().as_bytes());
-        // This word also keeps the key apart from that of a component with the same name.
+        // Hashing the partition also separates this key from that of a component with the same
+        // name.
         hash.word(u64::from(partition));
         Self { hash, lowered: 0 }
     }
@@ -125,7 +122,7 @@ impl InverseWeight {
     }
 }
 
-/// The node that comes first for this key; `None` if there are no nodes.
+/// The highest-ranked node for this key, or `None` if there are no nodes.
 pub fn elected(key: &Key, nodes: impl IntoIterator<Item = (NodeId, NonZeroU32)>) -> Option<NodeId> {
     nodes
         .into_iter()
@@ -147,7 +144,7 @@ mod tests {
 
     use super::*;
 
-    /// All nodes in the order of this key.
+    /// All nodes in rendezvous order for this key.
     fn ranked(key: &Key, nodes: impl IntoIterator<Item = (NodeId, NonZeroU32)>) -> Vec<NodeId> {
         let mut order: Vec<_> = nodes
             .into_iter()
@@ -183,7 +180,7 @@ mod tests {
 
     #[test]
     fn a_cost_of_an_earlier_release_is_still_the_same() {
-        // Nodes of different releases in one cluster must agree.
+        // The cost must be stable across releases, so that mixed-version clusters agree.
         let cost =
             |node, of| Key::component(&name(1)).cost(NodeId(node), InverseWeight::of(weight(of)));
         let costs = (cost(1, 1), cost(2, 65_536), cost(u64::MAX, 3));

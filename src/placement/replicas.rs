@@ -1,7 +1,8 @@
-//! Which nodes keep the copies of what a project has brought.
+//! Replica placement for uploaded artifacts.
 //!
-//! Any two nodes will do, because a node that needs an artifact asks all others. Rendezvous hashing only
-//! spreads the copies, and lets the nodes agree without messages on who makes a missing one.
+//! Any two nodes suffice, because a node that needs an artifact queries all peers. Rendezvous
+//! hashing only spreads the replicas, and lets nodes agree without messages on which one repairs
+//! under-replication.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -10,10 +11,10 @@ use crate::base::hash::Hash64;
 use crate::base::id::NodeId;
 use crate::model::blob::Digest;
 
-/// How many nodes keep each artifact, so that any one node may be lost.
+/// Replication factor, which tolerates the loss of any one node.
 pub const COPIES: usize = 2;
 
-/// The nodes in the order in which they are asked for a blob, or asked to keep it.
+/// Ranks the nodes for fetching or storing a blob.
 pub fn ranked(digest: Digest, nodes: impl IntoIterator<Item = NodeId>) -> Vec<NodeId> {
     let mut nodes = Vec::from_iter(nodes);
     nodes.sort_by_cached_key(|node| {
@@ -25,18 +26,18 @@ pub fn ranked(digest: Digest, nodes: impl IntoIterator<Item = NodeId>) -> Vec<No
     nodes
 }
 
-/// The copies that an artifact lacks.
+/// An artifact's missing replicas.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Shortage {
     pub count: usize,
-    /// Who is asked for them, in this order. A node may refuse, because its disk is full.
+    /// Candidate nodes in order of preference. A node may decline because its disk is full.
     pub candidates: Vec<NodeId>,
-    /// The holder that asks, if no release does.
+    /// The holder that initiates replication, unless a release does.
     pub asker: Option<NodeId>,
 }
 
-/// `holders` are the live nodes that have all blobs of the artifact, and `staying` those that are not being
-/// drained: a copy on any other node is about to go.
+/// Computes an artifact's missing replicas. `holders` are the live nodes with all its blobs. Only
+/// replicas on `staying` nodes, which are not draining, count.
 pub fn shortage(
     digest: Digest,
     holders: &BTreeSet<NodeId>,

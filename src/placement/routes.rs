@@ -1,7 +1,7 @@
-//! The load of the peers to which this node forwards requests, learned without any message of its own:
-//! from the requests that are outstanding there, and from the load that is piggybacked on responses.
+//! Passive estimates of peer load, from outstanding forwarded requests and the load piggybacked on
+//! responses.
 //!
-//! The data plane writes it, and the node expires it. Does not choose a peer.
+//! The data plane updates them, and the node expires them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -29,11 +29,11 @@ struct Table {
 
 #[derive(Debug, Default)]
 struct Route {
-    /// The requests of this node that wait for a response.
+    /// The number of this node's outstanding requests to the peer.
     outstanding: AtomicU32,
-    /// The rest of the last piggybacked load.
+    /// The last piggybacked load, minus this node's own requests.
     others: AtomicU32,
-    /// A response has come since the last expiry.
+    /// Whether a response has arrived since the last expiry sweep.
     is_fresh: AtomicBool,
 }
 
@@ -42,7 +42,7 @@ struct Route {
 pub struct Outstanding(Arc<Route>);
 
 impl Routes {
-    /// A request is forwarded to `node`.
+    /// Starts tracking a request forwarded to `node`.
     pub fn begin(&self, component: &ComponentName, node: NodeId) -> Outstanding {
         let mut table = self.0.lock();
         let by_node = table.routes.entry(component.clone()).or_default();
@@ -64,7 +64,7 @@ impl Routes {
         })
     }
 
-    /// Forgets old loads and unused routes. To be called in every turn of the node.
+    /// Expires stale loads and unused routes. Call on every node tick.
     pub fn expire(&self, now: Mono) {
         let mut table = self.0.lock();
         if now < table.next_expiry {
@@ -85,7 +85,7 @@ impl Routes {
 }
 
 impl Outstanding {
-    /// The response has come. `load`: the events in flight and waiting on the peer, without this one.
+    /// Records a response. `load` is the peer's in-flight and queued events, excluding this one.
     pub fn complete(self, load: u32) {
         let own = self.0.outstanding.load(Relaxed).saturating_sub(1);
         self.0.others.store(load.saturating_sub(own), Relaxed);

@@ -1,18 +1,14 @@
-//! Turns demand into the desired count of a component. One node, the owner of the component,
-//! decides it for the whole cluster.
+//! Autoscaler: turns demand into a component's cluster-wide desired count. Runs on the component's
+//! owner.
 //!
-//! Demand is the number of events that are in flight or waiting on all nodes, including long ones
-//! that still run. Demand that exceeds the instances' concurrency limit adds instances almost at
-//! once. Demand above the concurrency target, but within the limit, must last for about a second.
-//! An instance is removed only after demand stayed low for a whole window, with a margin. So random
-//! variation, which every steady load has, rarely changes the count, and urgent events do not wait
-//! for an average.
+//! Demand is the number of in-flight and queued events on all nodes, including long-running ones.
+//! Demand above the concurrency limit scales up almost immediately. Demand between the concurrency
+//! target and the limit must last about a second. Scaling down requires low demand for a whole
+//! stabilization window, with a margin. This hysteresis keeps noise from changing the count,
+//! without delaying bursts.
 //!
-//! The count drops to zero after a window without an event. The remaining instances stay warm until
-//! they have been unused for the component's idle timeout or their memory is needed: they are a
-//! cache, not part of the plan.
-//!
-//! Knows nothing of nodes or instances.
+//! The count drops to zero after a window without events. Remaining instances stay warm until their
+//! idle timeout or until their memory is needed: they are a cache, not part of the plan.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -24,44 +20,40 @@ use serde::{Deserialize, Serialize};
 use crate::base::time::Mono;
 use crate::model::Component;
 
-/// The longest time that demand must stay low before an instance is removed. 30 s is the time after
-/// which an unused instance is frozen; Knative waits 60 s, but has no frozen instances to fall back
-/// on.
+/// Maximum scale-down stabilization window. 30 s is the time after which an idle instance is
+/// frozen; Knative waits 60 s, but has no frozen instances to fall back on.
 pub const WINDOW: Duration = Duration::from_secs(30);
 
 /// The window slides in this many steps, so an instance is removed at most 5 s too late.
 const WINDOW_STEPS: usize = 6;
 
-/// The time constant of the average that is compared with the concurrency target. It must be well
-/// below the start time of a usual instance plus a delay that people notice, and above the gaps in
-/// a steady stream of short events.
+/// Time constant of the demand EWMA that is compared with the concurrency target. Must be well
+/// below a typical startup time plus a noticeable delay, and above the gaps in a steady stream of
+/// short events.
 const TIME_CONSTANT: Duration = Duration::from_secs(1);
 
-/// How long demand must exceed the instances' limit before more than one instance is started for
-/// it. Nodes check their load every 100 ms and their reports take some 15 ms, and for that long a
-/// forwarded event is counted twice. With 50 ms, a step in load that needed 20 instances started up
-/// to 23 (`./scripts/bench scale`).
+/// Time demand must exceed the concurrency limit before more than one instance is started. A
+/// forwarded event is counted twice for up to one 100 ms load check plus about 15 ms of
+/// propagation. With 50 ms, a load step that needed 20 instances started up to 23
+/// (`./scripts/bench scale`).
 const BURST: Duration = Duration::from_millis(150);
 
-/// The last part of [`BURST`], whose lowest demand says how many instances to start. The events of a burst
-/// come within tens of milliseconds, and those that were there first are too few to go by. It must be
-/// longer than most reports of a forwarded event take.
+/// The tail of [`BURST`], whose minimum demand sizes the scale-up. Bursts ramp up over tens of
+/// milliseconds, so earlier samples underestimate them. Must exceed the usual reporting delay of a
+/// forwarded event.
 const BURST_END: Duration = Duration::from_millis(100);
 
-/// How many changes of demand are remembered: one every 2 ms of [`BURST`]. If there are more, the
-/// oldest are forgotten early.
+/// Maximum demand samples kept: one per 2 ms of [`BURST`]. The oldest are dropped first.
 const RECENT_MAX: usize = 75;
 
 /// After this many time constants the average equals constant demand to one part in 10^8.
 const SETTLED_AFTER: u32 = 20;
 
-/// How often the average is updated while demand is above the concurrency target: a tenth of
-/// [`TIME_CONSTANT`].
+/// EWMA update interval while demand is above the concurrency target: a tenth of [`TIME_CONSTANT`].
 const UPDATE_EVERY: Duration = Duration::from_millis(100);
 
-/// The spare capacity, in percent of demand, that must remain after an instance is removed. With 10
-/// the count never exceeds the need by more than the goal allows (one instance or 10 %), and an
-/// average that fluctuates by 4 % around a threshold changes nothing.
+/// Headroom, in percent of demand, that must remain after scaling down. 10 keeps overprovisioning
+/// within the goal (one instance or 10 %), and absorbs fluctuations of 4 % around a threshold.
 const MARGIN: u64 = 10;
 
 const MILLI: u64 = 1000;
@@ -77,7 +69,7 @@ pub struct Rule {
     pub min: u32,
     /// Maximum number of instances in the cluster; never below `min`. 0 if the component is stopped.
     pub max: u32,
-    /// How long demand must stay low before an instance is removed.
+    /// Stabilization window: the time demand must stay low before scaling down.
     pub window: Duration,
 }
 
@@ -97,25 +89,25 @@ impl From<&Component> for Rule {
             } else {
                 component.max_instances.get()
             },
-            // An instance is not needed for longer than its idle timeout. Below a second, chance
-            // would decide.
+            // The window never exceeds the idle timeout, except that below a second noise would
+            // dominate.
             window: component.idle_timeout.clamp(TIME_CONSTANT, WINDOW),
         }
     }
 }
 
-/// Why a component has its desired count.
+/// The reason for a component's desired count.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ScaleReason {
-    /// No event came for a whole window.
+    /// No events arrived for a whole window.
     #[default]
     Unused,
     /// The configured minimum.
     Minimum,
-    /// Demand asks for more than the configured maximum.
+    /// Demand exceeds the configured maximum.
     Maximum {
-        /// The number of instances that demand asks for.
+        /// The instance count that demand would require.
         need: u32,
     },
     /// The current demand.
@@ -125,14 +117,14 @@ pub enum ScaleReason {
         /// Events per instance.
         target: u32,
     },
-    /// More events than the instances can handle, so the average was skipped.
+    /// Demand exceeds the instances' capacity, so the moving average is bypassed.
     Burst {
         /// Events in flight and waiting.
         events: u32,
         /// Events per instance.
         target: u32,
     },
-    /// Demand was higher a short time ago.
+    /// Scale-down is delayed because demand was recently higher.
     Recent {
         /// The highest average of the window.
         events: u32,
@@ -176,8 +168,8 @@ impl fmt::Display for ScaleReason {
     }
 }
 
-/// The desired count of one component, as its owner keeps it. A new owner continues with the count
-/// that the last one published.
+/// Autoscaler state of one component, kept by its owner. A new owner resumes from the last
+/// published count.
 #[derive(Debug, Clone)]
 pub struct Scale {
     count: u32,
@@ -186,18 +178,18 @@ pub struct Scale {
     /// The average demand, in thousandths of an event.
     average: u64,
     updated: Mono,
-    /// The highest average in each part of the window, the current part first, in thousandths.
+    /// The peak average in each bucket of the sliding window, newest first, in thousandths.
     peaks: [u64; WINDOW_STEPS + 1],
     part_since: Mono,
     /// The last time at which demand was not zero.
     last_event: Mono,
-    /// Demand and the time from which it held, the oldest first; only what [`BURST`] needs.
+    /// Timestamped demand samples covering [`BURST`], oldest first.
     recent: VecDeque<(Mono, u32)>,
 }
 
 impl Scale {
-    /// Continues with an existing count, as if demand had required it until now: a new owner must
-    /// not drop instances that the last one had reason to keep.
+    /// Resumes from an existing count as if demand had required it until now, so that a change of
+    /// owner does not cause a premature scale-down.
     #[must_use]
     pub fn resume(rule: &Rule, count: u32, now: Mono) -> Self {
         let count = count.clamp(rule.min, rule.max);
@@ -229,8 +221,7 @@ impl Scale {
         if demand > 0 {
             self.last_event = now;
         } else if now.since(self.last_event) >= rule.window {
-            // After a whole window without an event nothing is needed, whatever the average still
-            // says.
+            // Scale to zero after a whole window without events, regardless of the average.
             (self.average, self.peaks) = (0, [0; WINDOW_STEPS + 1]);
         }
         let capacity = self.count.saturating_mul(rule.limit.get());
@@ -249,7 +240,7 @@ impl Scale {
         let level = self.average.max(if demand > 0 { 1 } else { 0 });
         self.peaks[0] = self.peaks[0].max(level);
         let peak = self.peaks.iter().copied().max().unwrap_or(0);
-        // The average may lag behind, but current events must find a permit.
+        // The moving average may lag, but there must be enough permits for current events.
         let now_needed = instances(level, rule).max(steady.div_ceil(rule.limit.get()));
         // Rounding up must not enlarge the margin.
         let recent = instances(peak, rule);
@@ -270,11 +261,11 @@ impl Scale {
         self.count
     }
 
-    /// When to call [`Self::handle`] again if nothing changes before; `None` if time alone has no
-    /// effect.
+    /// Returns the next deadline for [`Self::handle`], or `None` if only new input can change the
+    /// count.
     pub fn poll_timeout(&self, rule: &Rule) -> Option<Mono> {
         if self.demand > self.count.saturating_mul(rule.limit.get()) && self.count < rule.max {
-            // When the oldest value leaves the [`BURST`] period.
+            // Wake when the oldest sample leaves the [`BURST`] period.
             let due = self.recent.get(1).map(|(since, _)| since.after(BURST));
             return Some(
                 due.filter(|due| *due > self.updated)
@@ -325,7 +316,7 @@ impl Scale {
         if lowest <= capacity {
             return lowest;
         }
-        // Each value held until the next one came.
+        // Each sample is valid until the next one.
         let ends = self.recent.iter().skip(1).map(|(until, _)| *until);
         let held = self.recent.iter().zip(ends.chain([now]));
         let at_end = held.filter(|(_, until)| now.since(*until) < BURST_END);
@@ -343,7 +334,7 @@ impl Scale {
             self.peaks[0] = 0;
             self.part_since = self.part_since.after(part);
         }
-        // More than a window has passed: all parts are empty, and a new one begins now.
+        // More than a window has elapsed: all buckets are empty, and a new one starts now.
         self.part_since = self.part_since.max(now);
     }
 

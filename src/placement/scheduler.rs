@@ -1,12 +1,9 @@
-//! The placement decisions of one node: the desired counts of the components that it owns, and its
-//! own target for every component.
+//! Sans-IO scheduler of one node: computes desired counts for the components it owns, and its own
+//! target for every component.
 //!
-//! Its inputs are states, not events: the current state of a component, the current nodes. Passing
-//! the same state twice changes nothing. The owner of a component publishes the desired count in
-//! its node status, and all others use it. Until a new owner has published one, they keep the last
-//! known count.
-//!
-//! Does no IO. Knows nothing of how states are replicated or instances are started.
+//! It is level-triggered: inputs are current states rather than events, and are idempotent. A
+//! component's owner publishes the desired count in its node status for all other nodes. Until a
+//! new owner has published one, they keep the last known count.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -29,7 +26,7 @@ use crate::model::Component;
 use crate::model::component::{Kind, RolloutOrder, Workload};
 use crate::model::node_target::NodeTarget;
 
-/// What placement needs to know of a component's definition.
+/// The parts of a component's definition that placement uses.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Definition {
     pub rule: Rule,
@@ -39,19 +36,18 @@ pub struct Definition {
     pub engine: Engine,
     pub constraints: Vec<Constraint>,
     pub singleton: Singleton,
-    /// Identifies what an instance is started with. Instances with another fingerprint are
-    /// outdated.
+    /// Fingerprint of the current definition. Instances with a different one are outdated.
     pub fingerprint: Arc<str>,
     /// The order in which nodes replace outdated instances.
     pub order: RolloutOrder,
-    /// An instance starts for one event, so a node has permits only where the plan gives it some.
+    /// Jobs start an instance per event, so a node's permits come from the plan.
     pub is_job: bool,
-    /// Each node that can run it has one instance, whatever the demand.
+    /// Whether every eligible node runs one instance, regardless of demand.
     pub is_global: bool,
 }
 
 impl Definition {
-    /// Creates it from a component and the fingerprint of its instances.
+    /// Builds the scheduler's definition from a component and its fingerprint.
     #[must_use]
     pub fn of(component: &Component, fingerprint: &str) -> Self {
         let Needs {
@@ -81,7 +77,8 @@ impl Definition {
         }
     }
 
-    /// Its limits of scale. Those of a global component are the number of nodes that may have an instance.
+    /// Returns the effective scaling limits. For a global component, both equal the number of
+    /// eligible nodes.
     fn rule(&self, nodes: &BTreeMap<NodeId, Node>, running: &BTreeMap<NodeId, Running>) -> Rule {
         if !self.is_global || self.rule.max == 0 {
             return self.rule;
@@ -122,7 +119,7 @@ impl Definition {
     }
 }
 
-/// What an instance of a component requires of its node.
+/// Returns a component's node requirements.
 pub fn needs(component: &Component) -> Needs<'_> {
     Needs {
         engine: match component.workload {
@@ -134,7 +131,8 @@ pub fn needs(component: &Component) -> Needs<'_> {
     }
 }
 
-/// The constraints of a component, with `node=NAME` resolved to its home, which may have been renamed.
+/// Returns a component's constraints, with `node=NAME` resolved to the bound node's ID, since nodes
+/// may be renamed.
 fn constraints(component: &Component) -> Cow<'_, [Constraint]> {
     if mutants::is(Bug::NamesDecide) {
         return Cow::Borrowed(&component.constraints);
@@ -147,22 +145,22 @@ fn constraints(component: &Component) -> Cow<'_, [Constraint]> {
     others.chain([Constraint::on(home.node)]).collect()
 }
 
-/// What a node reports of its instances of one component.
+/// A node's reported instances and load for one component.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Running {
-    /// Events in flight and waiting. Of other nodes only the owner knows more than a lower bound.
+    /// In-flight and queued events. For peers this is a lower bound, except on the owner.
     pub events: u32,
-    /// How many events the ready instances can handle at once.
+    /// Total concurrency of the ready instances.
     pub permits: u32,
     /// Instances that accept events.
     pub ready: u32,
-    /// How many of the ready instances have the current definition.
+    /// Ready instances with the current definition.
     pub current: u32,
     /// Instances that are starting or frozen.
     pub starting: u32,
-    /// How many of the ready instances have WebSockets or event streams open.
+    /// Ready instances with open WebSockets or event streams.
     pub connected: u32,
-    /// The memory that an instance was seen to use, in bytes.
+    /// The observed memory usage of an instance, in bytes.
     pub used_memory: u64,
     /// Instances of the current definition fail requests, which pauses the rollout on all nodes.
     pub is_failing: bool,
@@ -174,34 +172,34 @@ impl Running {
     }
 }
 
-/// How many instances a component needs, as its owner publishes it.
+/// A component's desired instance count, as published by its owner.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DesiredCount {
-    /// In the whole cluster.
+    /// Cluster-wide instance count.
     pub count: u32,
     #[serde(default)]
     pub because: ScaleReason,
 }
 
-/// The state of a component, as far as this node knows.
+/// The locally observed state of a component.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Observed {
     /// `None` if the component does not exist.
     pub definition: Option<Definition>,
-    /// What each live node runs of it, including this one.
+    /// Instances and load on each live node, including this one.
     pub running: BTreeMap<NodeId, Running>,
     /// The counts that other nodes have published.
     pub wanted: BTreeMap<NodeId, DesiredCount>,
 }
 
-/// What the caller has to do.
+/// An action for the caller to execute.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Output {
     /// Publish this desired count in the node status, or remove it if `None`.
     AnnounceDesired(ComponentName, Option<DesiredCount>),
     /// This node has a new target for a component.
     SetTarget(ComponentName, NodeTarget),
-    /// How many events of a job each node is to have at the same time.
+    /// New planned concurrency per node for a job.
     SpreadJob(ComponentName, Targets),
 }
 
@@ -209,12 +207,12 @@ pub enum Output {
 struct Entry {
     observed: Observed,
     owner: Option<NodeId>,
-    /// Only while this node is the owner.
+    /// Autoscaler state, present only while this node is the owner.
     scale: Option<Scale>,
     /// The count in effect; `wanted_from` is the node that it comes from.
     wanted: DesiredCount,
     wanted_from: Option<NodeId>,
-    /// How long the count of an earlier owner stays in effect although this owner is silent.
+    /// A new owner that has not published yet, and the time at which the previous count expires.
     kept: Option<(NodeId, Mono)>,
     published: Option<DesiredCount>,
     target: NodeTarget,
@@ -351,13 +349,13 @@ impl Scheduler {
         self.outputs.pop_front()
     }
 
-    /// When to call [`Self::settle`] again at the latest.
+    /// Returns the next deadline for [`Self::settle`].
     pub fn poll_timeout(&self) -> Option<Mono> {
         self.timers.first().map(|(due, _)| *due)
     }
 
-    /// A snapshot for choosing a node when an instance cannot wait for the plan; `None` if nothing
-    /// relevant has changed. So not every change of load copies all nodes.
+    /// Returns a snapshot for placing cold starts that cannot wait for the plan. `None` if nothing
+    /// relevant changed, which avoids copying all nodes on each load change.
     pub fn take_snapshot(&mut self) -> Option<PlacementSnapshot> {
         std::mem::take(&mut self.is_changed).then(|| PlacementSnapshot::of(&self.planner))
     }
@@ -461,8 +459,8 @@ impl Scheduler {
                 None if entry.wanted_from == entry.owner && entry.owner.is_some() => {
                     DesiredCount::default()
                 }
-                // The owner has not published a count yet, so the last known one stays. Not for
-                // ever: the owner may never have heard of it.
+                // The owner has not published a count yet, so keep the last known one. It expires,
+                // because the owner may never have received it.
                 None => {
                     let kept = (entry.kept).filter(|(owner, _)| Some(*owner) == entry.owner);
                     entry.kept = kept.or_else(|| Some((entry.owner?, now.after(WINDOW))));
@@ -525,9 +523,9 @@ impl Scheduler {
         self.planner.handle_want(name, Some(want));
     }
 
-    /// How many instances this node should have, and how many it would have if those on other nodes
-    /// were free to move. An instance with open connections moves when these have ended, unless its
-    /// node is being emptied.
+    /// Returns this node's instance count, and the additional instances it would have if those on
+    /// other nodes could move. An instance with open connections moves only after they close,
+    /// unless its node is draining.
     fn count_here(
         &self,
         targets: &BTreeMap<NodeId, u32>,
@@ -555,7 +553,7 @@ impl Scheduler {
             .iter()
             .map(|(node, count)| (*node, count.saturating_sub(present(node))))
             .collect();
-        // Each of them stands for one that is missing. All nodes match them in the same order.
+        // Each held instance substitutes for a missing one. All nodes pair them in the same order.
         let matched = held.values().sum::<u32>().min(missing.values().sum());
         let share = |of: &BTreeMap<NodeId, u32>| {
             let before: u32 = of.range(..self.me).map(|(_, count)| count).sum();
@@ -566,7 +564,7 @@ impl Scheduler {
         (count - missing_here + share(&held), missing_here)
     }
 
-    /// What the plan, which has placed `targets`, wants of this node.
+    /// Derives this node's target from the cluster-wide `targets`.
     fn own_target(&self, name: &ComponentName, entry: &Entry, targets: &Targets) -> NodeTarget {
         let here = entry
             .observed
@@ -597,8 +595,8 @@ impl Scheduler {
                 (entry.observed.running.get(id)).map_or(0, |node| node.permits)
             }
         };
-        // Events forwarded from here count as load there, so a node is full only if some events
-        // wait.
+        // Events forwarded from this node count as the peer's load, so a peer is full only if it
+        // has queued events.
         let is_open = |id: &&NodeId| {
             let events = (entry.observed.running.get(id)).map_or(0, |node| node.events);
             **id != self.me && takes_work(id) && events <= permits(id)
@@ -611,8 +609,8 @@ impl Scheduler {
             .map(|node| node.mode)
             .unwrap_or_default();
         let is_cordoned = mode == NodeMode::Cordoned && entry.wanted.count > 0;
-        // A cordoned node keeps its ready instances as if they were planned there. Several of them
-        // keep no more than are wanted.
+        // A cordoned node keeps its ready instances as if they were placed there. Together,
+        // cordoned nodes keep at most the desired count.
         let is_before = |id: &NodeId| {
             let node = self.nodes.get(id).filter(|_| *id < self.me);
             node.is_some_and(|node| node.mode == NodeMode::Cordoned)
@@ -703,7 +701,8 @@ impl Scheduler {
                 .push_back(Output::SetTarget(name.clone(), target));
         }
         let gone = entry.observed.definition.is_none();
-        // While `apart` is set the entry must stay, or the node would not be told when it ends.
+        // Keep the entry while `lacks_majority` is set, or the node would not be notified when it
+        // clears.
         let forgotten = !entry.target.lacks_majority
             && entry.wanted.count == 0
             && entry.observed.running.is_empty()
@@ -716,8 +715,8 @@ impl Scheduler {
 }
 
 impl Scheduler {
-    /// The node that keeps a component although it is being emptied, because the plan can place it
-    /// nowhere, and how many instances it keeps. If several could, one of them does.
+    /// Returns the draining node that keeps a component which fits nowhere else, and its instance
+    /// count. Picks one if several qualify.
     fn keeper(&self, name: &ComponentName) -> Option<(NodeId, u32)> {
         let entry = self.entries.get(name)?;
         let definition = entry.observed.definition.as_ref()?;

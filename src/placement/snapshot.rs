@@ -9,7 +9,7 @@ use super::rendezvous::{InverseWeight, Key};
 use super::view::{Node, NodeMode};
 use crate::base::id::{ComponentName, NodeId};
 
-/// How many nodes an error message names.
+/// Maximum nodes listed in an error message.
 const NODES_NAMED: usize = 3;
 
 /// All nodes and the load that is planned on them.
@@ -22,7 +22,7 @@ struct PlannedNode {
     inverse_weight: InverseWeight,
     /// The memory in bytes that planned instances reserve.
     load: u64,
-    /// Above this load other nodes are preferred.
+    /// The load bound, above which other nodes are preferred.
     limit: u64,
 }
 
@@ -43,11 +43,10 @@ impl PlacementSnapshot {
         Self(planner.nodes().map(planned).collect())
     }
 
-    /// The node that should start the first instance: the one that [`super::planner`] would choose
-    /// if it planned this component last. Nodes with the same information choose the same one. If
-    /// no node has room, it is one that may make room by stopping an unused instance. `None` if no
-    /// node can run the component, or all that can are in `avoid`. A node that need not fetch the
-    /// image first is preferred.
+    /// Selects the node for a component's first instance: the one [`super::planner`] would choose
+    /// if it planned the component last, preferring nodes that have the image. Deterministic for a
+    /// given view. If all nodes are full, picks one that may evict an idle instance. Returns `None`
+    /// if no eligible node is outside `avoid`.
     pub fn first(
         &self,
         component: &ComponentName,
@@ -75,8 +74,8 @@ impl PlacementSnapshot {
         able.map(order).min().map(|(.., id)| id)
     }
 
-    /// Why a node could not run an instance even if it had no others. A node that is being emptied still
-    /// runs what no other node can run.
+    /// Returns the reason a node is ineligible even when empty. A draining node stays eligible for
+    /// components that no other node can run.
     fn misfit(&self, needs: &Needs<'_>, planned: &PlannedNode) -> Option<Refusal> {
         let refusal = needs.misfit(&planned.node)?;
         let fits =
@@ -87,13 +86,13 @@ impl PlacementSnapshot {
         Some(refusal)
     }
 
-    /// Whether a node is being emptied and keeps what no other node can run.
+    /// Whether a node is draining but keeps components that no other node can run.
     pub fn keeps_bound(&self, node: NodeId) -> bool {
         let planned = self.0.get(&node);
         planned.is_some_and(|one| one.node.keeps_bound && one.node.presence.can_act())
     }
 
-    /// Whether this node could run an instance, and no other one.
+    /// Whether `node` is the only node that could run an instance.
     pub fn is_bound(&self, node: NodeId, needs: &Needs<'_>) -> bool {
         let own = self.0.get(&node);
         let mut others = self.0.iter().filter(|(id, _)| **id != node);
@@ -107,7 +106,7 @@ impl PlacementSnapshot {
         Some(self.misfit(needs, self.0.get(&node)?).is_none())
     }
 
-    /// Why a known node takes no instance, as the end of a sentence about it.
+    /// Describes why a known node is ineligible, as a phrase that follows its name.
     pub fn refusal(&self, node: NodeId, needs: &Needs<'_>) -> Option<String> {
         Some(needs.misfit(&self.0.get(&node)?.node)?.to_string())
     }

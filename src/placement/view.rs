@@ -1,7 +1,7 @@
-//! The input of placement: the nodes, and the components with their desired counts.
+//! Placement inputs: the nodes, and the components with their desired counts.
 //!
-//! Only facts that are known in the whole cluster; nothing is derived here. Where instances run now
-//! is not part of it: see [`super::planner`].
+//! Contains only cluster-wide state. Current instance locations are deliberately excluded: see
+//! [`super::planner`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU32;
@@ -14,8 +14,8 @@ pub use crate::model::component::Singleton;
 pub use crate::model::constraint::Constraint;
 pub use crate::model::node_mode::NodeMode;
 
-/// The whole input at once, for simulations and tests. The daemon feeds a [`super::Planner`] with
-/// changes instead.
+/// A complete planner input, for simulations and tests. The daemon updates a [`super::Planner`]
+/// incrementally instead.
 #[derive(Debug, Clone, Default)]
 pub struct View {
     /// All known nodes, including those that are gone.
@@ -32,11 +32,11 @@ pub struct Node {
     pub name: NodeName,
     pub presence: Presence,
     pub mode: NodeMode,
-    /// It is being emptied, and keeps what no other node can run.
+    /// Whether the node is draining but keeps components that no other node can run.
     pub keeps_bound: bool,
     /// Its disk is full or hangs, so it can neither write nor replicate the registry.
     pub lacks_disk: bool,
-    /// The memory in bytes that instances may reserve here in total.
+    /// Total allocatable memory, in bytes.
     pub capacity: u64,
     /// The node's fair share of the work relative to other nodes: the capacity in MiB unless the
     /// operator sets another.
@@ -45,29 +45,28 @@ pub struct Node {
     pub engines: BTreeSet<Engine>,
 }
 
-/// Whether a node is there, according to the membership.
+/// A node's liveness according to membership.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Presence {
     Alive,
-    /// It does not answer some node. Suspicion moves no instances.
+    /// Unresponsive to some node. Suspicion moves no instances.
     Suspect,
-    /// It was declared dead together with so many others that the network is the likelier cause.
-    /// Its instances still count as placed, so that nothing is started elsewhere, until it is back
-    /// or [`Presence::Down`].
+    /// Declared dead in a mass failure, which suggests a network partition. Its instances still
+    /// count as placed until it returns or becomes [`Presence::Down`].
     Missing,
-    /// It was declared dead.
+    /// Declared dead.
     Down,
-    /// It left the cluster on its own.
+    /// Left the cluster gracefully.
     Left,
 }
 
 impl Presence {
-    /// Whether instances there count as placed.
+    /// Whether instances on a node in this state count as placed.
     pub fn keeps_instances(self) -> bool {
         matches!(self, Self::Alive | Self::Suspect | Self::Missing)
     }
 
-    /// Whether it can act for the cluster: own a component's count, or poll a queue.
+    /// Whether the node is eligible to own a component or a partition.
     pub fn can_act(self) -> bool {
         matches!(self, Self::Alive | Self::Suspect)
     }
@@ -81,7 +80,7 @@ pub enum Engine {
     Process,
 }
 
-/// What placement needs to know of a component.
+/// A component's desired count and placement requirements.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ComponentNeeds {
     /// The desired number of instances in the whole cluster; never above the component's maximum.
@@ -92,7 +91,7 @@ pub struct ComponentNeeds {
     pub reserve: u64,
     pub max_per_node: NonZeroU32,
     pub engine: Engine,
-    /// A node must meet all of them.
+    /// Constraints that a node must all satisfy.
     pub constraints: Vec<Constraint>,
     pub singleton: Singleton,
 }
@@ -107,8 +106,8 @@ impl ComponentNeeds {
         }
     }
 
-    /// The key that ranks the nodes for it. What only one node can run comes before all else: the others
-    /// can go elsewhere if that node is full.
+    /// Returns the rendezvous key. Components pinned to one node take priority, since the others
+    /// can spill over.
     pub(super) fn key(&self, name: &ComponentName) -> Key {
         let key = Key::component(name);
         if self.constraints.iter().any(Constraint::names_node) {
@@ -118,12 +117,12 @@ impl ComponentNeeds {
         }
     }
 
-    /// Whether both lead to the same plan.
+    /// Whether `self` and `other` produce the same plan.
     pub(super) fn plans_as(&self, other: &Self) -> bool {
         self.count() == other.count() && self.places_as(other)
     }
 
-    /// Whether both have the same requirements, whatever their counts.
+    /// Whether `self` and `other` have the same placement requirements, ignoring counts.
     pub(super) fn places_as(&self, other: &Self) -> bool {
         self.reserve == other.reserve
             && self.max_per_node == other.max_per_node

@@ -1,4 +1,4 @@
-//! The assignments as one node sees them, step by step; `simulations/assignments.rs` has many nodes.
+//! Single-node assignment tests. `simulations/assignments.rs` covers multiple nodes.
 
 use super::*;
 use crate::placement::samples;

@@ -1,22 +1,20 @@
-//! The instances that one node should run, in the order of the rule, and whether its memory and
-//! load bound allow another one.
-//!
-//! Knows nothing of other nodes.
+//! One node's planned instances in edge order, with admission checks against its memory and load
+//! bound.
 
 use crate::base::id::ComponentName;
 
-/// The part of the rule's order that differs within one node: level, cost and component.
+/// Edge order within one node: level, cost and component.
 pub(super) type Priority<'a> = (u32, u64, &'a ComponentName);
 
 /// Edges from this level on may fill the memory of a node, those below only up to its load bound.
 pub(super) const HARD: u32 = 1 << 31;
 
-/// How much a node may be given.
+/// A node's soft and hard memory limits.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Bounds {
-    /// A node whose load has reached this accepts nothing more at levels below [`HARD`].
+    /// The load bound. Once it is reached, the node rejects edges below level [`HARD`].
     pub(super) limit: u64,
-    /// The load is never above this.
+    /// Hard limit on the load.
     pub(super) capacity: u64,
 }
 
@@ -42,7 +40,8 @@ impl Allocation {
     }
 }
 
-/// Invariant: sorted by priority, and `load` is the sum of all reserves.
+/// A node's allocations. Invariant: sorted by priority, and `load` is the sum of their
+/// reservations.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Allocations {
     items: Vec<Allocation>,
@@ -89,7 +88,7 @@ impl Allocations {
     /// Whether the node accepts an instance with this priority and reserve. Later allocations do
     /// not matter.
     pub(super) fn admits(&self, priority: Priority<'_>, reserve: u64, bounds: Bounds) -> bool {
-        // Most nodes have room for all their allocations, which saves the sum.
+        // Fast path: most nodes fit all their allocations, which avoids the prefix sum.
         bounds.allow(priority.0, self.load, reserve)
             || bounds.allow(priority.0, self.load_before(priority), reserve)
     }

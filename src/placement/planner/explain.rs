@@ -1,4 +1,4 @@
-//! Explains the targets of a component: typed reasons, and a sentence for each.
+//! Explains a component's placement with typed, displayable reasons.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -15,40 +15,40 @@ use super::allocations::HARD;
 use super::rank::{Rank, Ranked};
 use super::{EdgeKey, Entry, Host, Planner};
 
-/// Why a node gets no (further) instance of a component.
+/// The reason a node gets no (further) instance of a component.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Refusal {
     Down,
     Left,
     Draining,
     Cordoned,
-    /// Its engine does not answer.
+    /// The node's container engine is unresponsive.
     EngineLost,
-    /// It does not have this engine.
+    /// The node lacks this engine.
     Engine(Engine),
-    /// It does not meet this constraint on its labels.
+    /// The node's labels do not satisfy this constraint.
     Label(Constraint),
     /// One instance reserves more than the node's total memory.
     TooSmall {
-        /// Of one instance, in bytes.
+        /// Reservation per instance in bytes.
         reserve: u64,
-        /// Of the node, in bytes.
+        /// Node capacity in bytes.
         capacity: u64,
     },
     /// A strict singleton needs a majority of the members.
     NoMajority,
-    /// It has the maximum of instances per node.
+    /// The node has reached the per-node instance limit.
     PerNode(NonZeroU32),
-    /// Its memory is taken by instances that come before in the order of the rule.
+    /// The node's memory is reserved by higher-priority instances.
     Memory {
-        /// Of one instance, in bytes.
+        /// Reservation per instance in bytes.
         reserve: u64,
         /// Free memory in bytes.
         left: u64,
-        /// Of the node, in bytes.
+        /// Node capacity in bytes.
         capacity: u64,
     },
-    /// Its load has reached its bound, while other nodes are below theirs.
+    /// The node has reached its load bound, while others are below theirs.
     Bound {
         /// Reserved memory in bytes.
         load: u64,
@@ -58,7 +58,7 @@ pub enum Refusal {
 }
 
 impl fmt::Display for Refusal {
-    /// Continues a sentence that begins with the name of the node.
+    /// Formats a phrase that follows the node's name.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Down => f.write_str("is down"),
@@ -112,8 +112,7 @@ impl fmt::Display for Refusal {
 }
 
 impl Refusal {
-    /// The same, with the name of the node to which the component is bound in place of its ID. `by` is
-    /// the name of the node that refuses.
+    /// Replaces the bound node's ID with its name, for display. `by` is the rejecting node's name.
     pub(in crate::placement) fn named<'a>(
         mut self,
         by: &NodeName,
@@ -133,7 +132,7 @@ impl Refusal {
     }
 }
 
-/// What an instance requires of its node.
+/// An instance's requirements on its node.
 #[derive(Debug, Clone)]
 pub struct Needs<'a> {
     pub engine: Engine,
@@ -143,7 +142,7 @@ pub struct Needs<'a> {
 }
 
 impl Needs<'_> {
-    /// Why a node could not run an instance even if it had no others.
+    /// Returns the reason a node is ineligible even when empty, if any.
     pub fn misfit(&self, node: &Node) -> Option<Refusal> {
         match (node.presence, node.mode) {
             (Presence::Down, _) => return Some(Refusal::Down),
@@ -156,7 +155,7 @@ impl Needs<'_> {
         self.lack(node)
     }
 
-    /// The same, whatever the node's state and mode.
+    /// Returns the first unmet requirement, ignoring the node's liveness and mode.
     pub(crate) fn lack(&self, node: &Node) -> Option<Refusal> {
         if !node.engines.contains(&self.engine) {
             return Some(Refusal::Engine(self.engine));
@@ -176,7 +175,7 @@ impl Needs<'_> {
     }
 }
 
-/// The result of the rule for one node.
+/// The placement result for one node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Verdict {
     pub node: NodeId,
@@ -184,12 +183,12 @@ pub struct Verdict {
     /// The position of the node in the component's order of preference, from 1.
     pub rank: usize,
     pub weight: NonZeroU32,
-    /// How many instances the node should run.
+    /// The node's target instance count.
     pub instances: u32,
     /// Whether an instance was placed above the load bound, because no node within its bound could
     /// take it.
     pub beyond_bound: bool,
-    /// Why the node got no (further) instance. `None` if none was asked of it.
+    /// The reason the node got no (further) instance. `None` if none was needed from it.
     pub refusal: Option<Refusal>,
 }
 
@@ -216,7 +215,7 @@ impl fmt::Display for Verdict {
     }
 }
 
-/// Why a component has this count and these nodes.
+/// The reasons for a component's instance count and placement.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Explanation {
     pub component: ComponentName,
@@ -224,7 +223,7 @@ pub struct Explanation {
     pub wanted: u32,
     /// The reason for `wanted`.
     pub because: ScaleReason,
-    /// How many of them no node can take.
+    /// Number of desired instances that fit on no node.
     pub unplaced: u32,
     /// All nodes, the preferred ones first.
     pub nodes: Vec<Verdict>,
@@ -302,7 +301,7 @@ impl Planner {
         }
     }
 
-    /// Why the node could not run the component even if it were empty.
+    /// Returns the reason a node is ineligible even when empty, if any.
     pub(super) fn misfit(&self, entry: &Entry, host: &Host) -> Option<Refusal> {
         let ComponentNeeds {
             engine,
@@ -322,7 +321,7 @@ impl Planner {
         })
     }
 
-    /// Why a node was refused a further instance; `None` if none was asked of it.
+    /// Returns the reason a node rejected a further instance, or `None` if none was needed from it.
     fn full(&self, entry: &Entry, host: &Host, has: u32) -> Option<Refusal> {
         let (want, capacity, load) = (&entry.want, host.node.capacity, host.allocations.load());
         let satisfied = entry.placements.len() >= want.count() as usize;

@@ -1,15 +1,14 @@
-//! The preferred nodes of one component, cached: hashing a thousand nodes takes microseconds, and
-//! each of a hundred thousand components has its own order.
+//! Cached rendezvous ranking of nodes for one component. Hashing 1,000 nodes takes microseconds,
+//! for each of up to 100,000 components.
 //!
-//! Nodes that are gone are ranked too, so that losing one changes no rank. Knows nothing of which
-//! node can take an instance.
+//! The ranking ignores eligibility and includes departed nodes, so a node loss does not invalidate
+//! it.
 
 use crate::base::id::NodeId;
 use crate::placement::rendezvous::{InverseWeight, Key};
 
-/// How many nodes are kept beyond twice the desired count. Enough that a walk past full and lost
-/// nodes rarely needs more (with one node in ten gone or full, one walk in 10^8), and few enough
-/// that 100,000 components take 24 MB.
+/// Nodes cached beyond twice the desired count. With 10 % of nodes gone or full, only one walk in
+/// 10^8 needs more, and 100,000 components take 24 MB.
 const SPARE: usize = 8;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -27,7 +26,7 @@ pub(super) struct Rank {
 }
 
 impl Rank {
-    /// How many nodes to keep for this desired count.
+    /// Returns the number of nodes to cache for this desired count.
     pub(super) fn kept(count: u32) -> usize {
         SPARE + 2 * count as usize
     }
@@ -46,7 +45,7 @@ impl Rank {
         let mut entries = Vec::from_iter(all.by_ref().take(keep.unwrap_or(usize::MAX)));
         entries.sort_unstable();
         let mut complete = true;
-        // Few of the others are cheaper than the last kept one.
+        // Few of the remaining nodes cost less than the last retained one.
         for new in all {
             complete = false;
             if entries.pop_if(|last| new < *last).is_some() {
@@ -76,7 +75,7 @@ impl Rank {
         self.entries.last().copied()
     }
 
-    /// The position after this node, whether it is kept or not.
+    /// The rank position just after this node, whether or not the node is retained.
     pub(super) fn after(&self, cost: u64, node: NodeId) -> usize {
         self.entries
             .partition_point(|entry| (entry.cost, entry.node) <= (cost, node))
@@ -93,7 +92,7 @@ impl Rank {
         self.entries.retain(|entry| entry.host != host);
     }
 
-    /// Frees memory if much more than `keep` is held.
+    /// Shrinks the list if it holds far more than `keep` entries.
     pub(super) fn trim(&mut self, keep: usize) {
         if self.entries.len() > keep + SPARE {
             self.entries.truncate(keep);

@@ -1,5 +1,5 @@
-//! Compares the planner after random histories with a plain implementation of the rule, and
-//! measures how little a change moves.
+//! Checks the incremental planner against a naive reference implementation, and measures how many
+//! instances a change moves.
 
 use std::borrow::Cow;
 
@@ -9,7 +9,7 @@ use crate::placement::PlacementSnapshot;
 use crate::placement::samples::{self, MIB, name, node, only_on, want};
 use crate::placement::view::{Constraint, Engine};
 
-/// The rule of the module's documentation, applied to all edges at once.
+/// Reference implementation: applies the documented rule to all edges at once.
 fn by_the_rule(view: &View) -> BTreeMap<ComponentName, Targets> {
     let open = |node: &Node| node.presence.keeps_instances() && node.mode == NodeMode::Active;
     let weights: u128 = view
@@ -33,7 +33,7 @@ fn by_the_rule(view: &View) -> BTreeMap<ComponentName, Targets> {
             && want.reserve <= node.capacity
             && (view.majority || want.singleton != Singleton::Strict)
     };
-    // Indices, because map lookups per edge take minutes in a debug build.
+    // Use indices, because per-edge map lookups take minutes in a debug build.
     let (nodes, wants) = (Vec::from_iter(&view.nodes), Vec::from_iter(&view.wants));
     let mut edges = Vec::new();
     for (w, (name, want)) in wants.iter().enumerate() {
@@ -81,7 +81,7 @@ fn answer(planner: &Planner, view: &View) -> BTreeMap<ComponentName, Targets> {
         .collect()
 }
 
-/// Invariants of every state.
+/// Asserts the planner's invariants.
 fn check(planner: &Planner, view: &View) {
     for (id, node) in &view.nodes {
         let (load, _) = planner.load(*id).expect("a known node");
@@ -108,7 +108,7 @@ fn check(planner: &Planner, view: &View) {
     );
 }
 
-/// Makes one random change to the view and tells the planner.
+/// Applies one random change to both the view and the planner.
 fn change(view: &mut View, planner: &mut Planner, (nodes, components): (u64, u64), rng: &mut Rng) {
     match rng.below(10) {
         0 => {
@@ -214,7 +214,7 @@ fn a_full_cluster_of_many_nodes_follows_the_rule() {
     }
 }
 
-/// How many instances are on nodes where their component had none before.
+/// Counts the instances newly placed on a node since `before`.
 fn moved(planner: &Planner, before: &BTreeMap<ComponentName, Targets>) -> u64 {
     let of = |(name, before): (&ComponentName, &Targets)| {
         let more = |(node, count): (&NodeId, &u32)| {
@@ -281,7 +281,8 @@ fn a_lost_node_moves_what_it_had_and_a_new_one_takes_its_fair_share() {
 
 #[test]
 fn where_no_bound_is_reached_a_loss_moves_exactly_what_was_lost_and_a_return_brings_it_back() {
-    // One instance per component, small compared to the fair share of a node: no bound is near.
+    // One instance per component, small relative to a node's fair share, so no node nears its load
+    // bound.
     let view = View {
         nodes: (0..10).map(|n| (NodeId(n), node(n, 65_536))).collect(),
         wants: (0..4000).map(|c| (name(c), want(1, 64))).collect(),
@@ -317,7 +318,7 @@ fn no_node_is_beyond_its_bound_by_more_than_one_instance() {
                 .try_into()
                 .expect("not zero");
         }
-        // With at most two instances a component may ask every node, so one is always within its
+        // With at most two instances, every node is a candidate, so one is always within its load
         // bound.
         view.wants
             .values_mut()
@@ -384,7 +385,7 @@ fn instances_stand_apart_until_every_node_has_one() {
         .keys()
         .filter(|name| planner.targets(name).values().any(|count| *count > 1))
         .count();
-    // Doubling happens only if another node was at its bound.
+    // Two instances share a node only if another node was at its load bound.
     assert!(
         doubled <= 5,
         "{doubled} of 50 components have two instances on one node"
@@ -509,7 +510,7 @@ fn every_refusal_is_a_sentence() {
 
 #[test]
 fn a_bound_is_named_and_those_who_are_not_needed_are_too() {
-    // Few components and little room, so that some node reaches its bound by chance.
+    // Few components and little headroom, so that some node reaches its load bound by chance.
     let texts = |seed| {
         let view = samples::cluster(5, 3072, 30, &mut Rng::from_seed(seed));
         let planner = Planner::of(&view);

@@ -1,10 +1,10 @@
-//! Applies the rule of [`super`] edge by edge: to the edges that a change touches, and to those
-//! that are affected in turn.
+//! Incremental evaluation of the rule in [`super`], limited to the edges that a change affects
+//! directly or transitively.
 //!
-//! A task is one edge that must be decided (again). Tasks run in the order of the rule, and a
-//! decision depends only on earlier edges, so everything before a task is final. A decision that
-//! comes out differently adds later tasks: the component's next edge; the node's first allocation
-//! that no longer fits; and, where memory was freed, the edges that the node had refused.
+//! A task is one edge to (re-)evaluate. Tasks run in edge order, and a decision depends only on
+//! earlier edges, so everything before a task is final. A changed decision queues later tasks: the
+//! component's next edge, the node's first allocation that no longer fits and, if memory was freed,
+//! the edges that the node had rejected.
 
 use crate::base::id::NodeId;
 
@@ -12,7 +12,7 @@ use super::allocations::{Allocation, Bounds, HARD};
 use super::rank::{Rank, Ranked};
 use super::{EdgeKey, Entry, Host, Placement, Planner, Task};
 
-/// The host of [`START`], which is no real edge.
+/// Placeholder host of the [`START`] sentinel.
 pub(super) const NO_HOST: u32 = u32::MAX;
 
 /// Sorts before every edge, because a cost is never 0.
@@ -27,7 +27,8 @@ enum Next {
     Edge(EdgeKey, u32),
     /// The level has no more edges.
     End,
-    /// No node has room from here on, at this level or a later one of the same kind.
+    /// No node has capacity from here on, at this level or a later one of the same kind (soft or
+    /// hard).
     Full,
 }
 
@@ -66,7 +67,7 @@ impl Planner {
         let is_accepted = asks && self.admits(entry, host, at);
         if asks && !is_accepted {
             self.hosts[host as usize].may_have_refused = true;
-            // Record it now: memory may be freed before the walk is over.
+            // Record the spill now, because memory may be freed before the walk finishes.
             self.spilled.insert(entry);
         }
         match (is_placed, is_accepted) {
@@ -90,7 +91,7 @@ impl Planner {
         }
     }
 
-    /// Whether the component would ask the node at this edge.
+    /// Whether this edge is a candidate for the component.
     fn may_ask(&self, entry: u32, host: u32, at: EdgeKey) -> bool {
         let (this, node) = (&self.entries[entry as usize], &self.hosts[host as usize]);
         let round = at.level & !HARD;
@@ -128,7 +129,7 @@ impl Planner {
                 Next::Edge(at, host) => return Some((at, host)),
                 Next::End => self.entries[entry as usize].level_after(level)?,
                 Next::Full => {
-                    // The nodes were not asked one by one, but all of them refuse.
+                    // All nodes reject, although they were not checked individually.
                     self.spilled.insert(entry);
                     if level >= HARD {
                         return None;
@@ -182,9 +183,9 @@ impl Planner {
         self.entries[entry as usize].rank = rank;
     }
 
-    /// Whether any node would accept an instance at this level and cost or later. May be true
-    /// without need. It saves a walk over all nodes of a full cluster. Memory that is freed later
-    /// is offered to all `spilled` components.
+    /// Whether any node may accept an instance at or after this level and cost. Allows false
+    /// positives, and avoids walking all nodes of a full cluster. Memory freed later is offered to
+    /// all `spilled` components.
     fn has_room(&mut self, entry: u32, level: u32, cost: u64) -> bool {
         let this = &self.entries[entry as usize];
         let room = |host: &Host| {
@@ -273,8 +274,8 @@ impl Planner {
         }
     }
 
-    /// Memory was freed, for edges after this one or for all: schedules those that the node had
-    /// refused.
+    /// Reschedules the edges that a node had rejected, after memory was freed. `behind` restricts
+    /// this to later edges.
     fn offer_freed(&mut self, host: u32, behind: Option<(EdgeKey, u32)>) {
         if !self.hosts[host as usize].may_have_refused {
             return;
@@ -302,8 +303,8 @@ impl Planner {
         self.hosts[host as usize].may_have_refused = refused_any;
     }
 
-    /// Schedules an edge for every component that would ask this node. A new node is added to all
-    /// ranks.
+    /// Schedules an edge for every component that would consider this node. A new node is added to
+    /// all rankings.
     pub(super) fn offer(&mut self, host: u32, is_new: bool) {
         for entry in 0..u32::try_from(self.entries.len()).unwrap_or(u32::MAX) {
             let (this, node) = (
@@ -342,7 +343,7 @@ impl Planner {
         this.rank.trim(Rank::kept(this.want.count()));
     }
 
-    /// Whether a node may have refused an instance. May be true without need.
+    /// Whether a node may have rejected an instance. Allows false positives.
     fn has_spilled(&self, entry: u32) -> bool {
         let this = &self.entries[entry as usize];
         if this.placements.len() < this.want.count() as usize {
@@ -379,7 +380,7 @@ impl Entry {
         let round = (level & !HARD) + 1;
         let again = round < self.want.max_per_node.get();
         if level < HARD {
-            // A node that refused the last instance refuses all later ones at this kind of level.
+            // A node that rejected the last instance also rejects all later soft edges.
             let some = again
                 && self
                     .placements
@@ -391,7 +392,7 @@ impl Entry {
         (again && round as usize <= self.placements.len()).then_some(HARD | round)
     }
 
-    /// The edges at which this node refused, as far as the walk came: at most one of each kind.
+    /// Returns the edges that this node has rejected so far: at most one soft and one hard.
     fn refused_at(&self, host: &Host) -> impl Iterator<Item = EdgeKey> + use<> {
         let edge = |level| EdgeKey {
             level,

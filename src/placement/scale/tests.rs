@@ -1,4 +1,4 @@
-//! Loads in virtual time: steps, silence, and steady loads with random variation.
+//! Autoscaler tests in virtual time: step loads, idle periods and noisy steady loads.
 
 use super::*;
 use crate::base::rng::Rng;
@@ -16,7 +16,7 @@ fn rule(target: u32, limit: u32) -> Rule {
     }
 }
 
-/// The scaling of one component, called whenever it asks to be.
+/// Drives one component's autoscaler, including its timers.
 struct Owner {
     rule: Rule,
     scale: Scale,
@@ -41,7 +41,7 @@ impl Owner {
         count
     }
 
-    /// Keeps this demand for some time.
+    /// Holds demand constant for the given duration.
     fn hold(&mut self, demand: u32, time: Duration) -> u32 {
         let end = self.now.after(time);
         self.demand(demand);
@@ -217,7 +217,7 @@ fn a_steady_load_moves_the_count_hardly_ever() {
             );
             changes += changed;
         }
-        // In 20 minutes.
+        // Total over 20 minutes.
         assert!(changes <= 4, "target {target}, {rate}/s: {changes} changes");
     }
 }
@@ -240,7 +240,7 @@ fn a_count_is_never_above_need_by_more_than_one_or_a_tenth() {
                 u64::from(count) * 80 >= u64::from(demand),
                 "seed {seed}: more wait than must"
             );
-            // The average remembers demand for some time constants longer than the window, and a
+            // The moving average takes several time constants beyond the window to decay, and a
             // call may be late.
             let since = owner
                 .now

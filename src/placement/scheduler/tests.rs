@@ -1,4 +1,4 @@
-//! A few nodes with instant replication, and how they react to demand, losses and changes.
+//! Scheduler tests on a small cluster with instant replication.
 
 use std::time::Duration;
 
@@ -391,7 +391,7 @@ fn what_no_other_node_can_run_stays_on_a_drained_one_until_that_must_be_empty() 
     cluster.nodes.get_mut(&home).expect("a node").keeps_bound = false;
     cluster.update_nodes();
     assert_eq!(place(&cluster), (0, 0, 0, true));
-    // Another node can run it from now on.
+    // Another node becomes eligible to run the component.
     let labels = cluster.nodes[&home].labels.clone();
     cluster.nodes.get_mut(&NodeId(3)).expect("a node").labels = labels;
     cluster.nodes.get_mut(&home).expect("a node").keeps_bound = true;
