@@ -1,8 +1,8 @@
-//! Forwards requests to instances and streams the responses back: connection pools, header
-//! rewriting, retries, protocol upgrades.
+//! Reverse proxy: forwards requests to instances and streams responses back, with connection
+//! pooling, header rewriting, retries and protocol upgrades.
 //!
-//! Does not know where requests come from (listener, schedule, queue, peer) or how a failure is
-//! shown to a client. Decides nothing about instances: [`crate::proxy::admission`] gives the permits.
+//! Forwarding is independent of a request's source (listener, schedule, queue or peer). Permits
+//! come from [`crate::proxy::admission`].
 
 #[cfg(feature = "daemon")]
 pub mod admission;

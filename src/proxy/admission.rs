@@ -1,8 +1,7 @@
-//! Where the data plane gets a permit for an event: at once from a live instance, or from the core,
-//! which queues the event and starts the missing instances.
+//! Protocol-independent admission control for the data plane. A permit comes directly from a live
+//! instance, or from the node state machine, which queues the event and starts instances.
 //!
-//! Knows nothing of HTTP. The daemon implements [`Admission`]; tests implement it with a fixed
-//! instance.
+//! The daemon implements [`Admission`]; tests implement it with a fixed instance.
 
 use std::fmt;
 use std::future::Future;
@@ -18,25 +17,25 @@ use crate::model::failure::Failure;
 pub use crate::placement::forwarding::Destination;
 pub use crate::placement::routes::Outstanding;
 
-/// An event that wants a permit.
+/// An event's request for a permit.
 #[derive(Debug, Clone)]
 pub struct PermitRequest {
     /// The component's live instances.
     pub endpoints: Arc<EndpointSet>,
     pub component: Arc<Component>,
-    /// After this, an answer to the event is no longer of use.
+    /// Deadline for the event's response.
     pub deadline: Mono,
     /// Bytes that the event holds in memory while it waits; the queue limits their sum.
     pub bytes: u64,
-    /// Must not be forwarded: it was already sent to as many nodes as is allowed.
+    /// The event has used up its forwarding attempts.
     pub must_not_forward: bool,
-    /// No node had memory for another instance, so it waits until this one has.
+    /// No node had memory for another instance, so the event waits for memory on this node.
     pub waits_for_memory: bool,
     /// The event comes from a schedule, a queue or an invocation, and not from a client.
     pub is_internal: bool,
-    /// The instance that the client had before, on this node.
+    /// The client's sticky instance on this node.
     pub instance: Option<InstanceId>,
-    /// The address of that client, if it is known. For IPv6, that of its /64 network.
+    /// The sticky client's address, if known. For IPv6, its /64 prefix.
     pub client: Option<IpAddr>,
 }
 
@@ -44,13 +43,13 @@ pub struct PermitRequest {
 /// [`Admission::forward_ended`] must follow.
 pub type WaitResult = Result<Option<Arc<Endpoint>>, Failure>;
 
-/// The core as the data plane sees it.
+/// The data plane's interface to the node state machine.
 pub trait Admission: fmt::Debug + Send + Sync + 'static {
     /// The monotonic clock.
     fn now(&self) -> Mono;
 
-    /// Since when this node knows what the others do. `None` after a standstill: then it must fire
-    /// nothing.
+    /// Returns the time since which the cluster view has been up to date. `None` after a stall,
+    /// when no events may be fired.
     fn current_since(&self) -> Option<Mono> {
         Some(Mono(0))
     }
@@ -66,18 +65,18 @@ pub trait Admission: fmt::Debug + Send + Sync + 'static {
     fn wait(&self, request: PermitRequest)
     -> Pin<Box<dyn Future<Output = WaitResult> + Send + '_>>;
 
-    /// This node, if it is one of several.
+    /// This node's ID, if it is part of a multi-node cluster.
     fn node(&self) -> Option<NodeId> {
         None
     }
 
-    /// Whether a user is taking this node out of service.
+    /// Whether an operator is draining this node.
     fn is_drained(&self) -> bool {
         false
     }
 
-    /// Which node should take an event that found no free permit here. `avoid`: nodes that were
-    /// already tried for this event. `is_sent`: the core decided to forward it.
+    /// Routes an event that found no free local permit. `avoid` lists the nodes already tried.
+    /// `is_sent` means that admission redirected the event.
     fn destination(
         &self,
         component: &ComponentName,
@@ -94,7 +93,7 @@ pub trait Admission: fmt::Debug + Send + Sync + 'static {
         None
     }
 
-    /// The node that has this instance, unless it is ending.
+    /// Returns the node that runs this instance, unless it is stopping.
     fn host_of(&self, instance: &InstanceId) -> Option<NodeId> {
         let _ = instance;
         None
@@ -106,24 +105,24 @@ pub trait Admission: fmt::Debug + Send + Sync + 'static {
         None
     }
 
-    /// An event that the core decided to forward has ended, answered or not.
+    /// Reports that a redirected event has completed, successfully or not.
     fn forward_ended(&self, component: &ComponentName) {
         let _ = component;
     }
 
-    /// An event was refused, because its body is larger than the component allows.
+    /// Reports an event rejected for exceeding the component's body limit.
     fn too_large(&self, component: &ComponentName) {
         let _ = component;
     }
 
-    /// A permit was released while other events wait for one.
+    /// Reports that a permit was released while events are queued.
     fn freed(&self, component: &ComponentName);
 
-    /// The instance does not accept connections although it should: check its health now.
+    /// Requests an immediate health check of an instance that is not accepting connections.
     fn suspect(&self, instance: &InstanceId, reason: &str);
 }
 
-/// What an event gets that did not fail.
+/// The result of successful admission.
 #[derive(Debug)]
 pub enum Admitted {
     Permit(Permit),
@@ -132,7 +131,7 @@ pub enum Admitted {
     Elsewhere(ForwardGuard),
 }
 
-/// Counts an event that the core decided to forward, until dropped.
+/// Counts a redirected event as in flight until dropped.
 #[derive(Debug)]
 pub struct ForwardGuard {
     admission: Arc<dyn Admission>,
@@ -145,14 +144,14 @@ impl Drop for ForwardGuard {
     }
 }
 
-/// The right to hand one event to an instance, until dropped. Hold it until the last byte of the
-/// answer.
+/// RAII permit to deliver one event to an instance. Hold it until the last byte of the response.
 #[derive(Debug)]
 pub struct Permit {
     endpoint: Arc<Endpoint>,
     endpoints: Arc<EndpointSet>,
     admission: Arc<dyn Admission>,
-    /// The event is a WebSocket or an event stream, and other events may use the permit.
+    /// The event is a WebSocket or event stream, which holds a connection slot instead of a request
+    /// slot.
     is_connection: bool,
 }
 
@@ -180,8 +179,8 @@ impl Permit {
         })
     }
 
-    /// Acquires a permit of an instance that is not in `avoid`, if one is free at once. This takes
-    /// no lock and does not wait for the core's loop.
+    /// Tries to acquire a permit from an instance not in `avoid`. Lock-free, and bypasses the node
+    /// task.
     pub fn try_acquire(
         admission: &Arc<dyn Admission>,
         endpoints: &Arc<EndpointSet>,
@@ -198,8 +197,8 @@ impl Permit {
         Some(Self::new(admission, endpoints, endpoint?, false))
     }
 
-    /// Acquires a permit of the instance that the client had before. `connections`: it opens a
-    /// WebSocket or an event stream, of which an instance may have so many.
+    /// Tries to acquire a permit from the client's sticky instance. For a WebSocket or event
+    /// stream, `connections` is the per-instance limit.
     pub fn try_return(
         admission: &Arc<dyn Admission>,
         endpoints: &Arc<EndpointSet>,
@@ -210,7 +209,8 @@ impl Permit {
         Some(Self::new(admission, endpoints, endpoint, is_connection))
     }
 
-    /// Acquires a permit of the standby, for a request that a revision on trial has failed.
+    /// Tries to acquire a permit from the standby, to retry a request that a baking revision
+    /// failed.
     pub fn try_standby(
         admission: &Arc<dyn Admission>,
         endpoints: &Arc<EndpointSet>,
@@ -223,8 +223,8 @@ impl Permit {
         ))
     }
 
-    /// For a WebSocket or an event stream, of which an instance may have `limit` beside its
-    /// requests: opens it at the instance that has the fewest.
+    /// Tries to acquire a slot for a WebSocket or event stream, by least connections. `limit` is
+    /// per instance, separate from requests.
     pub fn try_connect(
         admission: &Arc<dyn Admission>,
         endpoints: &Arc<EndpointSet>,
@@ -249,8 +249,8 @@ impl Permit {
         }
     }
 
-    /// The request has become such a connection, or waits for nothing more of its instance, and
-    /// another one may use its permit. Returns false if it still needs the permit.
+    /// Exchanges the request slot for a connection slot, once the request is long-lived or no
+    /// longer occupies the instance. Returns false if no connection slot is free.
     pub fn become_connection(&mut self, limit: u32) -> bool {
         if self.is_connection || !self.endpoint.try_connect(limit) {
             return self.is_connection;

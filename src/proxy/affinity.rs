@@ -1,6 +1,4 @@
-//! The cookie by which a client comes back to the instance that it had before.
-//!
-//! Does not know whether that instance still runs.
+//! Cookie-based session affinity.
 
 use http::header::{self, HeaderMap, HeaderValue};
 use http::{Method, Response, StatusCode, request};
@@ -10,22 +8,23 @@ use crate::base::id::{ComponentName, InstanceId};
 use crate::model::Component;
 use crate::model::component::{Affinity, Kind};
 
-/// The cookie of a component is named like this, followed by the component's name.
+/// Prefix of the affinity cookie's name, followed by the component name.
 const COOKIE: &[u8] = b"maelstrom-instance-";
 
-/// Whether a client gets the cookie.
+/// Session affinity state of one request.
 #[derive(Debug)]
 pub(super) struct Visitor {
-    /// The instance that its cookie names.
+    /// The instance named by the request's cookie.
     pub(super) instance: Option<InstanceId>,
     affinity: Affinity,
-    /// A shared cache may keep the answer, unless that says otherwise.
+    /// Whether the request method allows a shared cache to store the response.
     may_be_cached: bool,
     is_https: bool,
 }
 
 impl Visitor {
-    /// Takes the cookie out of a request, whose other headers are those for the instance.
+    /// Extracts and removes the affinity cookie. Call after rewriting the other headers for the
+    /// instance.
     pub(super) fn of(parts: &mut request::Parts, component: &Component) -> Self {
         let instance = take(&mut parts.headers, &component.name);
         let is_single = component.max_instances.get() == 1 && component.affinity == Affinity::Auto;
@@ -42,7 +41,7 @@ impl Visitor {
         }
     }
 
-    /// Adds the cookie to the answer of this instance if that is wanted.
+    /// Sets the affinity cookie for `instance` on the response, if needed.
     pub(super) fn mark<B>(&self, response: &mut Response<B>, instance: &InstanceId) {
         let is_wanted = match self.affinity {
             Affinity::None => false,
@@ -56,7 +55,7 @@ impl Visitor {
             return;
         };
         let name = String::from_utf8_lossy(COOKIE);
-        // Pages of other sites may contain this one in a frame.
+        // `SameSite=None` keeps affinity working in cross-site iframes.
         let others = if self.is_https {
             "; Secure; SameSite=None"
         } else {
@@ -69,7 +68,7 @@ impl Visitor {
     }
 }
 
-/// Whether no shared cache keeps this answer to a GET.
+/// Whether shared caches will not store this response to a GET.
 fn is_private<B>(response: &Response<B>) -> bool {
     let headers = response.headers();
     response.status() == StatusCode::SWITCHING_PROTOCOLS
@@ -78,7 +77,7 @@ fn is_private<B>(response: &Response<B>) -> bool {
         || has_token(headers, &header::CACHE_CONTROL, "no-store")
 }
 
-/// Removes our cookies, also those of other components of the same host.
+/// Strips Maelstrom's affinity cookies, including those of other components on the same host.
 fn take(headers: &mut HeaderMap, component: &ComponentName) -> Option<InstanceId> {
     join_cookies(headers);
     let cookies = headers.get(header::COOKIE)?.as_bytes();
@@ -117,7 +116,7 @@ mod tests {
         parts(component, method, headers).0
     }
 
-    /// Also the cookies that the instance sees.
+    /// Returns the affinity state and the cookies that the instance receives.
     fn parts(
         component: &Component,
         method: Method,
@@ -134,7 +133,7 @@ mod tests {
         (visitor, cookie)
     }
 
-    /// The cookie that an answer with this header gets.
+    /// Returns the affinity cookie set on a response with this header.
     fn answer(visitor: &Visitor, header: (&'static str, &str)) -> Option<String> {
         let mut response = Response::builder()
             .header(header.0, header.1)

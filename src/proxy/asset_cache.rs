@@ -1,9 +1,7 @@
-//! Keeps files that never change for a day on disk: answers with `Cache-Control: immutable`. A page
-//! that was loaded before a deploy asks for files that only the old version had, and gets them from
-//! here.
+//! Disk cache that retains `Cache-Control: immutable` responses for a day. Pages loaded before a
+//! deploy can then still fetch the old version's assets.
 //!
-//! Best effort: a file is kept by the node through which it was requested. Does not know which
-//! answers are missing something.
+//! Best effort: an asset is cached only on the node that received the request.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -28,62 +26,62 @@ use crate::base::telemetry;
 use crate::base::time::Wall;
 use crate::proxy::router::Target;
 
-/// How long a file is kept: pages are rarely open for longer without a reload.
+/// Cache TTL. Pages rarely stay open longer without a reload.
 const AGE_MAX: Duration = Duration::from_secs(24 * 3600);
 
-/// The bytes that all files may have together: the assets of some hundred deploys.
+/// Total cache size in bytes, enough for the assets of a few hundred deploys.
 const TOTAL_MAX: u64 = 256 << 20;
 
-/// How many bytes may be written before the files are counted again.
+/// Bytes written between eviction passes.
 const COUNT_EVERY: u64 = 16 << 20;
 
-/// A file takes whole blocks of the disk.
+/// Disk block size, to which file sizes are rounded up.
 const BLOCK: u64 = 4096;
 
-/// The largest file. It is in memory until it is complete.
+/// Maximum asset size. Assets are buffered in memory until complete.
 const FILE_MAX: usize = 8 << 20;
 
-/// How many files may be in memory at the same time.
+/// Maximum concurrently buffered assets.
 const COPIES_MAX: usize = 4;
 
-/// The codings of a kept file, the smallest first. The last one is none.
+/// Supported content encodings, best compression first. The empty string is identity.
 const CODINGS: [&str; 5] = ["br", "zstd", "gzip", "deflate", ""];
 
-/// The files of all components.
+/// The asset cache shared by all components.
 #[derive(Debug)]
 pub struct KeptFiles {
     dir: PathBuf,
     wall: fn() -> Wall,
-    /// The names of the files in `dir`, and when each was written, in milliseconds since 1970.
+    /// Index of the files in `dir`, with their write times in Unix milliseconds.
     names: Mutex<BTreeMap<String, u64>>,
-    /// Bytes that were written since the files were last counted.
+    /// Bytes written since the last eviction pass.
     written: AtomicU64,
     copies: Arc<Semaphore>,
 }
 
-/// What a file begins with, in a line of its own.
+/// Metadata stored as the first line of a cache file.
 #[derive(Debug, Serialize, Deserialize)]
 struct Head {
-    /// Two requests may have the same hash.
+    /// The full cache key, for detecting hash collisions.
     key: String,
-    /// Milliseconds since 1970.
+    /// Write time in Unix milliseconds.
     at: u64,
     headers: Vec<(String, String)>,
 }
 
-/// A request whose answer may be kept, or come from here.
+/// A cacheable request.
 #[derive(Debug, Clone)]
 pub(super) struct FileRequest {
     component: ComponentName,
     /// Host, path and query.
     url: String,
-    /// The client has sent cookies, on which the answer may depend.
+    /// Whether the request has cookies, on which the response may depend.
     has_cookies: bool,
     accept: HeaderMap,
 }
 
 impl FileRequest {
-    /// `None` if its answer may depend on who asks.
+    /// Returns `None` if the request is not cacheable, e.g. because it is authenticated.
     pub(super) fn of(parts: &request::Parts, component: &ComponentName) -> Option<Self> {
         if parts.method != Method::GET || parts.headers.contains_key(header::AUTHORIZATION) {
             return None;
@@ -101,7 +99,8 @@ impl FileRequest {
         })
     }
 
-    /// With its prefix removed, the URL may be that of another source, which has other guards or another port.
+    /// Adds the stripped route prefix to the key. Otherwise the URL could collide with a source
+    /// that has a different access policy or port.
     pub(super) fn through(mut self, target: &Target) -> Self {
         if let Some(prefix) = &target.strip {
             self.url = format!("{prefix} {}", self.url);
@@ -124,7 +123,7 @@ impl FileRequest {
     }
 }
 
-/// An answer that is being copied on its way to the client.
+/// Captures a response for the cache while it streams to the client.
 #[derive(Debug)]
 pub(super) struct FileCopy {
     files: Arc<KeptFiles>,
@@ -143,7 +142,7 @@ impl FileCopy {
         self.length <= FILE_MAX
     }
 
-    /// The body is complete.
+    /// Writes the completed asset to disk in the background.
     pub(super) fn save(self) {
         if tokio::runtime::Handle::try_current().is_ok() {
             telemetry::spawn("kept file", async move {
@@ -174,7 +173,7 @@ impl FileCopy {
 }
 
 impl KeptFiles {
-    /// The files in `dir`, which need not exist.
+    /// Opens the cache in `dir`, which need not exist.
     pub fn open(dir: PathBuf, wall: fn() -> Wall) -> Arc<Self> {
         let files = Self {
             dir,
@@ -187,7 +186,7 @@ impl KeptFiles {
         Arc::new(files)
     }
 
-    /// Removes old files, and the oldest ones if all together are too large.
+    /// Evicts expired files, then the oldest ones until the cache fits its size limit.
     fn clean(&self) {
         self.written.store(0, Ordering::Relaxed);
         let now = Duration::from_millis((self.wall)().0);
@@ -216,7 +215,7 @@ impl KeptFiles {
         *self.names.lock() = kept.into_iter().map(written).collect();
     }
 
-    /// Removes the files of a component.
+    /// Purges a component's assets.
     pub fn forget(&self, component: &ComponentName) {
         let is_of = |name: &String, _: &mut u64| {
             name.rsplit_once('.')
@@ -228,7 +227,7 @@ impl KeptFiles {
         }
     }
 
-    /// Copies the answer on its way to the client if it is a file that never changes.
+    /// Tees the response into the cache if it is an immutable asset.
     pub(super) fn keep(
         self: &Arc<Self>,
         response: Response<Body>,
@@ -272,7 +271,7 @@ impl KeptFiles {
         response.map(|body| body.copied(copy))
     }
 
-    /// The kept answer to a request, if there is one.
+    /// Looks up the cached response for a request.
     pub(super) async fn find(self: &Arc<Self>, request: &FileRequest) -> Option<Response<Body>> {
         let is_kept = |coding: &&&str| {
             request.accepts(coding) && self.names.lock().contains_key(&request.name(coding))
@@ -306,7 +305,8 @@ fn read(path: &Path) -> Option<(Head, Bytes)> {
     Some((head, bytes.slice(end + 1..)))
 }
 
-/// The coding of an answer that is the same for everybody and never changes; empty if it has none.
+/// Returns the content encoding of a shareable, immutable response (empty for identity), or `None`
+/// if it is not cacheable.
 fn coding_of_file(response: &Response<Body>) -> Option<&'static str> {
     let headers = response.headers();
     let has = |token| has_token(headers, &header::CACHE_CONTROL, token);
@@ -353,7 +353,7 @@ mod tests {
 
     const FOREVER: (&str, &str) = ("cache-control", "public, max-age=31536000, immutable");
 
-    /// Passes an answer to the client, and waits until it is kept if it is to be.
+    /// Streams a response to the client and waits for any cache write.
     async fn pass(files: &Arc<KeptFiles>, request: &FileRequest, response: Response<Body>) {
         let passed = files
             .keep(response, || Some(request.clone()))

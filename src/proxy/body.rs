@@ -1,8 +1,6 @@
-//! Streamed bodies: [`Payload`] goes to the instance, [`Body`] to the client. Nothing is buffered
-//! here; the slower side sets the pace. A [`Body`] holds the permit and the connection until its last
+//! Streaming bodies: [`Payload`] goes to the instance, [`Body`] to the client. Nothing is buffered,
+//! so backpressure propagates end to end. A [`Body`] holds the permit and connection until its last
 //! byte.
-//!
-//! Knows nothing of routes or retries.
 
 use std::fmt;
 use std::future::Future as _;
@@ -30,7 +28,7 @@ use crate::proxy::hop::body::PeerBody;
 use crate::proxy::long_lived::Registered;
 use crate::proxy::upstream::Link;
 
-/// Why a body ended early.
+/// An error that ended a body early.
 #[derive(Debug, thiserror::Error)]
 pub enum BodyError {
     /// The sender failed or disconnected.
@@ -45,7 +43,7 @@ pub enum BodyError {
     Lost,
 }
 
-/// How much of a streamed request body was read; shared with the task that waits for the response.
+/// State of a streamed request body, shared with the task awaiting the response.
 #[derive(Debug, Default)]
 pub(crate) struct Progress(AtomicU8);
 
@@ -72,7 +70,7 @@ impl Progress {
         self.0.load(Ordering::Acquire) == BROKEN
     }
 
-    /// Whether the client caused the end, so that the instance is not to blame.
+    /// Whether the body failed because of the client rather than the instance.
     pub(crate) fn failed(&self) -> bool {
         matches!(self.0.load(Ordering::Acquire), TOO_LARGE | BROKEN)
     }
@@ -150,7 +148,7 @@ impl Source {
 #[derive(Debug, Default)]
 pub struct Payload {
     source: Source,
-    /// How many more bytes are allowed.
+    /// Remaining byte allowance.
     left: Option<u64>,
     progress: Option<Arc<Progress>>,
 }
@@ -160,31 +158,31 @@ enum Source {
     #[default]
     Empty,
     Full(Bytes),
-    /// Of an instance's response.
+    /// An instance's response body.
     Incoming(Incoming),
-    /// Of a client's request.
+    /// A client's request body.
     Upload(Upload),
-    /// Read by another task: from a peer, or from a buffer.
+    /// Frames fed by another task, from a peer or a buffer.
     Pieces {
         pieces: mpsc::Receiver<Piece>,
-        /// Bytes still to come, if the length is known.
+        /// Remaining bytes, if the length is known.
         left: Option<u64>,
     },
-    /// Of a response from a peer.
+    /// A peer's response body.
     Peer(Box<PeerBody>),
     Other(BoxBody<Bytes, BodyError>),
 }
 
 #[derive(Debug)]
 struct Upload {
-    /// `None` once it has ended.
+    /// `None` after the end of the body.
     body: Option<Incoming>,
     is_http2: bool,
-    /// Whether a rest that nobody wants is read for [`LINGER`].
+    /// Whether an unread remainder is drained on drop, for up to [`LINGER`].
     is_read_anyway: bool,
-    /// Its end was received, and is passed on at this time.
+    /// Timer that delays the received end of stream.
     end: Option<Pin<Box<Sleep>>>,
-    /// Whether the end waits for [`RESET_GRACE`].
+    /// Whether the end of stream is delayed by [`RESET_GRACE`].
     is_patient: bool,
 }
 
@@ -193,9 +191,9 @@ struct Upload {
 /// this long for a reset, unless it is a gRPC call.
 const RESET_GRACE: Duration = Duration::from_millis(20);
 
-/// How long to go on reading an upload that the instance no longer wants, because it responded
-/// early. Otherwise an HTTP/2 stream is reset, and some clients (curl before 8.0) then drop the
-/// response; and an HTTP/1.1 connection ends, with the next request on it.
+/// Time to keep draining an upload after the instance responded early. Otherwise an HTTP/2 stream
+/// is reset, making some clients (curl before 8.0) drop the response, and an HTTP/1.1 connection
+/// closes, losing its next request.
 const LINGER: Duration = Duration::from_secs(10);
 
 impl Upload {
@@ -249,14 +247,14 @@ impl Drop for Upload {
         if tokio::runtime::Handle::try_current().is_ok() {
             telemetry::spawn("rest of an upload", async move {
                 let read = async { while let Some(Ok(_)) = rest.frame().await {} };
-                // The rest of a longer one is discarded.
+                // Anything left after the timeout is dropped.
                 let _ = tokio::time::timeout(LINGER, read).await;
             });
         }
     }
 }
 
-/// A part of a body that another task reads.
+/// A message on a channel-fed body.
 #[derive(Debug)]
 pub(crate) enum Piece {
     Frame(Frame<Bytes>),
@@ -300,7 +298,7 @@ impl Payload {
         }
     }
 
-    /// A body that another task reads; `length` in bytes if it is known.
+    /// Creates a channel-fed body. `length` is its size in bytes, if known.
     pub(crate) fn pieces(pieces: mpsc::Receiver<Piece>, length: Option<u64>) -> Self {
         Self {
             source: Source::Pieces {
@@ -312,7 +310,7 @@ impl Payload {
         }
     }
 
-    /// How many bytes are already in memory.
+    /// Returns the number of bytes already in memory.
     pub(crate) fn held(&self) -> u64 {
         match &self.source {
             Source::Full(bytes) => bytes.len() as u64,
@@ -388,18 +386,18 @@ impl HttpBody for Payload {
     }
 }
 
-/// The body of a response on its way to the client.
+/// A response body streamed to the client.
 ///
-/// Invariant: until the last byte it holds the instance's permit and connection. A complete body
-/// returns the connection to the pool. Dropped earlier, it closes the connection, so that the
-/// instance sees that nobody reads any more.
+/// Invariant: holds the instance's permit and connection until the last byte. On completion the
+/// connection returns to the pool. An early drop closes it, which signals cancellation to the
+/// instance.
 #[derive(Default)]
 pub struct Body {
     source: Source,
     hold: Option<(Link, Permit)>,
     /// Ends an event stream whose instance is stopping.
     watch: Option<Box<Watch>>,
-    /// Keeps a copy of the body when it is complete.
+    /// Captures the body for the asset cache.
     copy: Option<Box<FileCopy>>,
     /// Dropped together with the body.
     guard: Option<ActiveRequest>,
@@ -456,7 +454,7 @@ impl Body {
         self
     }
 
-    /// Any other body.
+    /// Wraps an arbitrary body.
     pub(crate) fn of(
         body: impl HttpBody<Data = Bytes, Error = BodyError> + Send + Sync + 'static,
     ) -> Self {
@@ -466,7 +464,7 @@ impl Body {
         }
     }
 
-    /// A body that another task reads; `left` in bytes if it is known.
+    /// Creates a channel-fed body. `left` is its size in bytes, if known.
     pub(crate) fn pieces(pieces: mpsc::Receiver<Piece>, left: Option<u64>) -> Self {
         Self {
             source: Source::Pieces { pieces, left },
@@ -494,7 +492,7 @@ impl Body {
         this
     }
 
-    /// As [`Body::streamed`], for an event stream: it ends when `registered` says so.
+    /// Like [`Body::streamed`], for an event stream that ends when `registered` is cancelled.
     pub(crate) fn events(
         body: Incoming,
         link: Link,
@@ -539,7 +537,7 @@ impl HttpBody for Body {
             if polled.is_ready() {
                 watch.registered.note();
             } else if watch.end.as_mut().poll(cx).is_ready() {
-                // As if the instance had ended it: browsers then reconnect.
+                // End the stream cleanly, so that browsers reconnect.
                 (this.source, this.hold, this.watch) = (Source::Empty, None, None);
                 return Poll::Ready(None);
             }

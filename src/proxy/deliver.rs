@@ -1,7 +1,7 @@
-//! Gets one event to an instance, on this node or a peer: acquires a permit, tries an instance or a
-//! peer, and tries again. [`Dispatch`] decides each step.
+//! Protocol-independent delivery loop: acquires a permit, tries an instance or peer, and retries.
+//! [`Dispatch`] decides each step.
 //!
-//! Knows nothing of HTTP: a [`Carrier`] sends the event, and knows when that is safe to repeat.
+//! A [`Carrier`] sends the event and decides whether a retry is safe.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -17,16 +17,16 @@ use crate::model::failure::{Failure, Phase};
 use crate::placement::dispatch::{Dispatch, NotTaken, Step};
 use crate::proxy::admission::{Admission, Admitted, ForwardGuard, Permit, PermitRequest};
 
-/// How long after its deadline a waiting event may still be told why it got no instance: the core
-/// refuses it at the deadline.
+/// Grace period after the deadline for admission's own rejection, which carries the specific
+/// reason.
 const REASON_TIME: Duration = Duration::from_millis(100);
 
-/// Sends one kind of event, such as an HTTP request. An error of a method ends the delivery.
+/// Sends one kind of event, such as an HTTP request. Returning an error ends the delivery.
 pub(super) trait Carrier {
     type Event;
     type Answer;
 
-    /// Hands the event to the instance of this node that the permit is for.
+    /// Sends the event to the local instance that issued the permit.
     async fn try_instance(
         &mut self,
         delivery: &Delivery<'_>,
@@ -34,7 +34,7 @@ pub(super) trait Carrier {
         event: Self::Event,
     ) -> Result<Attempt<Self>, Failure>;
 
-    /// Asks a peer to take the event, for `instance` if the client had that one before.
+    /// Forwards the event to a peer. `instance` is the client's sticky instance, if any.
     async fn ask_peer(
         &mut self,
         delivery: &mut Delivery<'_>,
@@ -47,28 +47,28 @@ pub(super) trait Carrier {
 /// The result of one attempt. The event is returned if another attempt is allowed.
 pub(super) enum Attempt<C: Carrier + ?Sized> {
     Answered(C::Answer),
-    /// The peer did not take the event, or was lost with it.
+    /// The peer did not accept the event, or was lost while handling it.
     NotTaken(C::Event, NotTaken),
-    /// The instance did not take the event.
+    /// The instance did not accept the event.
     Refused(C::Event),
     /// The event may have crashed the instance.
     Failed(C::Event),
 }
 
-/// How a delivery ends that did not fail.
+/// The non-error result of a delivery.
 pub(super) enum Outcome<A> {
     Answered(A),
-    /// No instance in the scope of the [`Dispatch`] took the event. The guard is there if admission
-    /// sent the event to other nodes.
+    /// No instance in the [`Dispatch`]'s scope accepted the event. Carries a guard if admission
+    /// redirected it.
     Elsewhere(Option<ForwardGuard>),
 }
 
-/// One event on its way: what stays the same in all attempts, and what they have shown.
+/// Delivery state of one event, shared across attempts.
 pub(super) struct Delivery<'a> {
     admission: &'a Arc<dyn Admission>,
     pub(super) component: &'a Arc<Component>,
     endpoints: &'a Arc<EndpointSet>,
-    /// The pause before an attempt that may reach the same instance or peer again.
+    /// Delay before a retry that may reach the same instance or peer.
     backoff: Duration,
     /// The time from the arrival of the event to its deadline.
     pub(super) limit: Duration,
@@ -79,16 +79,16 @@ pub(super) struct Delivery<'a> {
     pub(super) is_connection: bool,
     /// The event comes from a schedule, a queue or an invocation.
     pub(super) is_internal: bool,
-    /// The client, if it comes back to an instance.
+    /// The client's address, for sticky requests.
     pub(super) client: Option<IpAddr>,
-    /// Held while the event waits for a permit. TCP connections wait one after the other: a thousand of them
-    /// need one instance, and a thousand waiting events would start many.
+    /// Lock held while queued for a permit. TCP connections queue one at a time: a thousand need
+    /// only one instance, but a thousand queued events would start many.
     pub(super) turn: Option<Arc<Mutex<()>>>,
-    /// The instances that failed with the event.
+    /// Instances on which an attempt failed.
     pub(super) failed: Vec<InstanceId>,
-    /// Why the last peer did not take the event, as a sentence.
+    /// The last peer's rejection message.
     pub(super) not_taken: Option<String>,
-    /// How long the event has waited for permits.
+    /// Total time spent waiting for permits.
     pub(super) waited: Duration,
 }
 
@@ -117,15 +117,15 @@ impl<'a> Delivery<'a> {
         }
     }
 
-    /// Gets the event to an instance, with as many attempts as the carrier and `dispatch` allow.
+    /// Delivers the event, retrying as far as the sender and `dispatch` allow.
     pub(super) async fn run<C: Carrier>(
         &mut self,
         carrier: &mut C,
         dispatch: &mut Dispatch,
         mut event: C::Event,
     ) -> Result<Outcome<C::Answer>, Failure> {
-        // Counts the event as forwarded, from the moment when admission redirects it until it waits
-        // again or until the answer begins. After that the peer's own permits limit the load.
+        // Counts the event as forwarded, from its redirect until it is queued again or the response
+        // begins. After that, the peer's permits limit the load.
         let mut forwarding = None;
         while !dispatch.is_exhausted() {
             let mut permit = self.try_acquire(dispatch.instance());
@@ -206,8 +206,8 @@ impl<'a> Delivery<'a> {
         }
     }
 
-    /// The right to use an instance of this node, if that is free at once: `instance`, or else any that
-    /// has not failed with the event.
+    /// Tries to acquire a local permit without waiting: from `instance` if given, else from any
+    /// instance that has not failed this event.
     fn try_acquire(&self, instance: Option<&InstanceId>) -> Option<Permit> {
         let (admission, endpoints) = (self.admission, self.endpoints);
         let connections = self.is_connection.then(|| self.component.connections.get());
@@ -219,7 +219,7 @@ impl<'a> Delivery<'a> {
             .or_else(|| Permit::try_acquire(admission, endpoints, &self.failed))
     }
 
-    /// What to do without a free permit; `None` to look for a permit again.
+    /// Returns the next step when no permit is free, or `None` to retry acquisition.
     fn next_step(&self, dispatch: &mut Dispatch) -> Option<Step> {
         let (admission, name) = (self.admission, &self.component.name);
         match dispatch.instance() {
@@ -250,7 +250,7 @@ impl<'a> Delivery<'a> {
             instance,
         };
         let work = async {
-            // The permit may be one of an instance that has failed.
+            // Back off, because the permit may come from an instance that just failed.
             if !self.failed.is_empty() {
                 tokio::time::sleep(self.backoff).await;
             }
@@ -266,8 +266,8 @@ impl<'a> Delivery<'a> {
         admitted.unwrap_or_else(|_| Err(self.deadline_passed(Phase::Queue)))
     }
 
-    /// Where this node cannot run the component, the reason of the last peer counts too: it may be an
-    /// instance that did not start.
+    /// Adds the last peer's rejection to a placement failure, since the real cause may be a failed
+    /// start there.
     fn explain(&self, failure: Failure) -> Failure {
         match (failure, &self.not_taken) {
             (Failure::Nowhere { component, reason }, Some(not_taken)) => Failure::Nowhere {
@@ -292,7 +292,7 @@ mod tests {
     use crate::placement::dispatch::Scope;
     use crate::proxy::admission::{Destination, WaitResult};
 
-    /// Knows the peers 2 and 3, and sends them every event that waits.
+    /// Fake admission that redirects every queued event to peers 2 and 3.
     #[derive(Debug)]
     struct TwoPeers;
 
@@ -320,7 +320,7 @@ mod tests {
         fn suspect(&self, _: &InstanceId, _: &str) {}
     }
 
-    /// Carries a raw connection, which only peer 3 takes. Records who was asked.
+    /// Fake sender for a raw connection that only peer 3 accepts. Records each attempt.
     #[derive(Default)]
     struct Connections(Vec<String>);
 
@@ -353,7 +353,7 @@ mod tests {
         }
     }
 
-    /// Delivers a connection on a node with one instance. Returns who was asked, and the outcome.
+    /// Delivers a connection on a node with one instance. Returns the attempts and the outcome.
     async fn deliver(
         scope: Scope,
         connection: DuplexStream,

@@ -1,7 +1,5 @@
-//! Forwards one request: gets a permit and a connection, sends the request, retries where that is
-//! safe, and returns a response that holds permit and connection until its last byte.
-//!
-//! Knows nothing of listeners or of how failures are shown to a client.
+//! Forwards one request: acquires a permit and a connection, sends the request and retries where
+//! safe. The response holds the permit and connection until its last byte.
 
 mod connect;
 mod exchange;
@@ -46,23 +44,22 @@ pub use serve::Unfinished;
 /// The shortest time between two sweeps, so that no setting makes the timer spin.
 const SWEEP_MIN: Duration = Duration::from_millis(10);
 
-/// How often a stopping node checks whether upgraded connections have ended.
+/// Poll interval while waiting for upgraded connections to close at shutdown.
 const TUNNEL_CHECK: Duration = Duration::from_millis(50);
 
-/// Settings for connections to instances. Each default is explained.
+/// Options for upstream connections to instances.
 #[derive(Debug, Clone)]
 pub struct Options {
-    /// For a TCP connection to an instance. Instances run on this node, where connecting takes
-    /// microseconds; two seconds cover one lost SYN.
+    /// TCP connect timeout. Instances are local, so connecting takes microseconds; two seconds
+    /// cover one lost SYN.
     pub connect_timeout: Duration,
-    /// How long an idle connection may be reused. It is closed after one to two times this.
+    /// Idle timeout of pooled connections. They are closed after one to two such periods.
     pub idle_timeout: Duration,
-    /// The most idle connections per instance; more are rarely needed except in a burst.
+    /// Maximum idle connections per instance; more are rarely needed outside bursts.
     pub idle_per_instance: usize,
-    /// The most instances that are tried for one request.
+    /// Maximum instances tried per request.
     pub tries: u32,
-    /// The pause before a retry that may reach the same instance again: time to check the health of
-    /// a suspect instance.
+    /// Delay before a retry that may reach the same instance, allowing time for a health check.
     pub backoff: Duration,
     /// The proxies to skip in `X-Forwarded-For` to find the address of a client.
     pub trusted_proxies: TrustedProxies,
@@ -81,17 +78,16 @@ impl Default for Options {
     }
 }
 
-/// How long the phases of a request took. [`Forwarder::call`] puts it into the extensions of the
-/// response.
+/// Per-phase timings of a request. [`Forwarder::call`] adds them to the response extensions.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Timing {
-    /// Waiting for a permit, including a cold start, over all attempts.
+    /// Time spent waiting for a permit across all attempts, including cold starts.
     pub wait: Duration,
-    /// Connecting, in the last attempt; zero if an idle connection was reused.
+    /// Connect time of the last attempt; zero if a pooled connection was reused.
     pub connect: Duration,
-    /// From the first byte sent to the head of the response, in the last attempt.
+    /// Time to first byte of the last attempt, from the start of the request to the response head.
     pub first_byte: Duration,
-    /// How many instances were tried.
+    /// Number of instances tried.
     pub tries: u32,
     /// The instance that responded.
     pub instance: InstanceId,
@@ -105,7 +101,7 @@ pub struct Forwarder {
     pool: Pool,
     tunnels: Arc<Tunnels>,
     tcp: TcpConnections,
-    /// Other nodes get no more answers from this process.
+    /// Whether requests forwarded by peers are rejected because of shutdown.
     is_leaving: AtomicBool,
     peers: Arc<dyn Peers>,
     files: Option<Arc<KeptFiles>>,
@@ -128,14 +124,14 @@ impl Forwarder {
         }
     }
 
-    /// Keeps the files of earlier versions.
+    /// Enables the asset cache.
     #[must_use]
     pub fn with_files(self, files: Arc<KeptFiles>) -> Self {
         let files = Some(files);
         Self { files, ..self }
     }
 
-    /// Where the requests get their permits.
+    /// Returns the admission controller.
     pub fn admission(&self) -> &Arc<dyn Admission> {
         &self.admission
     }
@@ -150,7 +146,7 @@ impl Forwarder {
         &self.tcp
     }
 
-    /// Refuses what other nodes forward from now on, so that nothing begins that cannot be finished.
+    /// Starts rejecting requests forwarded by peers, which could not be completed before shutdown.
     pub fn refuse_peers(&self) {
         self.is_leaving.store(true, Ordering::Relaxed);
     }
@@ -167,7 +163,7 @@ impl Forwarder {
         }
     }
 
-    /// Closes all upgraded connections, and every new one.
+    /// Closes all current and future upgraded connections.
     pub fn close_tunnels(&self) {
         self.tunnels.close();
     }
@@ -265,7 +261,7 @@ impl Forwarder {
         let visitor = Visitor::of(&mut parts, component);
         address(&mut parts, target.strip.as_deref(), is_grpc);
         if !is_grpc && !payload.is_end_stream() && payload.size_hint().exact().is_none() {
-            // Without this header, hyper's client sends a GET without its body.
+            // Without this header, hyper's client drops the body of a GET.
             parts.headers.insert(
                 http::header::TRANSFER_ENCODING,
                 HeaderValue::from_static("chunked"),
@@ -299,7 +295,7 @@ impl Forwarder {
             Ok(Outcome::Elsewhere(_)) => unreachable!("no instance is outside of the cluster"),
             Err(failure) => Err(match (carrier.progress.as_deref(), max_body) {
                 (Some(progress), Some(limit)) if progress.is_too_large() => too_large(limit),
-                // The component is not to blame for a body that it never got.
+                // Attribute the failure to the client, whose body never arrived.
                 (Some(progress), _) if progress.is_broken() => {
                     Failure::BrokenBody(component.name.clone())
                 }
@@ -307,7 +303,8 @@ impl Forwarder {
             }),
         };
         let (mut response, timing) = answered.inspect_err(|failure| {
-            // An answer is counted on the node of its instance, and the lack of one where the request arrived.
+            // Responses are counted on the instance's node, and missing responses on the ingress
+            // node.
             let is_clients = matches!(
                 failure,
                 Failure::BodyTooLarge { .. } | Failure::BrokenBody(_)

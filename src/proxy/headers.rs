@@ -1,8 +1,8 @@
-//! Rewrites headers between clients and instances: removes those that belong to a single
-//! connection, and removes and sets those that only Maelstrom may set.
+//! Header rewriting between clients and instances: strips hop-by-hop headers, and strips and sets
+//! Maelstrom's reserved headers.
 //!
-//! Knows nothing of bodies or connections. The order is always: strip, then set. So a client can
-//! neither forge one of our headers nor have it removed by naming it in `Connection`.
+//! Stripping always precedes setting, so a client can neither forge a reserved header nor remove
+//! one by listing it in `Connection`.
 
 use std::time::Duration;
 
@@ -23,38 +23,37 @@ pub const COMPONENT: HeaderName = HeaderName::from_static("maelstrom-component")
 /// `at-most-once` on an event that must not be sent again.
 pub const DELIVERY: HeaderName = HeaderName::from_static("maelstrom-delivery");
 
-/// What made the event of a request: `schedule`, `queue`, `once` or `call`. A request from outside
-/// does not have it.
+/// The kind of internal event: `schedule`, `queue`, `once` or `call`. Absent on external requests.
 pub const EVENT: HeaderName = HeaderName::from_static("maelstrom-event");
 
-/// What all attempts at the same event have in common.
+/// Event ID that stays the same across retries.
 pub const RUN_ID: HeaderName = HeaderName::from_static("maelstrom-run-id");
 
-/// Identifies one delivery of an event to a job, for whoever waits for its result later.
+/// Identifies one delivery to a job, so that its result can be awaited later.
 pub const DELIVERY_ID: HeaderName = HeaderName::from_static("maelstrom-delivery-id");
 
 /// The addresses of the client and of the proxies on the way.
 pub const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
-/// `https` or `http`, as the client spoke it.
+/// The client's original scheme: `https` or `http`.
 pub const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
 
 const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
 
-/// The exit code of the job that answers.
+/// The responding job's exit code.
 const EXIT_CODE: HeaderName = HeaderName::from_static("maelstrom-exit-code");
 
 /// The exit code of a job, in the extensions of its response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ExitCode(pub i32);
 
-/// The most headers of one message. hyper's default is 100, and some applications set more cookies
-/// than that. hyper clears room for all of them for each message, so each one costs a request 20 instructions.
+/// Maximum headers per message. hyper's default of 100 is too few for some applications' cookies.
+/// hyper initializes every slot per message, at 20 instructions each.
 pub const FIELDS_MAX: usize = 320;
 
-/// The most headers that we add to a request; room for them is reserved once.
+/// Maximum headers added to a request, for preallocation.
 const ADDED: usize = 10;
 
-/// What the headers that we add to a request say.
+/// Values for the headers added to a request.
 #[derive(Debug)]
 pub(crate) struct ForwardingInfo<'a> {
     pub(crate) origin: &'a Origin,
@@ -64,8 +63,8 @@ pub(crate) struct ForwardingInfo<'a> {
     pub(crate) upgrade: Option<HeaderValue>,
 }
 
-/// The protocol that an HTTP/1.1 client asks to switch to. An upgrade to HTTP/2 is ignored: its
-/// requests would pass through unseen.
+/// Returns the upgrade protocol that an HTTP/1.1 client requests. Upgrades to HTTP/2 are ignored,
+/// because tunneled requests would bypass the proxy.
 pub(crate) fn upgrade(parts: &request::Parts) -> Option<HeaderValue> {
     let value = parts.headers.get(header::UPGRADE)?;
     if parts.version != Version::HTTP_11
@@ -81,7 +80,7 @@ pub(crate) fn upgrade(parts: &request::Parts) -> Option<HeaderValue> {
     (!http2).then(|| value.clone())
 }
 
-/// Whether the client sends its body only when it is asked to.
+/// Whether the client waits for `100 Continue` before sending its body.
 pub fn expects_continue(headers: &HeaderMap) -> bool {
     headers.contains_key(header::EXPECT)
 }
@@ -179,7 +178,7 @@ pub(crate) fn trace(headers: &mut HeaderMap, made: HeaderValue) {
     }
 }
 
-/// A later version may have more parts.
+/// Validates a `traceparent`, allowing the extra fields of future versions.
 fn is_traceparent(value: &[u8]) -> bool {
     let mut parts = value.split(|byte| *byte == b'-');
     [2, 32, 16, 2].into_iter().all(|length| {
@@ -194,7 +193,7 @@ fn is_traceparent(value: &[u8]) -> bool {
     })
 }
 
-/// Sets the time that is left; called for each attempt.
+/// Sets the remaining-time header. Called for each attempt.
 pub(crate) fn set_remaining(headers: &mut HeaderMap, left: Duration) {
     headers.insert(
         DEADLINE_MS,
@@ -209,15 +208,14 @@ pub(crate) fn opens_websocket(method: &Method, headers: &HeaderMap) -> bool {
         && upgrade.is_some_and(|found| found.as_bytes().eq_ignore_ascii_case(b"websocket"))
 }
 
-/// Whether the response is an event stream (server-sent events), which has no end of its own.
+/// Whether the response is an open-ended server-sent event stream.
 pub(crate) fn is_event_stream(headers: &HeaderMap) -> bool {
     headers
         .get(header::CONTENT_TYPE)
         .is_some_and(|value| value.as_bytes().starts_with(b"text/event-stream"))
 }
 
-/// How long an instance keeps an idle connection, if it says so: `Keep-Alive: timeout=5`, in
-/// seconds.
+/// Parses an instance's idle timeout from `Keep-Alive: timeout=5`, given in seconds.
 pub(crate) fn keep_alive(headers: &HeaderMap) -> Option<Duration> {
     let parameters = headers.get("keep-alive")?.to_str().ok()?.split(',');
     let seconds = parameters.filter_map(|parameter| parameter.trim().strip_prefix("timeout="));
@@ -260,7 +258,7 @@ pub(crate) fn strip_request(headers: &mut HeaderMap, origin: Option<&Origin>) {
     let claims = |name: &str| match header_kind(name) {
         HeaderKind::Ordinary => false,
         HeaderKind::Forwarding => !origin.is_some_and(Origin::is_trusted),
-        // Also from a trusted proxy, because most proxies pass these on from their clients.
+        // Stripped even from trusted proxies, because most pass these headers through from clients.
         HeaderKind::Override => origin.is_none_or(Origin::is_external),
         HeaderKind::Lookalike => true,
     };
@@ -275,7 +273,7 @@ pub fn strip_response(headers: &mut HeaderMap) {
 }
 
 fn strip(headers: &mut HeaderMap, unwanted: impl Fn(&str) -> bool) {
-    // Usually empty, and then it does not allocate.
+    // Usually empty, in which case nothing is allocated.
     let mut names: Vec<HeaderName> = headers
         .keys()
         .filter(|name| unwanted(name.as_str()))

@@ -1,15 +1,13 @@
-//! A hop: one request over one stream between two nodes.
+//! A hop: one request forwarded over one stream between two nodes.
 //!
-//! `call` is the side that forwards the request, `serve` the side whose instance handles it, `wire`
-//! their format. A request makes at most one hop: the serving node only uses its own instances. The
-//! permit is held until the stream has taken the last byte of the response.
+//! `call` is the client side, `serve` the server side and `wire` the format. A request makes at
+//! most one hop, since the server uses only local instances. The permit is held until the last
+//! response byte is written.
 //!
-//! Each side closes its half of the stream together with its last frame, in the same packet. A side
-//! that no longer wants the rest drops its reading half, and the other side is notified. So a
-//! client that disconnects cancels its request.
+//! Each side closes its sending half in the same packet as its last frame. Dropping the reading
+//! half notifies the other side, so a client disconnect cancels the request.
 //!
-//! Does not know how streams are made: [`Peers`] opens them, and whoever accepts them passes them
-//! in.
+//! The transport is abstract: [`Peers`] opens streams, and the caller passes in accepted ones.
 
 use std::fmt;
 use std::future::Future;
@@ -42,13 +40,13 @@ impl fmt::Debug for PeerStream {
     }
 }
 
-/// A peer's request for something other than a response of a component.
+/// An incoming streaming RPC from a peer, as opposed to a forwarded request.
 pub struct Question<A> {
-    /// The encoded question.
+    /// The encoded RPC request.
     pub bytes: bytes::Bytes,
-    /// Where the reply is written, and what follows the question.
+    /// The stream, for the reply and any further input.
     pub stream: PeerStream,
-    /// Completes when the peer no longer wants the reply.
+    /// Completes when the peer cancels.
     pub abandoned: A,
 }
 
@@ -60,7 +58,7 @@ impl<A> fmt::Debug for Question<A> {
     }
 }
 
-/// True while a peer does not even acknowledge packets.
+/// Watch channel that is true while a peer is not acknowledging packets.
 pub type Silence = tokio::sync::watch::Receiver<bool>;
 
 /// The future of a stream being opened.

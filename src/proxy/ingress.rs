@@ -1,10 +1,9 @@
-//! The HTTP listener: accepts connections, looks up the route of each request and hands it to the
-//! proxy.
+//! HTTP ingress: accepts connections, routes each request and passes it to the proxy.
 //!
-//! HTTP/1.0, HTTP/1.1 and HTTP/2 share one port, and with TLS another one. `GET
-//! /.well-known/maelstrom/health` is answered here on any host, before the routes are consulted, so
-//! that a load balancer's health check starts no instance: 200, or 503 once the node is draining.
-//! Knows nothing of instances; [`super::ingress::error_response`] turns failures into responses.
+//! HTTP/1.0, HTTP/1.1 and HTTP/2 share one plaintext port and one TLS port.
+//! `GET /.well-known/maelstrom/health` is handled for any host before routing, so load balancer
+//! health checks start no instance. It returns 200, or 503 while the node is draining.
+//! [`super::ingress::error_response`] converts failures to responses.
 
 mod access_log;
 mod buffers;
@@ -41,53 +40,51 @@ use policy::Rates;
 pub use stream::Stream;
 pub use tls::{CHALLENGE, Keys, Tls};
 
-/// The path of the health check, which the node itself answers.
+/// Path of the node's own health endpoint.
 pub const HEALTH: &str = "/.well-known/maelstrom/health";
 
-/// The most connections that are accepted at shutdown: the system's backlog holds as many
-/// (`net.core.somaxconn`).
+/// Maximum connections accepted from the backlog at shutdown, matching `net.core.somaxconn`.
 const BACKLOG_MAX: usize = 4096;
 
-/// Settings of the listener. Each default is explained.
+/// HTTP listener options.
 #[derive(Debug, Clone)]
 pub struct Options {
-    /// The most open connections; another one takes the place of an idle one. An idle connection takes about
-    /// 20 KiB, so this is 200 MiB.
+    /// Maximum open connections; further ones evict idle ones. At about 20 KiB per idle connection,
+    /// the default takes 200 MiB.
     pub connections: usize,
-    /// From the first to the last byte of a request's head. A head is one packet or a few; 10 s is
-    /// for the worst of links.
+    /// Timeout for reading a request head, from its first byte. A head is a few packets at most; 10
+    /// s allows for very slow links.
     pub head_timeout: Duration,
-    /// Between two reads of a body that is buffered, as `client_body_timeout` in nginx.
+    /// Timeout between reads of a buffered body, like nginx's `client_body_timeout`.
     pub body_timeout: Duration,
-    /// Where bodies are buffered; by default in the folder for temporary files.
+    /// Directory for buffered bodies; defaults to the system's temporary directory.
     pub buffer_folder: Option<Arc<Path>>,
-    /// The most bytes there.
+    /// Disk budget for buffered bodies, in bytes.
     pub buffer_max: u64,
-    /// How long a connection may be idle. Longer than the usual 60 s of a load balancer in front:
-    /// the side that closes first may cut off a request.
+    /// Connection idle timeout. Longer than a load balancer's usual 60 s, because closing first
+    /// could race with its next request.
     pub idle_timeout: Duration,
-    /// The longest head of a request in bytes. Twice the largest default of common servers (Jetty
-    /// and Node.js 8 to 16 KiB, nginx 32 KiB): what they accept must be accepted here.
+    /// Maximum request head size in bytes. Twice the largest default of common servers (Jetty and
+    /// Node.js 8 to 16 KiB, nginx 32 KiB), so that anything they accept passes.
     pub head_max: usize,
     /// HTTP/2 streams per connection; a usual value (nginx 128, h2 in Go 250).
     pub streams: u32,
-    /// How long requests and upgraded connections may go on after the shutdown began.
+    /// Drain timeout for requests and upgraded connections at shutdown.
     pub drain: Duration,
-    /// How long an idle connection stays open after the shutdown began. If a request arrives in
-    /// that time, its response announces the end of the connection. Closing at once would cut off
-    /// requests that are on their way. A round trip around the world takes a third of a second, and
-    /// busy clients use each of their connections within one second.
+    /// Time idle connections stay open after shutdown begins, so that requests in transit are not
+    /// lost. Their responses announce the close. A global round trip takes a third of a second, and
+    /// busy clients reuse each connection within a second.
     pub linger: Duration,
-    /// The proxies whose forwarding headers are believed.
+    /// Proxies whose forwarding headers are trusted.
     pub trusted_proxies: TrustedProxies,
     /// Whether connections of trusted proxies may begin with a PROXY protocol header, version 1 or
     /// 2.
     pub proxy_protocol: bool,
-    /// Takes the lines of access logs, and the reasons of failures and limits.
+    /// Sink for access logs, failure reasons and limit events.
     pub logs: Option<Arc<dyn LogSink>>,
-    /// Has the settings with the logins of sources.
+    /// Lookup for the settings that hold event sources' credentials.
     pub settings: Option<Arc<dyn Components>>,
-    /// For [`Port::Https`].
+    /// TLS configuration for [`Port::Https`].
     pub tls: Option<Arc<Tls>>,
 }
 
@@ -113,7 +110,7 @@ impl Default for Options {
     }
 }
 
-/// What a listening socket is for.
+/// The role of a listening socket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Port {
     Http,
@@ -126,7 +123,7 @@ pub enum Port {
 #[derive(Debug)]
 pub struct HttpSource {
     shared: Arc<Server>,
-    /// Stops and drains it.
+    /// Handle for stopping and draining the listener.
     pub server: connections::Server,
 }
 
@@ -170,7 +167,7 @@ impl HttpSource {
     }
 }
 
-/// The requests that one component sends to another one.
+/// A service mesh route for HTTP requests from one component to another.
 #[derive(Debug)]
 pub struct Call {
     pub caller: ComponentName,
@@ -179,8 +176,8 @@ pub struct Call {
 }
 
 impl Call {
-    /// Serves a connection of the caller, which ends when `connections` must. All its requests go to the
-    /// callee, whatever host they name.
+    /// Serves one of the caller's connections, draining with `connections`. All requests go to the
+    /// callee, regardless of host.
     pub async fn serve(
         self,
         stream: TcpStream,
@@ -200,7 +197,7 @@ impl Call {
     }
 }
 
-/// What decides which component gets a request.
+/// The routing strategy of a server.
 #[derive(Debug)]
 enum Routes {
     Table(Arc<ArcSwap<Table>>),
@@ -234,14 +231,14 @@ impl Routes {
 #[derive(Debug)]
 struct Server {
     routes: Routes,
-    /// `None` for the calls of a component, which pass as on a Docker network.
+    /// `None` for service mesh calls, which are unrestricted as on a Docker network.
     edge: Option<Edge>,
     forwarder: Arc<Forwarder>,
     options: Options,
     connections: Arc<Connections>,
 }
 
-/// What keeps the clients from outside from harming each other.
+/// Limits that isolate external clients from each other.
 #[derive(Debug)]
 struct Edge {
     seats: Arc<Seats>,
@@ -269,7 +266,8 @@ impl Server {
         }
     }
 
-    /// The reason may name paths, settings and nodes. So a client from outside gets only an ID for it.
+    /// Builds an error response. External clients get only an error ID, because the reason may
+    /// reveal paths, settings and nodes.
     #[cold]
     fn failed(&self, failure: &Failure, format: &ErrorFormat) -> Response<Body> {
         tracing::debug!(%failure, "a request failed before a component answered it");
@@ -307,7 +305,8 @@ async fn accept(server: &Arc<Server>, port: Port, listener: TcpListener) {
     let serve = |(stream, client)| serve_tcp(Arc::clone(server), stream, client, port);
     let connections = &server.connections;
     connections.accept(|| listener.accept(), serve).await;
-    // A successor accepts the others. Without one, the system has accepted them for us and would reset them.
+    // A successor inherits the backlog. Without one, serve those connections now, or closing the
+    // listener would reset them.
     if !connections.has_successor() {
         for accepted in backlog(listener) {
             connections.serve(serve(accepted));
@@ -318,7 +317,7 @@ async fn accept(server: &Arc<Server>, port: Port, listener: TcpListener) {
 async fn serve_tcp(server: Arc<Server>, stream: TcpStream, client: SocketAddr, port: Port) {
     if let (Ok(local), Ok(())) = (stream.local_addr(), stream.set_nodelay(true)) {
         watch(&stream);
-        // A socket on `[::]` gives IPv4 addresses in the form of IPv6.
+        // A socket on `[::]` reports IPv4-mapped IPv6 addresses.
         let plain = |end: SocketAddr| SocketAddr::new(end.ip().to_canonical(), end.port());
         let ends = Ends {
             client: plain(client),
@@ -333,9 +332,9 @@ async fn serve_tcp(server: Arc<Server>, stream: TcpStream, client: SocketAddr, p
     }
 }
 
-/// The connections that wait to be accepted. Closes the listener.
+/// Accepts the connections in the backlog, then closes the listener.
 fn backlog(listener: TcpListener) -> Vec<(TcpStream, SocketAddr)> {
-    // Not through tokio, which may not have been notified of them yet.
+    // Bypass tokio, whose readiness state may be stale.
     let Ok(listener) = listener.into_std() else {
         return Vec::new();
     };
@@ -351,8 +350,8 @@ fn backlog(listener: TcpListener) -> Vec<(TcpStream, SocketAddr)> {
 /// (`send_timeout`).
 const STALLED: Duration = Duration::from_secs(60);
 
-/// Detects clients that are gone without closing the connection or that read nothing: they must not
-/// hold a permit forever.
+/// Enables TCP keepalive and a user timeout, so that dead or non-reading clients cannot hold a
+/// permit forever.
 fn watch(stream: &TcpStream) {
     use rustix::net::sockopt;
     // Ignore options that the system does not support; requests are served without them.

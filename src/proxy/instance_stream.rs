@@ -1,8 +1,5 @@
-//! The TCP stream to an instance. Handles instances that respond before they have read the request
-//! (401, 413) and close the connection: writing the rest of the request then fails, although the
-//! response is waiting to be read.
-//!
-//! Knows nothing of HTTP.
+//! TCP stream to an instance that tolerates early responses (401, 413). If the instance responds
+//! and closes before reading the request, writes fail although the response is still readable.
 
 use std::io::{self, ErrorKind, IoSlice};
 use std::pin::Pin;
@@ -20,7 +17,7 @@ use tokio::net::TcpStream;
 pub(crate) struct InstanceStream {
     stream: TcpStream,
     failed: Option<ErrorKind>,
-    /// Everything has been read.
+    /// Whether the read side has reached EOF or failed.
     ended: bool,
 }
 

@@ -1,9 +1,8 @@
-//! Connections without an end of their own, which would keep a stopping instance alive: event
-//! streams, WebSockets and others that switched their protocol. They are closed some seconds after
-//! the instance stops taking new requests; browsers reconnect and reach its successor. Other
-//! responses may take as long as the node's drain allows.
+//! Tracks long-lived connections (SSE, WebSockets, other upgrades), which would keep a stopping
+//! instance alive.
 //!
-//! Does not know why an instance stops.
+//! They are closed after a grace period once the instance stops accepting requests; browsers
+//! reconnect to its replacement. Other responses may run until the node's drain timeout.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -31,7 +30,7 @@ struct Open {
     end: CancellationToken,
 }
 
-/// One open connection; removed from the list when dropped.
+/// Guard that deregisters a long-lived connection on drop.
 #[derive(Debug)]
 pub(crate) struct Registered {
     all: Arc<LongLived>,
@@ -57,7 +56,7 @@ impl Drop for Registered {
 }
 
 impl LongLived {
-    /// Registers a connection that switched its protocol.
+    /// Registers an upgraded connection.
     pub(crate) fn tunnel(self: &Arc<Self>, endpoint: &Arc<Endpoint>) -> Registered {
         self.register(endpoint, None)
     }
@@ -91,7 +90,7 @@ impl LongLived {
         }
     }
 
-    /// Closes what has been open for long enough. Call it about once a second.
+    /// Closes connections whose grace period has expired. Call about once per second.
     pub(crate) fn sweep(&self, now: Mono) {
         for open in self.open.lock().values_mut() {
             let frames = open.frames.as_ref().map(|all| all.load(Ordering::Relaxed));

@@ -1,7 +1,7 @@
-//! Idle connections to instances: a stack of HTTP/1.1 connections per instance, and one shared
-//! HTTP/2 connection for an instance that speaks it.
+//! Upstream connection pool: per instance, a LIFO stack of idle HTTP/1.1 connections and one shared
+//! HTTP/2 connection if supported.
 //!
-//! Knows nothing of requests, and learns of an instance only when it is first used.
+//! Per-instance pools are created lazily.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -20,9 +20,8 @@ use crate::base::time::Mono;
 use crate::proxy::body::Payload;
 use crate::proxy::upstream::{ConnectError, Destination, Upstream, dial};
 
-/// The longest time that a connection may be idle and still be reused. gunicorn closes idle
-/// connections after 2 s, Node.js and uvicorn after 5 s. A request that meets the close is lost,
-/// and nobody knows whether it was handled.
+/// Maximum idle time for connection reuse. gunicorn closes idle connections after 2 s, Node.js and
+/// uvicorn after 5 s. A request that races with the close fails with an unknown outcome.
 const IDLE_MAX: Duration = Duration::from_secs(1);
 
 /// An instance and one of its ports; `None` is its main port.
@@ -35,7 +34,7 @@ type Key = (InstanceId, Option<u16>);
 #[derive(Debug)]
 pub struct Pool {
     instances: ArcSwap<BTreeMap<Key, Arc<InstancePool>>>,
-    /// The most idle connections per instance.
+    /// Maximum idle connections per instance.
     capacity: usize,
 }
 
@@ -58,9 +57,9 @@ pub(crate) struct InstancePool {
 struct State {
     /// Used as a stack, so that surplus connections age and are closed.
     idle: Vec<IdleConnection>,
-    /// Counts sweeps, to tell the age of an idle connection without reading a clock.
+    /// Sweep counter, used to age idle connections without reading the clock.
     sweep: u64,
-    /// The instance is gone: no connection is taken back.
+    /// Set once the instance is gone; returned connections are dropped.
     closed: bool,
 }
 
@@ -121,8 +120,8 @@ impl Pool {
         removed.for_each(|(_, pool)| pool.close());
     }
 
-    /// Closes the idle connections of an instance, and keeps none until the guard is dropped. Some
-    /// servers handle one connection after the other, so that an idle one would block all others.
+    /// Closes an instance's idle connections and disables pooling until the guard is dropped. On
+    /// servers that handle connections serially, an idle one blocks all others.
     #[must_use]
     pub fn pause(&self, instance: &InstanceId) -> Option<PoolPause> {
         let main = (instance.clone(), None);
@@ -177,15 +176,15 @@ impl InstancePool {
         if now.since(found.answered) <= idle_max {
             return Some(found);
         }
-        // This one was used last, so all others are older.
+        // This is the most recently used connection, so all others have expired too.
         let old = std::mem::take(&mut state.idle);
         drop(state);
         drop((found, old));
         None
     }
 
-    /// The instance was seen to close a connection, or announced to, after this idle time.
-    /// Connections are reused for up to half of it.
+    /// Records the instance's observed or advertised keep-alive timeout. Connections are reused for
+    /// up to half of it.
     pub(crate) fn closes_after(&self, idle_time: Duration) {
         self.idle_max
             .fetch_min(nanos(idle_time / 2), Ordering::Relaxed);
@@ -199,21 +198,20 @@ impl InstancePool {
         PoolPause(Arc::clone(self))
     }
 
-    /// Whether the instance may handle one connection after the other; true until it is known not
-    /// to.
+    /// Whether the instance may handle connections serially; assumed until disproven.
     pub(crate) fn may_be_serial(&self) -> bool {
         !self.is_parallel.load(Ordering::Relaxed)
     }
 
-    /// A new connection got a response. If another one is idle, the instance handles several at
-    /// once.
+    /// Call when a new connection gets a response. If another one is idle, marks the instance as
+    /// concurrent.
     pub(crate) fn learn(&self) {
         if self.may_be_serial() && !self.state.lock().idle.is_empty() {
             self.is_parallel.store(true, Ordering::Relaxed);
         }
     }
 
-    /// Takes a connection back if it can be reused.
+    /// Returns a connection to the pool if it is reusable.
     pub(crate) fn check_in(&self, mut upstream: Box<Upstream>) {
         if self.guards.load(Ordering::Acquire) > 0 || !upstream.settle() {
             return;
@@ -236,7 +234,7 @@ impl InstancePool {
         }
     }
 
-    /// True if no connection is left and nobody uses this pool.
+    /// Closes expired connections. Returns whether the pool is empty and unused.
     fn sweep(self: &Arc<Self>) -> bool {
         let mut state = self.state.lock();
         let now = state.sweep;

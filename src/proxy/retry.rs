@@ -1,9 +1,8 @@
-//! When a request may be retried. As long as no byte of it was written: always. After that only a
-//! safe request without a body, and only once: a request that crashes its handler must not crash
-//! all instances. An event of our own with `maelstrom-delivery: at-most-once` is not repeated even
-//! then.
+//! Retry policy (sans-IO).
 //!
-//! Only decides; does no IO.
+//! An unsent request is always retryable. A sent one is retried only if it has a safe method and no
+//! body, and only once, so that a poison request cannot crash all instances. Sent events with
+//! `maelstrom-delivery: at-most-once` are never retried.
 
 use http::{Method, Request, request};
 use http_body::Body as _;
@@ -14,7 +13,7 @@ use crate::model::failure::Failure;
 use crate::proxy::body::Payload;
 use crate::proxy::headers::DELIVERY;
 
-/// Why an attempt failed.
+/// The cause of a failed attempt.
 #[derive(Debug)]
 pub(crate) enum AttemptError {
     /// No byte of the request was written; it is returned here.
@@ -25,19 +24,19 @@ pub(crate) enum AttemptError {
     GivenUp,
 }
 
-/// The remaining attempts of one request.
+/// Retry budget of one request.
 #[derive(Debug)]
 pub(crate) struct Retries {
     left: u32,
-    /// The head of a safe request, kept to repeat it once after it was sent.
+    /// The head of a safe request, retained for one retry after it was sent.
     head: Option<request::Parts>,
-    /// Whether an instance may have got the request and ended because of it.
+    /// Whether an instance may have received the request and crashed on it.
     is_sent: bool,
 }
 
 impl Retries {
-    /// `tries` is the most instances that are tried. A job is never started a second time here: its
-    /// event source decides about that.
+    /// `tries` is the maximum number of attempts. Jobs are never rerun here; that is up to their
+    /// event source.
     pub(crate) fn new(tries: u32, kind: Kind, request: &Request<Payload>) -> Self {
         let safe = matches!(
             *request.method(),
@@ -56,17 +55,17 @@ impl Retries {
         }
     }
 
-    /// Whether an instance may have got the request and ended because of it.
+    /// Whether an instance may have received the request and crashed on it.
     pub(crate) fn is_sent(&self) -> bool {
         self.is_sent
     }
 
-    /// A safe request without a body, unless it was repeated.
+    /// The saved head of a safe, bodyless request, unless already replayed.
     pub(crate) fn head(&self) -> Option<&request::Parts> {
         self.head.as_ref()
     }
 
-    /// Whether the request may be repeated although it was sent.
+    /// Whether the request can be retried even though it was already sent.
     pub(crate) fn may_repeat(&self) -> bool {
         self.head.is_some() && self.left > 0
     }
@@ -113,7 +112,7 @@ impl Retries {
         Ok(request)
     }
 
-    /// The request once more, if it is safe and was not repeated yet.
+    /// Rebuilds the request for replay, if it is safe and has not been replayed yet.
     fn repeated(&mut self) -> Option<Request<Payload>> {
         let head = self.head.take()?;
         Some(Request::from_parts(head, Payload::default()))

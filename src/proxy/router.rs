@@ -1,7 +1,7 @@
-//! From the host and path of a request to the component that answers it: an immutable [`Table`],
-//! rebuilt when a source or a component changes and read by every request without a lock.
+//! Routes requests to components by host and path. The immutable [`Table`] is rebuilt when a source
+//! or component changes and is read lock-free.
 //!
-//! Does no IO, never waits, and knows neither HTTP versions nor instances.
+//! Sans-IO and non-blocking.
 
 pub mod pattern;
 pub mod table;

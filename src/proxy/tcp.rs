@@ -1,7 +1,7 @@
-//! TCP connections that are passed on as bytes. `forward/connect.rs` finds their instance.
+//! Layer 4 TCP proxying. `forward/connect.rs` selects the instance.
 //!
-//! A connection has no idle timeout, because pools keep theirs for days. The system's keepalive finds
-//! those whose other end is gone.
+//! There is no idle timeout, because connection pools keep connections for days. TCP keepalive
+//! detects dead peers.
 
 mod copy;
 mod framed;
@@ -15,22 +15,21 @@ use tokio::net::TcpStream;
 pub(super) use framed::Framed;
 pub use open::TcpConnections;
 
-/// The silence before the first probe, and the time between probes. With Linux's nine probes, a dead
-/// peer is found in two and a half minutes, and routers that forget a connection after some minutes keep
-/// it.
+/// TCP keepalive idle time and probe interval. With Linux's nine probes, a dead peer is detected in
+/// 2.5 minutes, and NAT mappings stay alive.
 const KEEP_ALIVE: (Duration, Duration) = (Duration::from_secs(60), Duration::from_secs(10));
 
-/// Sends what is written at once, and probes a silent connection.
+/// Enables `TCP_NODELAY` and TCP keepalive.
 pub fn keep_alive(stream: &TcpStream) {
-    // A connection works without an option that the system does not support.
+    // Best effort: ignore unsupported socket options.
     let _ = stream.set_nodelay(true);
     let _ = sockopt::set_socket_keepalive(stream, true);
     let _ = sockopt::set_tcp_keepidle(stream, KEEP_ALIVE.0);
     let _ = sockopt::set_tcp_keepintvl(stream, KEEP_ALIVE.1);
 }
 
-/// Whether a connection ends with a reset when it is dropped, or when this process dies. Then its other
-/// side does not take a broken stream for a complete one.
+/// Sets whether the socket sends RST on drop or process exit, so that the remote end can detect
+/// truncation.
 pub fn set_reset(stream: &TcpStream, resets: bool) {
     let _ = sockopt::set_socket_linger(stream, resets.then_some(Duration::ZERO));
 }

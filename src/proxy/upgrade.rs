@@ -1,8 +1,5 @@
-//! Connections that switched their protocol (WebSockets and anything else that uses `Upgrade`).
-//! Copies bytes in both directions until both ends are done. The instance counts as in use all
-//! that time.
-//!
-//! Does not interpret the bytes.
+//! Tunnels for upgraded connections such as WebSockets. Copies opaque bytes until both directions
+//! close; the instance counts as in use throughout.
 
 use std::future::Future;
 use std::sync::Arc;

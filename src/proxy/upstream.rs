@@ -1,8 +1,5 @@
-//! One HTTP/1.1 connection to an instance, polled by the task that waits for the response. It has
-//! no task of its own, so a request does not wake another thread, and dropping the request closes
-//! the connection at once.
-//!
-//! Knows nothing of the pool's limits, permits or headers.
+//! An upstream HTTP/1.1 connection, driven inline by the task awaiting the response. This avoids
+//! cross-thread wakeups, and dropping the request closes the connection immediately.
 
 use std::fmt;
 use std::future::{Future, poll_fn};
@@ -27,7 +24,7 @@ use crate::proxy::headers::FIELDS_MAX;
 use crate::proxy::instance_stream::InstanceStream;
 use crate::proxy::pool::InstancePool;
 
-/// Why no connection was opened. State: nothing was sent.
+/// Failure to connect to an instance. No request data was sent.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ConnectError {
     #[error("connecting to {0} failed")]
@@ -45,12 +42,12 @@ const NOBODY: u32 = 65_534;
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Destination {
     address: SocketAddr,
-    /// Only of the main port has the node checked that it belongs to the instance.
+    /// Whether this is the main port, the only one verified to belong to the instance.
     pub(crate) is_main: bool,
 }
 
 impl Destination {
-    /// `port` is another one than that of `main`, if the client has asked for that.
+    /// `port` overrides the port of `main`, if given.
     pub(crate) fn new(main: SocketAddr, port: Option<u16>) -> Self {
         let address = port.map_or(main, |port| (main.ip(), port).into());
         Self {
@@ -67,7 +64,8 @@ impl Destination {
         if self.is_main || !rustix::process::geteuid().is_root() {
             return TcpStream::connect(self.address).await;
         }
-        // A definition may name the port of the admin API or of a supervisor, and these trust the sockets of root.
+        // Connect as `nobody`: a definition could target the admin API or a supervisor, which trust
+        // root-owned sockets.
         let socket = if self.address.is_ipv4() {
             TcpSocket::new_v4()
         } else {
@@ -94,8 +92,8 @@ pub(crate) async fn dial(to: Destination, limit: Duration) -> Result<TcpStream, 
     }
 }
 
-/// The most bytes that are read from an instance at once, and so the longest head of a response. With hyper's
-/// 400 KiB, each slow client would keep several pieces of that size in memory.
+/// Read buffer limit in bytes, which also caps the response head. With hyper's 400 KiB default,
+/// each slow client would retain several such chunks.
 const BUFFER_MAX: usize = 64 * 1024;
 
 type Driver = http1::Connection<TokioIo<InstanceStream>, Payload>;
@@ -139,8 +137,7 @@ impl Upstream {
         }))
     }
 
-    /// Opens a connection that may switch its protocol. A task drives it, as hyper requires for
-    /// upgrades.
+    /// Opens an upgradable connection, driven by its own task as hyper requires.
     pub(crate) async fn open_to_upgrade(
         to: Destination,
         limit: Duration,
@@ -218,7 +215,7 @@ fn drive(driver: &mut Option<Driver>, cx: &mut Context<'_>) {
     }
 }
 
-/// What the body of a response depends on.
+/// The upstream connection backing a response body.
 #[derive(Debug)]
 pub(crate) enum Link {
     /// The reader of the body drives the connection, which returns to its pool at the end.
@@ -254,7 +251,7 @@ impl Link {
         }
     }
 
-    /// The response is complete.
+    /// Releases the connection once the response is complete.
     pub(crate) fn end(self) {
         match self {
             Self::Own(upstream, pool) => pool.check_in(upstream),

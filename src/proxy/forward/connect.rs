@@ -1,7 +1,7 @@
-//! Connects a TCP client with an instance, on this node or another one. The connection travels as a
-//! request does, and keeps its instance in use until it ends.
+//! Connects a TCP client to a local or remote instance. The connection is routed like a request,
+//! and keeps its instance in use until it closes.
 //!
-//! No byte of the client is read before an instance has accepted, so every attempt is safe to repeat.
+//! No client data is read before an instance accepts, so every attempt is safe to retry.
 
 use std::io;
 use std::sync::Arc;
@@ -32,14 +32,14 @@ use crate::proxy::upstream::{Destination, dial};
 /// Bytes of memory that a connection uses while it waits for an instance.
 const WAITING_MEMORY: u64 = 4 * 1024;
 
-/// For a connection to an instance. In a burst its backlog overflows, and the system repeats a lost SYN
+/// Connect timeout. In a burst an instance's backlog overflows, and the kernel retransmits the SYN
 /// after 1, 3, 7, 15 and 31 s.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How long after its main port an instance may open another one.
+/// Grace period after readiness for an instance to open its secondary ports.
 const OTHER_PORT_TIME: Duration = Duration::from_secs(10);
 
-/// The pauses after an instance has refused a connection.
+/// Backoff after a refused connection.
 const RETRY: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
 
 /// A connection that an instance has accepted.
@@ -56,11 +56,12 @@ enum Way {
 }
 
 impl Callee<'_> {
-    /// Copies until both directions have ended, the instance stops, or the node closes the connection.
+    /// Copies data until both directions close, the instance stops or the node closes the
+    /// connection.
     ///
     /// # Errors
-    /// The client or the instance has reset the connection, or a node has cut it or is gone. The client
-    /// should get a reset then.
+    /// Either side reset the connection, or a node aborted it or was lost. The caller should then
+    /// reset the client.
     pub async fn join(self, client: impl AsyncRead + AsyncWrite + Unpin) -> io::Result<()> {
         self.join_from(client, false).await
     }
@@ -86,11 +87,11 @@ impl Callee<'_> {
 }
 
 impl Forwarder {
-    /// Connects to a port of a component; `None` is its main port. Waits while the component starts or
-    /// its node is away, for its `request_timeout` at most.
+    /// Connects to a component's port; `None` is the main port. Waits up to `request_timeout` while
+    /// the component starts or its node is unavailable.
     ///
     /// # Errors
-    /// Any reason why no instance has accepted the connection.
+    /// No instance accepted the connection.
     pub async fn connect(
         &self,
         live: &(Arc<Component>, Arc<EndpointSet>),
@@ -107,8 +108,8 @@ impl Forwarder {
         }
     }
 
-    /// Serves a connection that a peer has forwarded, with an instance of this node. Returns once the
-    /// peer has its answer, with the connection if an instance has accepted it.
+    /// Connects a peer's forwarded connection to a local instance and responds to the peer. Returns
+    /// the connection if an instance accepted it.
     pub(super) async fn connect_for_peer(
         &self,
         live: Result<(Arc<Component>, Arc<EndpointSet>), Failure>,
@@ -145,7 +146,7 @@ impl Forwarder {
         Some(Accepted(Way::Local(instance, permit)))
     }
 
-    /// Copies between a peer and the instance that has accepted its connection.
+    /// Proxies bytes between a peer and the instance that accepted its connection.
     pub async fn join_peer(&self, accepted: Accepted, peer: PeerStream) {
         let peer = Framed::new(peer);
         if let Err(error) = self.callee(accepted.0).join_from(peer, true).await {
@@ -174,12 +175,12 @@ impl Forwarder {
         delivery.turn = Some(self.tcp.turn(&live.0.name));
         let forwarder = self;
         let carrier = &mut TcpCarrier { forwarder, port };
-        // Boxed, or every open connection would keep the memory that its delivery has needed.
+        // Boxed so that an open connection does not retain the memory of the delivery future.
         Box::pin(delivery.run(carrier, &mut dispatch, ())).await
     }
 }
 
-/// The connection of a peer that an instance of this node has accepted.
+/// A peer's forwarded connection, accepted by a local instance.
 #[derive(Debug)]
 pub struct Accepted(Way);
 
@@ -206,7 +207,7 @@ impl Carrier for TcpCarrier<'_> {
         mut permit: Permit,
         (): (),
     ) -> Result<Attempt<Self>, Failure> {
-        // Above the limit of connections, it keeps the permit of a request.
+        // Beyond the connection limit, the connection keeps its request permit.
         permit.become_connection(delivery.component.connections.get());
         let (admission, endpoint) = (&self.forwarder.admission, permit.endpoint());
         let to = Destination::new(endpoint.address, self.port);

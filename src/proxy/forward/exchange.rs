@@ -1,7 +1,7 @@
-//! One attempt with one instance: takes an idle connection or opens one, sends the request and waits
-//! for the head of the response.
+//! A single upstream attempt: checks out or opens a connection, sends the request and awaits the
+//! response head.
 //!
-//! Knows nothing of deadlines and retries.
+//! The caller handles deadlines and retries.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -18,16 +18,16 @@ use crate::proxy::headers;
 use crate::proxy::retry::AttemptError;
 use crate::proxy::upstream::{ConnectError, Destination, Link, Upstream};
 
-/// If a new connection gets no response for this long, the instance may be waiting for another
-/// connection to be closed: Python's `HTTPServer` and others handle one after the other.
+/// Response delay on a new connection that suggests a serial server, such as Python's `HTTPServer`,
+/// waiting for another connection to close.
 const STALL: Duration = Duration::from_millis(100);
 
-/// For a connection to an instance that has more requests than usual. It may be slow to accept
-/// them, and the system repeats a lost SYN after 1, 3, 7, 15 and 31 s.
+/// Connect timeout for an instance above its concurrency limit. It may be slow to accept, and the
+/// kernel retransmits the SYN after 1, 3, 7, 15 and 31 s.
 const CROWDED: Duration = Duration::from_secs(60);
 
-/// A connection that was closed after a shorter idle time does not reveal the instance's idle
-/// timeout: the instance is restarting, or has a limit of requests per connection.
+/// Minimum idle time from which a close is attributed to the instance's idle timeout. Earlier
+/// closes indicate a restart or a per-connection request limit.
 const IDLE_MIN: Duration = Duration::from_millis(200);
 
 impl HttpCarrier<'_> {
@@ -53,7 +53,7 @@ impl HttpCarrier<'_> {
         Destination::new(permit.endpoint().address, self.port)
     }
 
-    /// `limit` is the time for a new connection.
+    /// Sends the request over HTTP/1.1. `limit` is the connect timeout.
     async fn over_http1(
         &mut self,
         permit: &Permit,
@@ -63,8 +63,8 @@ impl HttpCarrier<'_> {
         let (admission, to) = (&*self.forwarder.admission, self.destination(permit));
         let instance = &permit.endpoint().instance;
         let pool = self.forwarder.pool.instance(instance, self.port);
-        // A connection that switches its protocol does not return to the pool, so a new one is
-        // used: it cannot be stale.
+        // An upgraded connection never returns to the pool, so open a fresh one, which cannot be
+        // stale.
         let mut started = admission.now();
         let mut waiting = if self.is_upgrade {
             None

@@ -1,5 +1,5 @@
-//! Files of another version: while two versions of a component run, a page of one may ask the other
-//! for its files; and later there are only the kept ones.
+//! 404 fallback for version skew. During a rollout, one version's pages may request their assets
+//! from the other version; afterwards only the asset cache has them.
 
 use http::{Request, Response, StatusCode, request};
 
@@ -12,8 +12,7 @@ use crate::proxy::body::{Body, Payload};
 use crate::proxy::deliver::{Delivery, Outcome};
 
 impl Forwarder {
-    /// Asks an instance of another version for a file. If that one has the file, its response replaces
-    /// `first`, a 404.
+    /// Retries a 404 on an instance of another version, and replaces `first` if it succeeds.
     pub(super) async fn ask_other_version(
         &self,
         delivery: &mut Delivery<'_>,
@@ -28,8 +27,8 @@ impl Forwarder {
         let Some(other) = self.admission.other_version(first.instance()) else {
             return;
         };
-        // If requests held a permit of one instance while they wait for the other, both could be
-        // blocked for good.
+        // Release the permit first: holding one instance's permit while waiting for the other's
+        // could deadlock.
         if let Delivered::Local(local) = first
             && !local.permit.become_connection(u32::MAX)
         {
@@ -44,8 +43,8 @@ impl Forwarder {
         }
     }
 
-    /// Keeps a file that never changes, and replaces a 404 by such a file. `request` returns the
-    /// request if that asks for something that is the same for everybody.
+    /// Caches immutable assets, and replaces a 404 with a cached asset. `request` returns the
+    /// request if it is cacheable.
     pub(super) async fn with_kept_files(
         &self,
         response: Response<Body>,

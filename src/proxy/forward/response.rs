@@ -1,4 +1,4 @@
-//! Turns the response of an instance or of a peer into the one for the client.
+//! Converts instance and peer responses into client responses.
 
 use std::sync::Arc;
 
@@ -23,15 +23,15 @@ pub(super) struct LocalResponse {
     pub(super) response: Response<Incoming>,
     pub(super) link: Link,
     pub(super) permit: Permit,
-    /// It is an event stream that the client reopens when it ends.
+    /// Whether this is an event stream, which the client reopens when it ends.
     pub(super) is_events: bool,
     pub(super) timing: Timing,
 }
 
-/// A response as it was received.
+/// An upstream response, before conversion for the client.
 pub(super) enum Delivered {
     Local(LocalResponse),
-    /// From a peer.
+    /// A response from a peer.
     Remote(ResponseHead, Rest),
 }
 
@@ -52,7 +52,7 @@ impl Delivered {
 }
 
 impl Forwarder {
-    /// Turns a peer's response into one for the client.
+    /// Converts a peer's response into a client response.
     pub(super) fn peer_response(
         &self,
         head: ResponseHead,

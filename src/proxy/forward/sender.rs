@@ -32,22 +32,22 @@ use crate::proxy::retry::{AttemptError, Retries};
 /// KiB) and the parsed head.
 const REQUEST_MEMORY: u64 = 12 * 1024;
 
-/// How often a request that takes long looks whether its instance is given up.
+/// Interval at which a slow request checks whether its instance has been abandoned.
 const LOOK: Duration = Duration::from_secs(1);
 
-/// What stays the same in all attempts of one request, and the retries that are left.
+/// Per-request HTTP state shared across attempts, including the retry budget.
 pub(super) struct HttpCarrier<'a> {
     pub(super) forwarder: &'a Forwarder,
     /// The port of the instances; `None` for their main port.
     pub(super) port: Option<u16>,
     pub(super) is_grpc: bool,
-    /// The client asks to switch the protocol.
+    /// Whether the client requests a protocol upgrade.
     pub(super) is_upgrade: bool,
     /// Browsers open event streams with GET, and reopen them when they end.
     is_get: bool,
     pub(super) progress: Option<Arc<Progress>>,
     pub(super) retries: Retries,
-    /// The stream to the peer that forwarded the request, until that peer was asked for the body.
+    /// Stream to the forwarding peer, until the body has been requested from it.
     pub(super) body_owner: Option<&'a mut Box<dyn AsyncWrite + Send + Unpin>>,
     /// As in [`Timing`].
     pub(super) connect: Duration,
@@ -73,7 +73,7 @@ impl Forwarder {
             let (proxies, unknown) = (&self.options.trusted_proxies, [0; 4].into());
             Client::from(proxies.client_behind(unknown, request.headers())).address()
         });
-        // An event stream needs a permit until its response shows what it is.
+        // An SSE request needs a permit until its response identifies it as an event stream.
         delivery.is_connection =
             kind == Kind::Service && headers::opens_websocket(request.method(), request.headers());
         let carrier = HttpCarrier {
@@ -93,12 +93,12 @@ impl Forwarder {
 }
 
 impl HttpCarrier<'_> {
-    /// The time until the answer that has just come.
+    /// Returns the latency of the response just received.
     pub(super) fn took(&self, delivery: &Delivery<'_>) -> Duration {
         delivery.waited + self.connect + self.first_byte
     }
 
-    /// The phases of the attempt that has just got its answer.
+    /// Returns the phase timings of the attempt just completed.
     pub(super) fn timing(&self, delivery: &Delivery<'_>, permit: &Permit) -> Timing {
         Timing {
             wait: delivery.waited,
@@ -142,7 +142,8 @@ impl Carrier for HttpCarrier<'_> {
         let exchange = self.exchange(component, &permit, request);
         let answered = answer(permit.endpoint(), exchange, limit, may_repeat).await;
         let is_good = matches!(&answered, Ok(Ok((answer, _))) if answer.status().is_success());
-        // A service goes on for a while after the order, and its visitors may get another instance.
+        // A service keeps running briefly after an operator terminates it, and its client requests
+        // may be retried on another instance.
         let is_cut_off = match component.kind {
             Kind::Service => !is_visit && matches!(answered, Ok(Err(AttemptError::Lost(_)))),
             Kind::Job | Kind::Function | Kind::Worker => !is_good,
@@ -159,7 +160,7 @@ impl Carrier for HttpCarrier<'_> {
                 meter.count(Class::of(response.status().as_u16()), self.took(delivery));
                 Some(response.status().is_server_error())
             }
-            // The instance is not to blame for a body that does not arrive.
+            // An incomplete request body is not an instance failure.
             _ if self.progress.as_deref().is_some_and(|body| !body.is_done()) => None,
             Ok(Err(AttemptError::Lost(_))) | Err(_) => Some(true),
             Ok(Err(AttemptError::Unsent(..) | AttemptError::GivenUp)) => None,
@@ -180,7 +181,7 @@ impl Carrier for HttpCarrier<'_> {
             None => {}
         }
         let (response, link) = match answered {
-            // It was told to end, and has ended.
+            // The job responded only because it was terminated at its deadline.
             Ok(Ok(_)) if is_job && self.forwarder.admission.now() > delivery.deadline => {
                 return Err(delivery.deadline_passed(Phase::Handler));
             }
@@ -257,8 +258,8 @@ impl Carrier for HttpCarrier<'_> {
     }
 }
 
-/// Waits for the answer of an instance, for at most `limit`. If the request may be repeated, it does
-/// not wait for an instance that is given up.
+/// Waits up to `limit` for an instance's response. A retryable request stops waiting once the
+/// instance is abandoned.
 async fn answer<T>(
     endpoint: &Endpoint,
     exchange: impl Future<Output = Result<T, AttemptError>>,

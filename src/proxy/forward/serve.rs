@@ -25,20 +25,20 @@ use crate::proxy::hop::wire::{RequestHead, ResponseHead};
 use crate::proxy::hop::{self, PeerStream, Question};
 use crate::proxy::upstream::Link;
 
-/// What is left to do for a stream of a peer. A node that stops does not wait for these as it does for
-/// requests.
+/// A peer stream that the caller must continue to handle. Unlike requests, these are not awaited at
+/// shutdown.
 #[derive(Debug)]
 pub enum Unfinished<A> {
-    /// The stream carries a question instead of a request.
+    /// The stream carries an RPC instead of a forwarded request.
     Question(Question<A>),
     /// A TCP connection, for [`Forwarder::join_peer`].
     Connection(Accepted, PeerStream),
 }
 
 impl Forwarder {
-    /// Serves a request that a peer forwarded, with an instance of this node. `find` looks up the
-    /// component. `abandoned` completes when the peer no longer wants the response. Returns when
-    /// the response was sent or abandoned, or with what is left to do.
+    /// Serves a peer's forwarded request with a local instance. `find` looks up the component, and
+    /// `abandoned` completes when the peer cancels. Returns once the response is sent or cancelled,
+    /// or returns the stream if it needs further handling.
     pub async fn serve_peer<F, A>(
         &self,
         find: F,
@@ -101,7 +101,7 @@ impl Forwarder {
         None
     }
 
-    /// Returns the instance's end of the connection if it switched the protocol.
+    /// Serves one forwarded request. Returns the instance's connection if it was upgraded.
     async fn serve_one(
         &self,
         live: Result<(Arc<Component>, Arc<EndpointSet>), Failure>,
@@ -159,7 +159,7 @@ impl Forwarder {
         None
     }
 
-    /// Tells a peer that other nodes should take its event, or why the event has failed. Returns `None`.
+    /// Sends a peer a redirect or a failure for its event. Always returns `None`.
     pub(super) async fn refuse<T>(
         &self,
         why: Result<Option<ForwardGuard>, Failure>,
@@ -168,7 +168,7 @@ impl Forwarder {
         let mut buf = BytesMut::new();
         match why {
             Ok(guard) => {
-                // Count it as forwarded until the node status of the others shows it.
+                // Keep counting the request as forwarded until the peers' status reflects it.
                 let pause = self.options.backoff;
                 telemetry::spawn("sent back", async move {
                     tokio::time::sleep(pause).await;
@@ -178,7 +178,7 @@ impl Forwarder {
             }
             Err(failure) => hop::wire::put_failure(&mut buf, &failure),
         }
-        // The peer notices if the answer is missing.
+        // Ignore write errors: the peer detects the missing response.
         let _ = hop::call::write(send, &mut buf, true).await;
         None
     }

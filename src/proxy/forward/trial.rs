@@ -1,7 +1,7 @@
-//! What the proxy does for the trial of a revision: it tells senders apart, and sends the standby what the
-//! revision has failed.
+//! Proxy support for a revision's bake time: identifies request origins, and retries failed
+//! requests on the standby.
 //!
-//! Decides nothing about the revision: `rollout::answers` does.
+//! `deploy::analysis` evaluates the revision.
 
 use std::time::Duration;
 
@@ -16,13 +16,15 @@ use crate::proxy::body::Payload;
 use crate::proxy::deliver::Delivery;
 use crate::proxy::headers::{self, EVENT, FORWARDED_FOR, RUN_ID};
 
-/// How long the visitor waits for the standby at most, also after the deadline. An error is there already.
+/// Timeout for the standby retry, which may exceed the request deadline since the request has
+/// already failed.
 const STANDBY_TIMEOUT: Duration = Duration::from_secs(10);
 
 const MESSAGE_ID: HeaderName = HeaderName::from_static("maelstrom-message-id");
 const CALLER: HeaderName = HeaderName::from_static("maelstrom-caller");
 
-/// Who has sent a request. `None` for one by hand or by an SDK, whose errors are the sender's matter.
+/// Identifies a request's origin. `None` for manual and SDK invocations, whose errors do not count
+/// against the revision.
 pub(super) fn sender(
     headers: &HeaderMap,
     is_event: bool,
@@ -45,8 +47,8 @@ pub(super) fn sender(
 }
 
 impl HttpCarrier<'_> {
-    /// Sends a request to the standby, if there is one with room and that is safe. `failed` is the meter of the
-    /// revision that has failed the request. Returns the response if it is no error.
+    /// Retries a request on the standby, if that is safe and a permit is free. `failed` is the
+    /// meter of the revision that failed it. Returns the response unless it is an error.
     pub(super) async fn ask_standby(
         &mut self,
         delivery: &Delivery<'_>,
@@ -81,13 +83,13 @@ impl HttpCarrier<'_> {
             .as_ref()
             .is_some_and(|(response, _)| is_unknown(response.status()))
         {
-            // The path is new, so the old revision can say nothing of it.
+            // The path is new, so the old revision provides no comparison.
             return None;
         }
         let good = answered.filter(|(response, _)| !response.status().is_server_error());
         question.end(good.is_some());
         let (response, link) = good?;
-        // It would keep the standby running.
+        // An event stream would keep the standby alive.
         if headers::is_event_stream(response.headers()) {
             return None;
         }

@@ -1,5 +1,4 @@
-//! The body of a response from a peer. It is read from the stream on demand, so that the reader
-//! sets the pace.
+//! A peer's response body, read on demand so that backpressure propagates.
 
 use std::fmt;
 use std::pin::Pin;
@@ -20,9 +19,9 @@ pub(crate) type Receiver = FramedRead<Box<dyn AsyncRead + Send + Unpin>, Frames>
 
 /// The sending half of the stream while the response is read.
 pub(crate) enum Hold {
-    /// Nothing more to send, unless the protocol is switched.
+    /// The idle send half, used again only after a protocol upgrade.
     Half(Box<dyn AsyncWrite + Send + Unpin>),
-    /// A task sends the body of the request, as long as the response is wanted.
+    /// A task is sending the request body, until the response is dropped.
     Task(#[expect(dead_code, reason = "held for its drop, which ends the task")] DropGuard),
 }
 

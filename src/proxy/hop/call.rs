@@ -1,8 +1,7 @@
-//! The forwarding side of a hop: sends a request to a peer and reads the response.
+//! Client side of a hop: sends a request to a peer and reads the response.
 //!
-//! The body is only sent once the peer has a permit for the request. So a request that the peer
-//! refuses is still complete and can go elsewhere. Dropping the body of the response cancels the
-//! request. Does not choose the peer.
+//! The body is sent only once the peer has a permit, so a rejected request is intact and can be
+//! retried elsewhere. Dropping the response body cancels the request.
 
 use std::time::Duration;
 
@@ -24,11 +23,11 @@ use crate::model::failure::Failure;
 use crate::placement::dispatch::{NotTaken, may_go_elsewhere};
 use crate::proxy::body::Payload;
 
-/// How long after the deadline to wait for the peer's own deadline failure, which says whether an
-/// instance had the request: a round trip, and the time that a busy node may stall.
+/// Grace period after the deadline for the peer's own timeout error, which says whether an instance
+/// received the request. Covers a round trip and a stall of a busy node.
 const GRACE: Duration = Duration::from_millis(500);
 
-/// Bytes to collect before they are written: a typical read and a frame header.
+/// Write coalescing threshold in bytes: a typical read plus a frame header.
 const GATHER: usize = 16 * 1024;
 
 /// The result of a hop.
@@ -41,7 +40,7 @@ pub(crate) enum Outcome {
         reason: String,
         why: NotTaken,
     },
-    /// An instance may have got the request, and there will be no response.
+    /// The request may have reached an instance, but no response will arrive.
     Lost(String),
     /// The peer tried and failed.
     Failed(Failure),
@@ -49,10 +48,10 @@ pub(crate) enum Outcome {
     Deadline,
 }
 
-/// Where the rest of a response comes from.
+/// The part of a response that follows the head.
 pub(crate) enum Source {
     Body(Box<PeerBody>),
-    /// The protocol was switched: raw bytes in both directions.
+    /// The connection was upgraded to a raw bidirectional stream.
     Switched(PeerStream),
 }
 
@@ -61,17 +60,17 @@ pub(crate) struct HopRequest<'a> {
     pub(crate) peers: &'a dyn Peers,
     pub(crate) node: NodeId,
     pub(crate) component: &'a ComponentName,
-    /// The request is for this instance, or else for another node.
+    /// The sticky instance. If it is gone, the peer sends the request back.
     pub(crate) instance: Option<InstanceId>,
     /// As in [`RequestHead`].
     pub(crate) port: Option<u16>,
     pub(crate) is_tcp: bool,
     pub(crate) remaining: Duration,
-    /// How much later an instance may end that is told to.
+    /// Extra time for an instance to exit after the deadline.
     pub(crate) end_grace: Duration,
     pub(crate) is_grpc: bool,
     pub(crate) is_upgrade: bool,
-    /// The request may be handed to two instances.
+    /// Whether the request is safe to deliver twice.
     pub(crate) may_repeat: bool,
 }
 
@@ -100,7 +99,7 @@ impl HopRequest<'_> {
             .exact()
             .filter(|length| *length > 0 && !self.is_grpc)
         {
-            // The peer receives frames and cannot tell the length itself.
+            // The peer receives the body as frames and cannot infer its length.
             parts
                 .headers
                 .entry(http::header::CONTENT_LENGTH)
@@ -136,8 +135,8 @@ impl HopRequest<'_> {
         let mut frames = FramedRead::with_capacity(receive, Frames, ROOM);
         let (mut payload, mut hold) = (Some(payload), Hold::Half(send));
         loop {
-            // For some seconds a dead peer may still count as alive and its connection as open. A
-            // request that can go elsewhere does not wait for that.
+            // A dead peer may appear alive and connected for a few seconds. A retryable request
+            // fails over without waiting for that.
             let may_leave = self.may_repeat || (head.has_body && payload.is_some());
             let frame = tokio::select! {
                 biased;
@@ -183,8 +182,8 @@ impl HopRequest<'_> {
                 None => "the other node ended the stream".to_owned(),
             };
             return match payload {
-                // The instance gets nothing of a request with a body until the peer asks for that
-                // body.
+                // A request with a body reaches no instance until the peer requests that body, so
+                // it is safe to retry.
                 Some(payload) if head.has_body => {
                     back(head, payload, reason, NotTaken::Unreachable)
                 }
@@ -196,7 +195,7 @@ impl HopRequest<'_> {
 
 async fn falls_silent(silence: &mut Silence) {
     if silence.wait_for(|is_silent| *is_silent).await.is_err() {
-        // The connection has ended, which the reader of the stream notices.
+        // The connection is closed; the stream's reader will detect that.
         std::future::pending().await
     }
 }
@@ -246,7 +245,7 @@ fn pump(mut payload: Payload, mut send: Box<dyn AsyncWrite + Send + Unpin>) -> H
     let done = CancellationToken::new();
     let hold = Hold::Task(done.clone().drop_guard());
     telemetry::spawn("hop body", async move {
-        // Fails if the peer does not want the rest; its response says why. A body without its last
+        // Fails if the peer stops reading; its response gives the reason. A body without its final
         // frame counts as aborted.
         let _ = done
             .run_until_cancelled(send_body(&mut payload, &mut send))

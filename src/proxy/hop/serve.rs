@@ -1,6 +1,4 @@
-//! The serving side of a hop: reads a request that a peer forwarded.
-//!
-//! Knows nothing of instances.
+//! Server side of a hop: reads a request that a peer forwarded.
 
 use std::time::Duration;
 
@@ -14,24 +12,24 @@ use super::body::Receiver;
 use super::wire::{self, Frame, Frames, RequestHead, WireError};
 use crate::proxy::body::{Payload, Piece};
 
-/// How long to wait for the head, which the peer sends in one write.
+/// Timeout for the request head, which the peer sends in one write.
 const HEAD_TIME: Duration = Duration::from_secs(5);
 
-/// How many frames of a body may wait for the instance. Each is at most 64 KiB.
+/// Maximum body frames buffered for the instance, each at most 64 KiB.
 const PIECES: usize = 4;
 
-/// What a stream begins with.
+/// The first frame of an incoming stream.
 #[expect(
     clippy::large_enum_variant,
     reason = "nearly all are requests, and each would be boxed for the others"
 )]
 pub(crate) enum First {
-    /// The head of a request and the source of the rest.
+    /// A request head and the receiver for the remaining frames.
     Request(RequestHead, Receiver),
     Question(Bytes, Receiver),
 }
 
-/// Reads the head of a request, or the question that stands in its place.
+/// Reads a stream's first frame: a request head or an RPC.
 pub(crate) async fn read_first(
     receive: Box<dyn AsyncRead + Send + Unpin>,
 ) -> Result<First, WireError> {
@@ -98,7 +96,7 @@ impl BodyReader {
                     self.is_open = false;
                     Piece::End
                 }
-                // A body without its end counts as aborted.
+                // A truncated body counts as aborted.
                 Frame::Broken => break,
                 Frame::Head(_) | Frame::Go | Frame::Elsewhere | Frame::Question(_) => return,
             };
@@ -111,20 +109,20 @@ impl BodyReader {
         std::future::pending().await
     }
 
-    /// The rest of the stream as raw bytes, after the protocol was switched.
+    /// The rest of the stream as raw bytes, after a protocol upgrade.
     pub(crate) fn into_raw(self) -> Box<dyn AsyncRead + Send + Unpin> {
         into_raw(self.frames)
     }
 }
 
-/// The rest of a stream as raw bytes, with those that were read together with the last frame.
+/// The rest of a stream as raw bytes, including any already buffered.
 pub(crate) fn into_raw(frames: Receiver) -> Box<dyn AsyncRead + Send + Unpin> {
     let parts = frames.into_parts();
     Box::new(std::io::Cursor::new(parts.read_buf.freeze()).chain(parts.io))
 }
 
-/// Asks the peer for the body of its request, once there is a permit. If that fails the peer is gone,
-/// which the reader of the stream notices.
+/// Requests the body from the peer once a permit is held. A failure means that the peer
+/// disconnected, which the stream's reader detects.
 pub(crate) async fn request_body(send: &mut Box<dyn AsyncWrite + Send + Unpin>) {
     let mut buf = bytes::BytesMut::new();
     wire::put_go(&mut buf);

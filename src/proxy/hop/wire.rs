@@ -1,9 +1,7 @@
-//! The wire format of a hop: frames (kind, length, payload), and the heads of requests and
-//! responses.
+//! Wire format of a hop: frames (kind, length, payload), and request and response heads.
 //!
-//! Encoded by hand, because every request has a head: no field names, no numbers as text, one
-//! buffer. Knows nothing of streams. Decoding arbitrary bytes ends in a value or an error, never in
-//! a panic.
+//! Hand-encoded for the hot path: no field names, binary integers and a single buffer. Decoding
+//! never panics on arbitrary input.
 
 use std::time::Duration;
 
@@ -20,31 +18,29 @@ use crate::proxy::Timing;
 /// The version of this format; the first byte of a head.
 const VERSION: u8 = 1;
 
-/// The longest head in bytes: the longest head of a client (64 KiB), the headers that we add, and
-/// length fields.
+/// Maximum head size in bytes: a client's head (64 KiB), plus added headers and length fields.
 const HEAD_MAX: usize = 160 * 1024;
 
-/// The longest data frame in bytes; a longer chunk is split. hyper reads at most this much at once.
+/// Maximum data frame size in bytes, matching hyper's largest read. Larger chunks are split.
 pub(crate) const DATA_MAX: usize = 64 * 1024;
 
-/// The longest trailers in bytes.
+/// Maximum size of trailers in bytes.
 const TRAILERS_MAX: usize = 64 * 1024;
 
-/// The longest description of a failure in bytes: it may contain the last twenty lines of an
-/// instance's log.
+/// Maximum encoded failure size in bytes. A failure may include an instance's last twenty log
+/// lines.
 const FAILURE_MAX: usize = 64 * 1024;
 
-/// The longest question in bytes: some names and numbers, or a command line.
+/// Maximum RPC request size in bytes, enough for a command line.
 pub(crate) const QUESTION_MAX: usize = 256 * 1024;
 
-/// For how many headers to reserve room, whatever count the head claims: more than most requests
-/// have.
+/// Cap on header preallocation, regardless of the declared count. Enough for most requests.
 const HEADERS_CAPACITY: usize = 32;
 
 /// The length of a frame header: kind and length.
 const FRAME_HEADER: usize = 5;
 
-/// Bytes that are no valid frames, or those of a later release. The stream cannot be used any more.
+/// A transport error, or a malformed or unsupported frame. The stream is unusable afterwards.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum WireError {
     #[error("the stream to the other node broke")]
@@ -80,7 +76,7 @@ pub(crate) enum Frame {
     End,
     /// The body was aborted at its source.
     Broken,
-    /// The first frame of a stream that carries no request: see [`super::Question`].
+    /// The first frame of a streaming RPC: see [`super::Question`].
     Question(Bytes),
 }
 
@@ -115,13 +111,13 @@ pub(crate) fn put_broken(buf: &mut BytesMut) {
     put_header(buf, BROKEN, 0);
 }
 
-/// At most [`QUESTION_MAX`] bytes.
+/// Encodes an RPC request of at most [`QUESTION_MAX`] bytes.
 pub(crate) fn put_question(buf: &mut BytesMut, question: &[u8]) {
     put_header(buf, QUESTION, question.len());
     buf.put_slice(question);
 }
 
-/// Split into as many frames as necessary.
+/// Encodes body data, split into as many frames as necessary.
 pub(crate) fn put_data(buf: &mut BytesMut, data: &[u8]) {
     for part in data.chunks(DATA_MAX) {
         put_header(buf, DATA, part.len());
@@ -194,11 +190,11 @@ impl Decoder for Frames {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct RequestHead {
     pub(crate) component: ComponentName,
-    /// The instance that the client had before: if it is gone, another node takes the request.
+    /// The client's sticky instance. If it is gone, another node takes the request.
     pub(crate) instance: Option<InstanceId>,
     /// The port of the instance; `None` for its main port.
     pub(crate) port: Option<u16>,
-    /// It is no request, but asks for a TCP connection. The answer is status 101, and then bytes follow.
+    /// Whether this opens a TCP tunnel. The response is status 101, followed by raw bytes.
     pub(crate) is_tcp: bool,
     pub(crate) method: Method,
     pub(crate) uri: Uri,
@@ -207,7 +203,7 @@ pub(crate) struct RequestHead {
     pub(crate) remaining: Duration,
     /// The request goes to the instance over HTTP/2.
     pub(crate) is_grpc: bool,
-    /// The client asks to switch the protocol.
+    /// Whether the client requests a protocol upgrade.
     pub(crate) is_upgrade: bool,
     /// A body follows once the peer sends [`Frame::Go`].
     pub(crate) has_body: bool,

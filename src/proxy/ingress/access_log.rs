@@ -1,7 +1,7 @@
-//! The access log: one line for each request, in a format that GoAccess and other tools read.
+//! Access log: one line per request, in formats that GoAccess and other tools read.
 //!
-//! The node that a client reaches writes the line, when the last byte of the response is sent or the
-//! client has left. Cookies and credentials are never logged. Knows nothing of files.
+//! The ingress node writes the line once the response is complete or the client disconnects.
+//! Cookies and credentials are never logged.
 
 use std::fmt::Write as _;
 use std::net::IpAddr;
@@ -19,15 +19,15 @@ use crate::proxy::headers::REQUEST_ID;
 use crate::proxy::ingress::log_sink::LogSink;
 use crate::proxy::{Body, ByteCount, Payload};
 
-/// The status if the client left before the response began, as in nginx.
+/// Status logged if the client disconnects before the response begins, as in nginx.
 const CLIENT_LEFT: u16 = 499;
 
-/// The longest target and the longest header in a line, in bytes. With these limits a line is shorter
-/// than the 16 KiB at which a log splits it.
+/// Maximum logged lengths of the request target and of a header, in bytes. They keep a line below
+/// the 16 KiB at which logs split it.
 const TARGET_MAX: usize = 8192;
 const HEADER_MAX: usize = 1024;
 
-/// A request under way. Dropping it writes its line.
+/// The log entry of an in-flight request, written on drop.
 #[derive(Debug)]
 pub(super) struct Access {
     sink: Arc<dyn LogSink>,
@@ -43,7 +43,7 @@ pub(super) struct Access {
     agent: String,
     status: u16,
     request_id: String,
-    /// Of the body of the response, in bytes.
+    /// Response body size in bytes.
     size: u64,
 }
 
@@ -80,7 +80,7 @@ impl Access {
         }))
     }
 
-    /// Goes along with the body of the response.
+    /// Attaches the entry to the response body, to count its bytes.
     #[cold]
     pub(super) fn follow(mut self: Box<Self>, response: &mut Response<Body>) {
         self.status = response.status().as_u16();
@@ -97,7 +97,7 @@ impl Access {
             self.version,
         );
         match self.format {
-            // The names are Caddy's.
+            // Field names match Caddy's access log.
             AccessLog::Json => json!({
                 "ts": now.wall.0 as f64 / 1000.0,
                 "request": {
@@ -153,8 +153,8 @@ fn or_dash(text: &str) -> &str {
     if text.is_empty() { "-" } else { text }
 }
 
-/// Writes quotes and all that is not printable ASCII as nginx does, so that a client cannot forge a field.
-/// Ends after about `max` bytes.
+/// Escapes quotes and non-printable bytes as nginx does, to prevent log injection. Truncates at
+/// about `max` bytes.
 fn escaped(bytes: &[u8], max: usize) -> String {
     let mut text = String::with_capacity(bytes.len().min(max));
     for &byte in bytes {

@@ -1,7 +1,8 @@
-//! Keeps slow clients from occupying instances, as gunicorn and unicorn ask of the proxy in front of them.
+//! Request and response buffering, which keeps slow clients from tying up instances. gunicorn and
+//! unicorn expect this of their proxy.
 //!
-//! The body of a request is taken whole before an instance is asked. A response goes out as it comes; only
-//! when its client falls behind does a task take the rest from the instance.
+//! Request bodies are read fully before dispatch. Responses are streamed, and spooled only once the
+//! client falls behind.
 
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -25,24 +26,25 @@ use crate::proxy::body::BodyError;
 use crate::proxy::ingress::error_response::Refusal;
 use crate::proxy::{Body, Payload};
 
-/// The bytes of one body that stay in memory. The second number holds while more than [`FEW`] requests
-/// are waiting, or for a response, whose connections have buffers too.
+/// In-memory bytes per body. The second value applies while more than [`FEW`] requests are waiting,
+/// and to responses, whose connections also have buffers.
 const MEMORY: (usize, usize) = (64 << 10, 4 << 10);
 const FEW: u64 = 256;
 
-/// The most requests that wait for their body, or for the end of a hold. Each may have a file.
+/// Maximum requests that are being buffered or held. Each may use a file.
 const WAITING_MAX: u64 = 8192;
 
-/// While more than so many responses are under way, a connection gets a large piece only when it has sent the
-/// one before. That costs some speed, but hyper would keep three pieces for each client that is stuck.
+/// Above this many in-flight responses, each connection gets one large chunk at a time. That costs
+/// some throughput, but hyper would otherwise buffer three chunks per stalled client.
 const FEW_RESPONSES: usize = 16;
 const LARGE: usize = 8 << 10;
 
-/// How often responses are checked. One that waits for its client at two checks in a row is buffered.
+/// Poll interval for responses. One that is blocked on its client for two consecutive polls is
+/// buffered.
 const CHECK: Duration = Duration::from_millis(50);
 
-/// A buffered response ends if its connection takes nothing for this long. TCP notices a client that reads
-/// nothing, but not one that keeps its HTTP/2 window closed. The buffers of a socket may last minutes on a slow line.
+/// Write timeout for buffered responses. TCP detects a non-reading client, but not one that keeps
+/// its HTTP/2 window closed. Socket buffers may take minutes to drain on a slow link.
 const STALLED: Duration = Duration::from_secs(300);
 
 #[derive(Debug)]
@@ -52,18 +54,18 @@ pub(super) struct Buffers {
     body_timeout: Duration,
     responses: Mutex<Vec<Weak<Mutex<Sending>>>>,
     has_responses: Notify,
-    /// Each response under way has a clone.
+    /// Counts in-flight responses through its reference count.
     under_way: Arc<()>,
 }
 
-/// A response on its way.
+/// State of an in-flight response.
 #[derive(Debug)]
 struct Sending {
     body: Body,
     client: Client,
-    /// Whether the connection has asked for more, and the instance has sent nothing yet.
+    /// Whether the response is blocked on the instance rather than the client.
     waits_for_instance: bool,
-    /// At how many checks in a row it has waited for the client.
+    /// Consecutive polls at which it was blocked on the client.
     lags: u8,
 }
 
@@ -84,10 +86,10 @@ impl Buffers {
         }
     }
 
-    /// The place of a request that waits at the node.
+    /// Acquires a slot for a request that is buffered or held.
     ///
     /// # Errors
-    /// The client has its share of such requests.
+    /// The client has exhausted its quota.
     pub(super) fn wait(&self, client: Client) -> Result<Taken, Refusal> {
         let mut place = self.waiting.open(client);
         if place.grow(1) {
@@ -99,10 +101,11 @@ impl Buffers {
         Err(Refusal::TooMany(Duration::from_secs(1)))
     }
 
-    /// Reads the body of a request, as far as there is room, and puts what was read in its place.
+    /// Buffers as much of a request body as fits, and replaces the body with the buffered one.
     ///
     /// # Errors
-    /// The body stands still, breaks off or has more than `max` bytes, or the client has too many unfinished ones.
+    /// The body stalls, is truncated or exceeds `max` bytes, or the client has too many unfinished
+    /// requests.
     pub(super) async fn take_request(
         &self,
         request: &mut Request<Payload>,
@@ -140,7 +143,8 @@ impl Buffers {
         }
         let is_complete = rest.is_none();
         if length.is_none() && is_complete && !spool.has_trailers() {
-            // As nginx does. WSGI and CGI programs read no body without it.
+            // Set `Content-Length` as nginx does. WSGI and CGI applications ignore a body without
+            // it.
             (request.headers_mut()).insert(header::CONTENT_LENGTH, HeaderValue::from(read));
             length = Some(read);
         }
@@ -156,7 +160,7 @@ impl Buffers {
         Ok(())
     }
 
-    /// Makes the body of a response one that is buffered if its client falls behind.
+    /// Wraps a response body so that it is buffered if the client falls behind.
     pub(super) fn watch_response(&self, body: &mut Body, client: Client) {
         let sending = Arc::new(Mutex::new(Sending {
             body: std::mem::take(body),
@@ -176,7 +180,7 @@ impl Buffers {
         });
     }
 
-    /// Checks the responses while there are any. Never returns.
+    /// Polls in-flight responses for slow clients. Never returns.
     pub(super) async fn run(&self) {
         let mut watched = Vec::new();
         loop {
@@ -210,11 +214,11 @@ impl Buffers {
     }
 }
 
-/// The connection's end of a [`Sending`].
+/// The body through which the connection reads a [`Sending`].
 struct Watched {
     sending: Arc<Mutex<Sending>>,
     under_way: Arc<()>,
-    /// Of the last piece, if the next one waits for it.
+    /// Completion signal of the previous chunk, if the next one must wait for it.
     loan: Option<Arc<Loan>>,
 }
 
@@ -224,7 +228,7 @@ struct Loan {
     waker: AtomicWaker,
 }
 
-/// A piece that tells when the connection has sent it.
+/// A chunk that signals on drop that the connection has sent it.
 struct Lent(Bytes, Arc<Loan>);
 
 impl AsRef<[u8]> for Lent {
@@ -257,7 +261,8 @@ impl HttpBody for Watched {
         }
         let mut sending = self.sending.lock();
         let frame = Pin::new(&mut sending.body).poll_frame(cx);
-        // The body is replaced only while this is false, so no waker is left with the old one.
+        // The body is only replaced while this flag is false, so no waker stays registered with the
+        // old body.
         sending.waits_for_instance = frame.is_pending();
         drop(sending);
         let lend = |data: Bytes| {

@@ -1,6 +1,6 @@
-//! One connection of a client, from its first byte to its end: TLS, HTTP/1 or HTTP/2, and the time limits.
+//! Client connection lifecycle: TLS, HTTP/1 or HTTP/2, and timeouts.
 //!
-//! Does not know what carries the bytes.
+//! Generic over the underlying transport.
 
 use std::convert::Infallible;
 use std::io;
@@ -24,8 +24,7 @@ use crate::base::telemetry;
 use crate::proxy::headers::FIELDS_MAX;
 use crate::proxy::{Body, Ends, Origin};
 
-/// How often a connection is checked within `head_timeout`. A slow head is cut off late by one such
-/// interval at most.
+/// Number of checks per `head_timeout`. The timeout fires at most one check interval late.
 const CHECKS: u32 = 4;
 
 /// The shortest time between two checks, so that no setting makes the timer spin.
@@ -36,13 +35,13 @@ const CHECK_MIN: Duration = Duration::from_millis(10);
 /// stream that waits for its instance does not stall the others.
 const WINDOWS: (u32, u32) = (256 << 10, 1 << 20);
 
-/// What all requests of a connection have in common.
+/// Per-connection state shared by its requests.
 #[derive(Debug)]
 pub(super) struct Connection {
     pub(super) server: Arc<Server>,
     pub(super) origin: Origin,
     pub(super) ends: Ends,
-    /// Whether the other end is a proxy that may name the clients.
+    /// Whether the remote end is a trusted proxy.
     pub(super) is_trusted: bool,
     /// Whether hosts with a certificate are redirected to https.
     pub(super) redirects: bool,
@@ -50,7 +49,7 @@ pub(super) struct Connection {
     pub(super) head: Option<Arc<Activity>>,
 }
 
-/// Serves the requests of a connection to this port until it ends, or gives its seat to another one.
+/// Serves a connection until it closes or is evicted from its connection slot.
 pub(super) async fn serve<S: Stream>(
     server: &Arc<Server>,
     mut stream: S,
@@ -77,13 +76,14 @@ pub(super) async fn serve<S: Stream>(
                     .as_ref()
                     .filter(|_| !is_trusted)
                     .map(|seat| &*seat.turn);
-                // Both are large, and connections without TLS would have room for them.
+                // Box the large handshake future and TLS stream to keep plaintext connections
+                // small.
                 let handshake = Box::pin(tls.accept(stream, std::mem::take(&mut read), turn));
                 Either::Right(Box::new(timeout(options.head_timeout, handshake).await??))
             }
         };
         if read.is_empty() && port == Port::Https {
-            // Browsers make the handshake in advance too.
+            // Browser preconnects include the TLS handshake.
             first_read(server, &mut stream, &mut read)
                 .await
                 .ok_or(io::ErrorKind::UnexpectedEof)?;
@@ -147,8 +147,8 @@ pub(super) async fn serve<S: Stream>(
     }
 }
 
-/// Reads only what tells the protocols apart, so that it does not split a body. That may take as long as the
-/// idle timeout, because load balancers open connections in advance.
+/// Reads just enough for protocol detection, to avoid splitting a body. Waits up to the idle
+/// timeout, because load balancers preconnect.
 async fn first_read(server: &Server, stream: &mut impl Stream, read: &mut Vec<u8>) -> Option<()> {
     read.reserve_exact(stream::PREFACE.len());
     tokio::select! {
@@ -158,7 +158,7 @@ async fn first_read(server: &Server, stream: &mut impl Stream, read: &mut Vec<u8
     }
 }
 
-/// Waits for the first bytes of a client. A header of the PROXY protocol before them changes `ends`.
+/// Waits for the client's first bytes. A leading PROXY protocol header updates `ends`.
 async fn first_bytes(
     server: &Server,
     stream: &mut impl Stream,
@@ -225,10 +225,10 @@ async fn serve_http1(
         // `until_closing_slow` covers both.
         .header_read_timeout(None)
         .max_header_size(options.head_max)
-        // Room for the largest head and what arrived with it.
+        // Large enough for the biggest request head plus any bytes read along with it.
         .max_buf_size(options.head_max * 2)
         .max_headers(FIELDS_MAX)
-        // Some old clients and applications depend on it.
+        // Some legacy clients and applications depend on header case.
         .preserve_header_case(true)
         .serve_connection(io, service)
         .with_upgrades();
@@ -240,7 +240,7 @@ async fn serve_http1(
             if slow {
                 return Ok(());
             }
-            // From now on each response is the last on its connection.
+            // From here on, the connection closes after the next response.
             tokio::select! {
                 biased;
                 result = connection.as_mut() => result,
@@ -253,8 +253,7 @@ async fn serve_http1(
     }
 }
 
-/// Waits until connections must end (false) or this one made no progress for too long (true),
-/// between requests or within a head.
+/// Returns `false` on shutdown, or `true` on an idle or header read timeout.
 async fn until_closing_slow(server: &Server, activity: &Activity) -> bool {
     let options = &server.options;
     let step = (options.head_timeout / CHECKS).max(CHECK_MIN);
@@ -286,7 +285,7 @@ async fn until_closing_slow(server: &Server, activity: &Activity) -> bool {
     false
 }
 
-/// Runs the streams of HTTP/2 connections.
+/// The executor for HTTP/2 stream tasks.
 #[derive(Debug, Clone, Copy)]
 struct Spawner;
 

@@ -1,8 +1,7 @@
-//! The only place where the failure of an event becomes an HTTP response: status, `Retry-After`,
-//! and a body for programs or people. The admin API has errors of its own (`admin/api/error.rs`).
+//! Maps dispatch failures to HTTP responses: status, `Retry-After`, and a JSON or text body. Admin
+//! API errors are in `admin/api/error.rs`.
 //!
-//! hyper itself responds to what it cannot parse, with an empty body: 400, 414 and 431. Does not
-//! know how failures come about.
+//! hyper itself rejects unparsable requests with an empty 400, 414 or 431.
 
 use std::time::Duration;
 
@@ -16,38 +15,38 @@ use crate::base::id::ComponentName;
 use crate::model::failure::{Failure, Phase};
 use crate::proxy::{Body, headers};
 
-/// When to retry if there is no memory. Not too soon, since each attempt asks all nodes again; soon
-/// enough for a page that reloads by itself.
+/// `Retry-After` when out of memory. Long enough to limit retries, each of which queries all nodes;
+/// short enough for auto-reloading pages.
 const NO_ROOM: Duration = Duration::from_secs(5);
 
-/// Why a request was rejected before an instance was asked.
+/// Reason for rejecting a request before dispatch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
-    /// It is ambiguous where the request ends.
+    /// Ambiguous message framing.
     #[error(
         "the request has two lengths (Content-Length twice, or with Transfer-Encoding); send only \
          one"
     )]
     TwoLengths,
-    /// Not exactly one `Host`, or not a valid one.
+    /// Missing, duplicate or invalid `Host` header.
     #[error("the request needs exactly one valid Host header")]
     Host,
-    /// The path could lead out of the source's prefix.
+    /// Path traversal could escape the source's prefix.
     #[error("the path has a segment `..`; resolve it before you send the request")]
     Path,
-    /// The body has a coding that we would have to decode.
+    /// Unsupported transfer coding.
     #[error("this Transfer-Encoding is not supported; use chunked")]
     Coding,
-    /// This is no forward proxy.
+    /// `CONNECT` is unsupported: this is not a forward proxy.
     #[error("CONNECT is not supported")]
     Connect,
     /// The source does not allow the client's network.
     #[error("this address is not allowed here")]
     Forbidden,
-    /// With the value of `WWW-Authenticate`.
+    /// Authentication required. Holds the `WWW-Authenticate` value.
     #[error("a valid login is required")]
     Login(&'static str),
-    /// With the time until the client may try again.
+    /// Rate limited. Holds the retry delay.
     #[error("too many requests; try again later")]
     TooMany(Duration),
     /// The source was on hold for the whole request timeout.
@@ -61,11 +60,11 @@ pub enum Refusal {
     BodyTooLarge(u64),
 }
 
-/// What a client learns of the reason for a failure.
+/// The failure detail disclosed to the client.
 #[derive(Debug)]
 pub enum Shown {
     Reason(String),
-    /// What `maelctl explain` takes, if the reason was logged.
+    /// Error ID for `maelctl explain`, if the reason was logged.
     Id(Option<String>),
 }
 
@@ -86,8 +85,7 @@ impl Refusal {
     }
 }
 
-/// The format in which the client wants to read a failure. Taken from the request before it is
-/// forwarded.
+/// Negotiated error response format, captured before the request is forwarded.
 #[derive(Debug, Clone)]
 pub struct ErrorFormat {
     accept: Option<HeaderValue>,
@@ -108,7 +106,7 @@ impl ErrorFormat {
         self.grpc
     }
 
-    /// Text for clients that accept some kind of text and not JSON, as browsers do.
+    /// Whether the client accepts text but not JSON, as browsers do.
     fn wants_text(&self) -> bool {
         let accept = self
             .accept
@@ -131,8 +129,8 @@ struct Problem<'a> {
     id: Option<String>,
 }
 
-/// The response to a request that failed. `show` gets the component and the reason, if that is not the
-/// client's own business.
+/// Builds the response for a failed request. For server-side failures, `show` decides how much of
+/// the reason to disclose.
 pub fn failed(
     failure: &Failure,
     format: &ErrorFormat,
@@ -193,7 +191,8 @@ pub fn failed(
     };
     let retry_after = match failure {
         F::QueueFull { retry_after, .. } | F::NotStarted { retry_after, .. } => Some(*retry_after),
-        // Another node responds at once; one second is the least that the header can express.
+        // Another node can serve the retry immediately, so use the minimum `Retry-After` of one
+        // second.
         F::Draining => Some(Duration::from_secs(1)),
         // Memory becomes free when an instance reaches its idle timeout; that time is unknown.
         F::NoRoom { .. } | F::Nowhere { .. } => Some(NO_ROOM),
@@ -222,7 +221,7 @@ pub fn failed(
     response
 }
 
-/// The text for the client, and the ID of the reason if the text leaves that out.
+/// Returns the client-facing message, plus an error ID if the reason is withheld.
 fn words(
     failure: &Failure,
     component: Option<&ComponentName>,
@@ -265,7 +264,7 @@ fn words(
     }
 }
 
-/// Whole seconds and never 0, which would make clients retry in a loop.
+/// Sets `Retry-After` in whole seconds, never 0, which would make clients retry in a tight loop.
 fn set_retry_after(response: &mut Response<Body>, after: Duration) {
     let seconds = after.as_secs() + u64::from(after.subsec_nanos() > 0);
     (response.headers_mut()).insert(header::RETRY_AFTER, HeaderValue::from(seconds.max(1)));
@@ -311,12 +310,13 @@ pub fn health(draining: bool) -> Response<Body> {
     )
 }
 
-/// A text of the node itself, with status 200.
+/// Builds a plain-text 200 response.
 pub fn text(text: String) -> Response<Body> {
     plain(StatusCode::OK, "text/plain", text.into())
 }
 
-/// A redirect for which clients keep the method and the body. `None` if the URL is no header value.
+/// Builds a 308 redirect, which preserves method and body. `None` if the URL is not a valid header
+/// value.
 pub fn redirect(url: &str) -> Option<Response<Body>> {
     let mut response = plain(StatusCode::PERMANENT_REDIRECT, "text/plain", Bytes::new());
     (response.headers_mut()).insert(header::LOCATION, HeaderValue::try_from(url).ok()?);
@@ -342,7 +342,7 @@ fn build(status: StatusCode, problem: &Problem<'_>, format: &ErrorFormat) -> Res
 /// always with HTTP status 200.
 fn grpc(status: StatusCode, message: &str) -> Response<Body> {
     const ESCAPED: &AsciiSet = &CONTROLS.add(b'%');
-    // Codes of the gRPC specification; what a client may retry is UNAVAILABLE.
+    // gRPC status codes. Retryable errors map to UNAVAILABLE.
     let code = match status {
         StatusCode::NOT_FOUND => 12,
         StatusCode::GATEWAY_TIMEOUT => 4,

@@ -1,6 +1,6 @@
-//! Applies the guards of a source to a request: allowed networks, a rate, a login.
+//! Enforces a source's access policy: IP allowlist, rate limit and authentication.
 //!
-//! Each node counts for itself. No password gets into an answer or a log.
+//! Rate limits are per node. Credentials never appear in responses or logs.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -20,22 +20,23 @@ use crate::model::source::Rate;
 use crate::proxy::ingress::error_response::Refusal;
 use crate::proxy::router::Target;
 
-/// The most clients whose rates are remembered, in some 100 bytes each.
+/// Maximum number of clients tracked by the rate limiter (about 100 bytes each).
 const CLIENTS_MAX: usize = 100_000;
 
-/// For each source and client, the time at which its whole allowance is back (the generic cell rate algorithm).
+/// GCRA rate limiter. Stores, per source and client, the time at which the allowance is fully
+/// replenished.
 #[derive(Debug, Default)]
 pub(super) struct Rates(Mutex<Allowances>);
 
 #[derive(Debug, Default)]
 struct Allowances {
     full_at: BTreeMap<(Client, Option<SourceName>), Mono>,
-    /// The number of entries at which old ones are removed.
+    /// The entry count that triggers a sweep of old entries.
     sweep_at: usize,
 }
 
 impl Rates {
-    /// Counts a request. The error is the time until the client may send one.
+    /// Counts a request. Returns the retry delay as the error if rate limited.
     fn count(
         &self,
         key: (Client, Option<SourceName>),
@@ -46,7 +47,7 @@ impl Rates {
         if all.full_at.len() >= all.sweep_at {
             all.full_at.retain(|_, at| *at > now);
             if all.full_at.len() > CLIENTS_MAX / 2 {
-                // Whoever has so many addresses is not stopped by a rate for each.
+                // Fail open to bound memory; resets every client's limit.
                 all.full_at.clear();
             }
             all.sweep_at = (all.full_at.len() * 2).max(1024);
@@ -61,8 +62,8 @@ impl Rates {
     }
 }
 
-/// Checks a request from `address`. The rate comes before the login, so that it slows down guessing. Without
-/// `rates` the request was counted before.
+/// Checks a request from `address`. Rate limiting precedes authentication to slow brute-force
+/// attacks. Omit `rates` if the request was already counted.
 pub(super) fn check(
     server: &Server,
     rates: Option<&Rates>,
@@ -110,7 +111,7 @@ pub(super) fn check(
     }))
 }
 
-/// What follows the scheme in `Authorization`.
+/// Extracts the credentials for `scheme` from `Authorization`.
 fn credentials<'a>(headers: &'a HeaderMap, scheme: &str) -> Option<&'a str> {
     let (found, rest) = headers
         .get(header::AUTHORIZATION)?
@@ -120,7 +121,7 @@ fn credentials<'a>(headers: &'a HeaderMap, scheme: &str) -> Option<&'a str> {
     found.eq_ignore_ascii_case(scheme).then(|| rest.trim())
 }
 
-/// Compares hashes, so that the time tells nothing of the secret.
+/// Compares hashes to prevent timing attacks.
 fn has_line(known: &[u8], sent: &[u8]) -> bool {
     let sent = digest(&SHA256, sent);
     let lines = known.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii);

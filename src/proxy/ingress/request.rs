@@ -1,6 +1,4 @@
-//! One request of a client: checks it, looks up its route, applies the guards, and hands it to the proxy.
-//!
-//! Knows nothing of how the connection is carried or when it ends.
+//! Ingress request handling: validation, routing, access policy and forwarding.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -21,11 +19,11 @@ use crate::proxy::ingress::error_response::{self, ErrorFormat, Refusal};
 use crate::proxy::router::Target;
 use crate::proxy::{Body, Payload, Scheme, headers};
 
-/// How often a request that is held looks at its source again.
+/// Interval at which a held request polls its source.
 const HOLD_CHECK: Duration = Duration::from_millis(50);
 
-/// The longest response in bytes that the connection takes from the instance whether or not the client reads:
-/// over HTTP/1, and over HTTP/2, which takes one piece.
+/// Largest response in bytes that a connection absorbs without the client reading: for HTTP/1, and
+/// for HTTP/2 (a single chunk).
 const TAKEN_AT_ONCE: (u64, u64) = (64 << 10, 4 << 10);
 
 pub(super) async fn answer(connection: &Connection, request: Request<Incoming>) -> Response<Body> {
@@ -116,7 +114,7 @@ pub(super) async fn answer(connection: &Connection, request: Request<Incoming>) 
 }
 
 impl Connection {
-    /// The address of the client, also behind trusted proxies.
+    /// Resolves the client address, skipping trusted proxies.
     fn client(&self, request: &Request<Payload>) -> IpAddr {
         let (peer, trusted) = (self.ends.client.ip(), &self.server.options.trusted_proxies);
         if self.is_trusted {
@@ -127,7 +125,7 @@ impl Connection {
     }
 }
 
-/// What the node answers itself: the health check, the challenge of a certificate authority, a redirect to https.
+/// Handles built-in routes: health check, ACME challenge and HTTPS redirect.
 fn own_answer(connection: &Connection, request: &Request<Payload>) -> Option<Response<Body>> {
     let (server, path) = (&connection.server, request.uri().path());
     let is_read = matches!(*request.method(), Method::GET | Method::HEAD);
@@ -157,7 +155,8 @@ fn own_answer(connection: &Connection, request: &Request<Payload>) -> Option<Res
     error_response::redirect(&tls.secure_url(host(request), target)?)
 }
 
-/// All that comes before an instance is asked: the guards of the target and of others, the body, a hold.
+/// Runs the pre-dispatch steps: checks the access policies of `target` and `others`, buffers the
+/// body, and waits out any hold.
 async fn admit(
     connection: &Connection,
     edge: &Edge,
@@ -201,7 +200,7 @@ async fn admit(
         };
         let released = tokio::time::timeout(patience, released).await;
         released.ok().flatten().ok_or(Refusal::Held)?;
-        // The change may have been one of the guards.
+        // The access policy may have changed during the hold.
         for one in server
             .routes
             .guarded_alike(&host, uri.path())
@@ -244,14 +243,14 @@ fn pass_hints(request: &mut Request<Payload>, activity: Arc<Activity>) {
     });
 }
 
-/// Whether a slow client could keep the instance busy with this response. An event stream has no permit.
+/// Whether a slow client could tie up the instance with this response. SSE streams hold no permit.
 fn may_wait_for_client(response: &Response<Body>, head: Option<&Arc<Activity>>) -> bool {
     let most = match head {
         Some(activity) if activity.is_slow.load(Ordering::Relaxed) => 0,
         Some(_) => TAKEN_AT_ONCE.0,
         None => TAKEN_AT_ONCE.1,
     };
-    // Only the header has the length of a response from a peer.
+    // Responses from peers have no size hint, only `Content-Length`.
     let said = || {
         response
             .headers()
@@ -320,8 +319,8 @@ fn check(request: &Request<Payload>, head: Option<&Activity>) -> Result<(), Refu
     }
 }
 
-/// Whether a component that resolves the path would leave the prefix of its source. Servers differ
-/// in what they decode and treat as a separator, so every interpretation counts.
+/// Detects path traversal out of the source's prefix. Servers differ in what they decode and treat
+/// as a separator, so every interpretation is checked.
 fn leaves_prefix(path: &str) -> bool {
     let may = path.contains("..") || path.contains("%2e") || path.contains("%2E");
     let plain = || {
@@ -336,8 +335,8 @@ fn leaves_prefix(path: &str) -> bool {
         .any(|segment| segment.split(';').next() == Some(".."))
 }
 
-/// A name or an address, and optionally a port. Anything else could be read differently by the next
-/// server.
+/// Whether the host is a name or address with an optional port. Anything else could be parsed
+/// differently upstream.
 fn valid_host(host: &[u8]) -> bool {
     let end = host
         .iter()

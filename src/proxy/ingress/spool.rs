@@ -1,6 +1,7 @@
-//! The bytes between a fast side and a slow one: some in memory, the others in a file without a name.
+//! Body buffer that spills from memory to an anonymous temporary file.
 //!
-//! If the disk takes nothing, or the client has had its share, the slower side sets the pace again. No byte is lost.
+//! If a disk write fails or the client's quota is exhausted, it applies backpressure without losing
+//! data.
 
 use std::fs::File;
 use std::io;
@@ -20,13 +21,13 @@ use crate::base::disk::on_disk;
 use crate::proxy::body::Piece;
 use crate::proxy::ingress::log_sink::LogSink;
 
-/// The most bytes in one file: twice the default `max_body`.
+/// Maximum spill file size in bytes: twice the default `max_body`.
 const FILE_MAX: u64 = 128 << 20;
 
-/// How many bytes are read from the file at once. After the first piece, a larger `memory_max` replaces this size.
+/// File read size in bytes. After the first chunk, `memory_max` is used if larger.
 const PIECE: usize = 16 << 10;
 
-/// Where the files are, and how many bytes all of them may have.
+/// Spill directory and disk quota.
 #[derive(Debug)]
 pub(super) struct Disk {
     pub(super) folder: Arc<Path>,
@@ -34,18 +35,18 @@ pub(super) struct Disk {
     pub(super) logs: Option<Arc<dyn LogSink>>,
 }
 
-/// A queue of bytes. Those in the file come before those in memory.
+/// A FIFO byte buffer that spills to disk. Bytes in the file precede those in memory.
 #[derive(Debug)]
 pub(super) struct Spool {
     disk: Arc<Disk>,
     client: Client,
     memory_max: usize,
     memory: BytesMut,
-    /// In place of `memory`, if the bytes are more than `memory_max`. A large frame is not copied.
+    /// Replaces `memory` once `memory_max` is exceeded. Avoids copying large frames.
     excess: Bytes,
     stored: Option<Stored>,
     trailers: Option<HeaderMap>,
-    /// A write has failed, so no other one is tried.
+    /// Set after a write error; disables further spilling.
     lacks_disk: bool,
 }
 
@@ -72,7 +73,7 @@ impl Spool {
         }
     }
 
-    /// Appends a frame. [`Self::make_room`] must have allowed that.
+    /// Appends a frame. [`Self::make_room`] must have returned `true`.
     pub(super) fn push(&mut self, frame: Frame<Bytes>) {
         match frame.into_data() {
             Ok(data) if self.memory.is_empty() && data.len() > self.memory_max => {
@@ -104,7 +105,7 @@ impl Spool {
         self.trailers.is_some()
     }
 
-    /// Moves the bytes in memory to the file, if they are too many. Returns whether more may be pushed.
+    /// Spills to disk if over the memory limit. Returns whether more data may be pushed.
     pub(super) async fn make_room(&mut self) -> bool {
         if self.excess.is_empty() {
             return true;
@@ -157,7 +158,7 @@ impl Spool {
             return Ok(self.take_memory());
         };
         let (file, at) = (Arc::clone(&stored.file), stored.read);
-        // The first piece may wait long: it is read before the request has an instance.
+        // Keep the first chunk small: it stays in memory while the request waits for an instance.
         let most = PIECE.max(if at == 0 { 0 } else { self.memory_max }) as u64;
         let mut piece = vec![0; most.min(stored.written - at) as usize];
         let read = on_disk(move || file.read_exact_at(&mut piece, at).map(|()| piece)).await;
@@ -169,8 +170,8 @@ impl Spool {
         Ok(piece.into())
     }
 
-    /// Sends `to` all bytes of the spool, and then the `rest`, which is read as fast as there is room. If the
-    /// rest breaks off, `to` gets what came before and no end. The same if `to` takes nothing for `patience`.
+    /// Sends the spooled data and then `rest` to `to`, reading ahead as capacity allows. The end
+    /// marker is omitted if `rest` fails or `to` stalls for `patience`.
     pub(super) async fn pump<B>(
         mut self,
         mut rest: Option<B>,
@@ -182,7 +183,8 @@ impl Spool {
     {
         let (mut is_broken, mut has_sent) = (false, false);
         while rest.is_some() || !self.is_empty() {
-            // What the reader takes at once need not be written first. At first the channel has room for any reader.
+            // Skip spilling while the reader keeps up. Free channel capacity only indicates that
+            // after the first send.
             let is_taken_now =
                 has_sent && self.stored.is_none() && !self.is_empty() && to.capacity() > 0;
             let has_room = !is_taken_now && self.make_room().await;
@@ -216,7 +218,7 @@ impl Spool {
                 .take()
                 .map(|all| Piece::Frame(Frame::trailers(all)));
             for piece in trailers.into_iter().chain([Piece::End]) {
-                // The reader may have left.
+                // The receiver may have been dropped.
                 let _ = to.send(piece).await;
             }
         }

@@ -1,7 +1,5 @@
-//! A client's connection below HTTP: the PROXY protocol, detection of HTTP/2, of clients that are
-//! too slow, and the raw head of a request where the parser hides something that matters.
-//!
-//! Knows nothing of routes or responses.
+//! Client stream below the HTTP layer: PROXY protocol, HTTP/2 and slow-client detection, and
+//! capture of raw request heads for details that the parser discards.
 
 use std::io;
 use std::mem::MaybeUninit;
@@ -23,7 +21,7 @@ use tokio::time::Sleep;
 use crate::base::connections::Usage;
 use crate::proxy::body::Progress;
 
-/// The bytes from and to a client, whatever carries them: TCP, TLS, a Unix socket.
+/// A client byte stream: TCP, TLS or Unix socket.
 pub trait Stream: AsyncRead + AsyncWrite + Unpin + Send + 'static {}
 
 impl<S: AsyncRead + AsyncWrite + Unpin + Send + 'static> Stream for S {}
@@ -31,8 +29,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send + 'static> Stream for S {}
 /// The connection preface of HTTP/2.
 pub(super) const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
-/// Reads until it is clear whether the client speaks HTTP/2 without TLS. `read` holds the bytes
-/// read so far, and grows.
+/// Sniffs the connection preface to detect cleartext HTTP/2 (h2c). The bytes consumed are appended
+/// to `read`.
 pub(super) async fn is_http2(stream: &mut impl Stream, read: &mut Vec<u8>) -> io::Result<bool> {
     loop {
         let length = read.len().min(PREFACE.len());
@@ -62,12 +60,11 @@ const PROXY_MAX: usize = 4096;
 /// The address of a client, and the address to which it connected.
 type Addresses = (SocketAddr, SocketAddr);
 
-/// Reads the PROXY protocol header, if there is one, and returns the two ends of the original
-/// connection. `None` if there is no header or the proxy speaks for itself. Afterwards `read` holds
-/// the bytes that followed the header.
+/// Reads an optional PROXY protocol header and returns the original addresses. `None` if there is
+/// no header or it carries no client address. Leaves the following bytes in `read`.
 ///
 /// # Errors
-/// The connection broke, or the header is invalid.
+/// The connection failed or the header is invalid.
 pub(super) async fn proxied(
     stream: &mut impl Stream,
     read: &mut Vec<u8>,
@@ -127,12 +124,11 @@ fn ends(header: &HeaderResult<'_>) -> io::Result<(usize, Option<Addresses>)> {
     }
 }
 
-/// How long a client may go on sending after it got its response. If the connection were closed at
-/// once, the system would reset it, and the client might never read the response. nginx allows 30
-/// s; here a shutdown waits for it.
+/// Lingering close timeout. Closing while the client is still sending would trigger a TCP reset,
+/// which can discard the response. Shorter than nginx's 30 s because shutdown waits for it.
 const LINGER: Duration = Duration::from_secs(10);
 
-/// The longest rest of a request body, in bytes, that is read only to keep the connection.
+/// Maximum request body size in bytes that is drained to keep the connection alive.
 const REST_MAX: u64 = 1024 * 1024;
 
 /// The state of a connection, shared between its stream, its requests and the check for slow
@@ -144,12 +140,12 @@ pub(super) struct Activity {
     pub(super) is_slow: AtomicBool,
     /// Bytes read while no request is in progress: the head of the next one.
     head: Mutex<Vec<u8>>,
-    /// The most bytes of a head that are kept.
+    /// Maximum recorded head size in bytes.
     head_max: usize,
     hints: Hints,
-    /// How much was read of the last request body, if there was one.
+    /// Read progress of the latest request body, if any.
     upload: Mutex<Option<Arc<Progress>>>,
-    /// Whether that body is short enough to be read in any case.
+    /// Whether the latest request body is small enough to drain.
     is_short: AtomicBool,
 }
 
@@ -191,8 +187,7 @@ impl Activity {
         *self.upload.lock() = progress;
     }
 
-    /// Whether the connection should end after an answer that is given now: the client still sends a
-    /// long body, and need not go on.
+    /// Whether to close the connection after this response to abort a large unfinished upload.
     pub(super) fn should_end(&self) -> bool {
         !self.is_short.load(Ordering::Acquire) && self.has_unread()
     }
@@ -205,8 +200,7 @@ impl Activity {
             .is_some_and(|progress| !progress.is_done())
     }
 
-    /// The number of requests in progress, and a counter that differs if anything happened in
-    /// between.
+    /// Returns the in-flight request count and an activity counter.
     pub(super) fn state(&self) -> (u64, u64) {
         (
             self.usage.active.load(Ordering::Acquire),
@@ -282,9 +276,9 @@ pub(super) struct ClientStream<S> {
     stream: S,
     first: Vec<u8>,
     activity: Option<Arc<Activity>>,
-    /// The unsent rest of a hint.
+    /// The unsent remainder of an Early Hints response.
     hints: Vec<u8>,
-    /// Limits how long to read on after the last response, if the client is still sending.
+    /// Lingering close timer.
     linger: Option<Pin<Box<Sleep>>>,
 }
 
@@ -377,7 +371,7 @@ impl<S: Stream> AsyncWrite for ClientStream<S> {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        // Everything before is sent, so a hint may begin.
+        // All earlier output is flushed, so Early Hints can be written.
         ready!(self.poll_hints(cx, true))?;
         Pin::new(&mut self.stream).poll_flush(cx)
     }

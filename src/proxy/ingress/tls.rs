@@ -1,7 +1,7 @@
-//! TLS for clients: the handshake, the certificate for each name, session tickets that all nodes open, and what
-//! the node answers itself on port 80.
+//! TLS termination: handshakes, SNI certificate selection, cluster-wide session tickets, ACME
+//! challenges and HTTPS redirects.
 //!
-//! Knows nothing of where keys come from: the daemon gives it [`Keys`] whenever they change.
+//! The daemon supplies new [`Keys`] whenever they change.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,19 +21,19 @@ use super::Stream;
 use crate::pki::certificates::{TICKET_PERIOD, covering};
 use crate::proxy::router::pattern::{HOST_MAX, normal_host};
 
-/// Where a certificate authority asks whether a host is ours (RFC 8555, 8.3).
+/// Path prefix of ACME HTTP-01 challenges (RFC 8555, 8.3).
 pub const CHALLENGE: &str = "/.well-known/acme-challenge/";
 
-/// All that a node needs to speak for its names.
+/// Certificates and keys for TLS termination.
 #[derive(Default)]
 pub struct Keys {
-    /// By host, or by `*.` and a domain.
+    /// Certificates by hostname or wildcard (`*.domain`).
     pub certificates: BTreeMap<String, Arc<CertifiedKey>>,
     /// The hosts whose certificates the cluster orders. Challenges for other hosts go to their components.
     pub ordered: BTreeSet<String>,
-    /// Of the key of the cluster's ACME account.
+    /// Thumbprint of the cluster's ACME account key.
     pub thumbprint: Option<String>,
-    /// The first one encrypts session tickets, and all of them decrypt.
+    /// Session ticket keys. The first encrypts; all decrypt.
     pub tickets: Vec<[u8; 32]>,
 }
 
@@ -46,7 +46,7 @@ impl fmt::Debug for Keys {
 #[derive(Debug, Default)]
 struct Current(ArcSwap<Keys>);
 
-/// The server's side of TLS.
+/// Server-side TLS state.
 #[derive(Debug)]
 pub struct Tls {
     keys: Arc<Current>,
@@ -73,13 +73,13 @@ impl Tls {
         Ok(Arc::new(Self { keys, config, port }))
     }
 
-    /// New handshakes use these keys.
+    /// Replaces the keys used for new handshakes.
     pub fn set_keys(&self, keys: Keys) {
         self.keys.0.store(Arc::new(keys));
     }
 
-    /// Makes the handshake, of which `read` has the first bytes. Handshakes with the same `turn` compute one
-    /// after the other, so that a client with a thousand of them delays others by one.
+    /// Performs the handshake; `read` holds its first bytes. The `turn` lock serializes a client's
+    /// handshake crypto, so that a flood delays others by only one handshake.
     pub(super) async fn accept<S: Stream>(
         &self,
         mut stream: S,
@@ -88,7 +88,7 @@ impl Tls {
     ) -> io::Result<TlsStream<S>> {
         let mut acceptor = Acceptor::default();
         let hello = loop {
-            // It refuses more than 64 KiB.
+            // rustls caps handshake messages at 64 KiB.
             let mut unread = &read[..];
             while !unread.is_empty() && acceptor.read_tls(&mut unread)? > 0 {}
             match acceptor.accept() {
@@ -110,18 +110,18 @@ impl Tls {
         let mut has_turn = None;
         if let Some(turn) = turn {
             has_turn = Some(turn.lock().await);
-            // The other connections that are ready run first.
+            // Yield so that other ready connections run first.
             tokio::task::yield_now().await;
         }
-        // This exchanges the keys and signs.
+        // This step performs the key exchange and signature.
         let handshake =
             StartHandshake::from_parts(hello, stream).into_stream(Arc::clone(&self.config));
         drop(has_turn);
         handshake.await
     }
 
-    /// The answer to a challenge, if the path is one and the cluster orders the certificate of the host. Any
-    /// node knows the answer, without being told of the order.
+    /// Returns the key authorization if `path` is an ACME challenge for a managed host. Stateless,
+    /// so any node can respond.
     pub(super) fn challenge(&self, host: &str, path: &str) -> Option<String> {
         let token = path.strip_prefix(CHALLENGE)?;
         let is_part = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
@@ -149,7 +149,8 @@ fn name(host: &str) -> Option<String> {
     String::from_utf8(normal_host(host, &mut buffer)?.to_vec()).ok()
 }
 
-/// Without a certificate the handshake ends. A self-signed one would teach people to click warnings away.
+/// Aborts the handshake if no certificate matches. A self-signed fallback would train users to
+/// ignore warnings.
 impl ResolvesServerCert for Current {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         covering(&self.0.load().certificates, hello.server_name()?).cloned()
@@ -162,7 +163,7 @@ fn cipher(key: &[u8; 32]) -> Option<LessSafeKey> {
         .map(LessSafeKey::new)
 }
 
-/// A ticket is the encrypted session, and then its random nonce.
+/// Ticket layout: the encrypted session followed by its random nonce.
 impl ProducesTickets for Current {
     fn enabled(&self) -> bool {
         true

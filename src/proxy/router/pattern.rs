@@ -1,6 +1,4 @@
-//! Normalizes hosts and paths, so that they can be compared.
-//!
-//! Knows nothing of tables or sources. Allocates nothing.
+//! Host and path normalization for route matching.
 
 /// The length in bytes of the longest host that is compared. DNS names have at most 253; a longer
 /// host never equals a configured one.
@@ -60,8 +58,9 @@ pub fn strip<'p>(prefix: &str, path: &'p str) -> &'p str {
     }
 }
 
-/// The ways in which lenient servers read a path: decoded, in lower case, with `\` as `/`, and without
-/// `;parameters`, empty segments and `.`. Some remove the parameters before they decode, and some after.
+/// Normalizes a path as lenient servers do: percent-decoded, lowercased, `\` as `/`, and without
+/// `;parameters`, empty segments or `.`. Returns two variants, since servers strip parameters
+/// either before or after decoding.
 pub fn plain_paths(path: &str) -> [String; 2] {
     let without_parameters = |path: &str| {
         let segments = path

@@ -1,9 +1,8 @@
-//! The routing snapshot: which source takes a request, and which component is behind it.
+//! Immutable routing table mapping requests to sources and components.
 //!
-//! The most specific host that has a matching path wins: the exact host, then the longest wildcard,
-//! then any host. Within a host the longest path prefix wins. A lookup allocates nothing and
-//! touches a few cache lines whatever the size of the table. Knows nothing of how sources are
-//! stored or changed.
+//! The most specific host with a matching path wins: exact, then longest wildcard, then catch-all.
+//! Within a host, the longest path prefix wins. Lookups do not allocate and touch only a few cache
+//! lines regardless of table size.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,7 +15,7 @@ use crate::proxy::router::pattern::{self, HOST_MAX};
 
 #[derive(Debug)]
 pub struct Target {
-    /// The source that takes the request; `None` for a call of another component.
+    /// The matching source; `None` for service mesh calls.
     pub source: Option<SourceName>,
     /// The component that the source names.
     pub component: ComponentName,
@@ -26,7 +25,7 @@ pub struct Target {
     pub strip: Option<String>,
     /// The port of the instances; `None` for their main port.
     pub port: Option<u16>,
-    /// `None` if the source has none.
+    /// The source's access policy, if any.
     pub guards: Option<Box<Guards>>,
 }
 
@@ -34,9 +33,9 @@ pub struct Target {
 /// different nodes); the one whose name sorts first serves until someone resolves the conflict.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Shadowed {
-    /// The source that serves.
+    /// The source that receives the requests.
     pub winner: SourceName,
-    /// The source that does not.
+    /// The shadowed source.
     pub loser: SourceName,
 }
 
@@ -54,7 +53,7 @@ pub struct Table {
     /// lookup.
     wild_labels: usize,
     shadowed: Vec<Shadowed>,
-    /// The prefixes of the routes with guards: as written, and plain.
+    /// Raw and normalized prefixes of routes with an access policy.
     guarded_paths: BTreeSet<(String, String)>,
 }
 
@@ -66,7 +65,7 @@ enum HostKey {
     Wild(Vec<u8>),
 }
 
-/// One cache line: a lookup touches one cell of the index and this.
+/// Fits in one cache line, so a lookup touches only one index slot and this entry.
 #[derive(Debug)]
 #[repr(align(64))]
 struct Host {
@@ -94,7 +93,7 @@ enum Key {
     Long(Box<[u8]>),
 }
 
-/// What fits beside the other fields; nearly all hosts and prefixes are shorter.
+/// Inline key capacity in bytes. Fills the cache line and fits nearly all hosts and prefixes.
 const SHORT: usize = 38;
 
 impl Key {
@@ -244,9 +243,9 @@ impl Table {
         self.any.and_then(|at| self.longest_prefix(at, path))
     }
 
-    /// The other targets with guards that a request would reach if its path were spelled as a component may read
-    /// it. Their guards apply too, or `//admin` and `/%61dmin` would pass those of `/admin`. A prefix that covers
-    /// the path as it is has lost against a longer one, and does not count.
+    /// Returns other protected targets that the path matches once normalized. Their access policies
+    /// also apply, or `//admin` and `/%61dmin` would bypass that of `/admin`. Prefixes that match
+    /// the raw path lost to a longer prefix and are ignored.
     pub fn guarded_alike(&self, host: &str, path: &str) -> Vec<Arc<Target>> {
         if self.guarded_paths.is_empty() {
             return Vec::new();
@@ -259,7 +258,7 @@ impl Table {
         let own = self.lookup(host, path);
         let targets = alike.filter_map(|(prefix, _)| self.lookup(host, prefix));
         let is_other = |target: &&Arc<Target>| own.is_none_or(|own| !Arc::ptr_eq(own, target));
-        // A route for all paths of this host has no part in the guarded prefix of another host.
+        // This host's root route is unrelated to another host's protected prefix.
         let is_root = |target: &Arc<Target>| {
             self.lookup(host, "/")
                 .is_some_and(|root| Arc::ptr_eq(root, target))
@@ -271,8 +270,7 @@ impl Table {
             .collect()
     }
 
-    /// The sources that do not serve because another one has the same host and path, sorted by
-    /// name.
+    /// The sources shadowed by another one with the same host and path, sorted by name.
     pub fn shadowed(&self) -> &[Shadowed] {
         &self.shadowed
     }
@@ -397,12 +395,12 @@ fn index(at: usize) -> u32 {
     u32::try_from(at).unwrap_or(u32::MAX)
 }
 
-/// Odd numbers without a pattern: the first digits of pi and of the golden ratio.
+/// Arbitrary odd constants: the fractional digits of pi and the golden ratio.
 const SEED: u64 = 0x243f_6a88_85a3_08d3;
 const FACTOR: u64 = 0x9e37_79b9_7f4a_7c15;
 
-/// Continues a hash with one string, eight bytes at a time. A fixed hash is safe here: only
-/// administrators choose what is in the index, so a client cannot build long chains.
+/// Hashes `bytes` into `seed`, eight at a time. Not vulnerable to hash flooding, since only
+/// administrators choose the keys.
 fn hash(seed: u64, bytes: &[u8]) -> u64 {
     let (words, rest) = bytes.as_chunks::<8>();
     let mut sum = seed ^ bytes.len() as u64;
@@ -589,7 +587,7 @@ mod tests {
         }
     }
 
-    /// The rule in its simplest form: sort by specificity, take the first match.
+    /// Reference implementation: sort by specificity and take the first match.
     fn reference<'s>(sources: &'s [Source], host: &str, path: &str) -> Option<&'s str> {
         let mut matching: Vec<(u8, usize, usize, std::cmp::Reverse<&str>)> = Vec::new();
         for source in sources {

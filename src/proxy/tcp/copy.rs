@@ -1,7 +1,5 @@
-//! Copies bytes between two streams in both directions. A silent connection has no buffer: bytes pass
-//! through one that belongs to the thread, and only what the reader is too slow for is kept.
-//!
-//! Knows nothing of what the bytes mean, nor of when a connection must end.
+//! Bidirectional stream copy. Uses a thread-local buffer and retains only unwritten bytes, so idle
+//! connections hold no buffer.
 
 use std::cell::RefCell;
 use std::future::poll_fn;
@@ -14,18 +12,18 @@ use std::time::Duration;
 use bytes::{Buf as _, Bytes};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// The most bytes that are read at once, and so kept for a slow reader: one segment on loopback.
+/// Maximum read size in bytes (one loopback segment). Bounds buffering for a slow reader.
 const CHUNK: usize = 64 * 1024;
 
-/// How often a half-closed connection is checked. Nothing is read from the side that has closed its half,
-/// so nothing else would show that it is gone.
+/// Liveness check interval for half-closed connections. The closed side is no longer read, so its
+/// failure would otherwise go undetected.
 const HALF_CLOSED_CHECK: Duration = Duration::from_secs(5);
 
 thread_local! {
     static BUFFER: RefCell<Box<[u8]>> = RefCell::new(vec![0; CHUNK].into());
 }
 
-/// What has passed through a connection.
+/// Activity tracking for a proxied connection.
 #[derive(Debug, Default)]
 pub(super) struct Traffic {
     chunks: AtomicU64,
@@ -34,17 +32,17 @@ pub(super) struct Traffic {
 }
 
 impl Traffic {
-    /// A number that changes whenever bytes pass.
+    /// Counter incremented on every transfer.
     pub(super) fn chunks(&self) -> u64 {
         self.chunks.load(Ordering::Relaxed)
     }
 
-    /// Whether the client was the last to send, and so probably waits for an answer.
+    /// Whether the client sent last and is thus probably awaiting a response.
     pub(super) fn is_asking(&self) -> bool {
         self.is_asking.load(Ordering::Relaxed)
     }
 
-    /// Whether bytes wait for a side that is slow to read.
+    /// Whether data is buffered for a slow reader.
     pub(super) fn is_behind(&self) -> bool {
         self.is_behind.load(Ordering::Relaxed)
     }
@@ -55,10 +53,10 @@ impl Traffic {
     }
 }
 
-/// Copies until both directions have ended. The end of one direction is passed on, and the other goes on.
+/// Copies until both directions are closed, propagating half-closes.
 ///
 /// # Errors
-/// One side cannot be read any more: it was reset, or is gone.
+/// One side was reset or is unreachable.
 pub(super) async fn copy(
     mut client: impl AsyncRead + AsyncWrite + Unpin,
     mut server: impl AsyncRead + AsyncWrite + Unpin,
@@ -93,7 +91,7 @@ pub(super) async fn copy(
 
 #[derive(Debug, Default)]
 struct Direction {
-    /// Read, and not written yet.
+    /// Bytes read but not yet written.
     rest: Bytes,
     has_read_all: bool,
     is_done: bool,
@@ -124,7 +122,7 @@ impl Direction {
         Poll::Ready(Ok(()))
     }
 
-    /// Reads once, and writes as much of that as fits.
+    /// Performs one read and writes as much of it as the destination accepts.
     fn pass(
         &mut self,
         cx: &mut Context<'_>,
@@ -150,7 +148,7 @@ impl Direction {
         match written {
             Ok(written @ 1..) if *written < self.rest.len() => self.rest.advance(*written),
             Ok(1..) => self.rest = Bytes::new(),
-            // That side reads no more. What it has sent before still goes the other way.
+            // The destination stopped reading. The opposite direction continues.
             Ok(0) | Err(_) => (self.rest, self.is_done) = (Bytes::new(), true),
         }
     }

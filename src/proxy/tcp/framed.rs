@@ -1,6 +1,7 @@
-//! The bytes of a TCP connection on a stream between two nodes. Such a stream ends in the same way whether
-//! its sender has finished or failed, also behind a relay. So each chunk has its length in front, and the
-//! length 0 marks the end. A stream that ends without that mark was reset.
+//! Length-prefixed framing for TCP connections tunneled between nodes.
+//!
+//! Peer streams, direct or relayed, do not distinguish a clean close from a failure. A zero-length
+//! chunk therefore marks EOF; a stream that ends without one was reset.
 
 use std::io;
 use std::pin::Pin;
@@ -10,10 +11,11 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::proxy::PeerStream;
 
-/// The bytes of a length.
+/// Size of the length prefix in bytes.
 const HEAD: usize = 4;
 
-/// After a short write, the next one must begin with the bytes that were left.
+/// A peer stream with length-prefixed framing. After a partial write, the next write must start
+/// with the remaining bytes.
 #[derive(Debug)]
 pub(in crate::proxy) struct Framed {
     peer: PeerStream,
@@ -21,11 +23,11 @@ pub(in crate::proxy) struct Framed {
     received: Chunk,
 }
 
-/// The chunk that is under way in one direction.
+/// State of the in-flight chunk in one direction.
 #[derive(Debug, Default)]
 struct Chunk {
     head: [u8; HEAD],
-    /// How many bytes of the head have passed, and how many of the rest have not.
+    /// Number of header bytes transferred. `left` counts the remaining payload bytes.
     passed: usize,
     left: usize,
 }
@@ -40,7 +42,7 @@ impl Framed {
         }
     }
 
-    /// Begins a chunk of this length, unless one is under way.
+    /// Writes the header for a chunk of `length`, unless a chunk is in progress.
     fn poll_head(&mut self, cx: &mut Context<'_>, length: usize) -> Poll<io::Result<()>> {
         let chunk = &mut self.sent;
         if chunk.passed == 0 {

@@ -1,7 +1,7 @@
-//! The open TCP connections of a node, and how they end when its daemon stops or is replaced. They are
-//! closed between two questions, as a server closes an idle connection, and their clients connect again.
+//! Tracks proxied TCP connections and drains them on daemon shutdown or upgrade. They are closed
+//! between requests, like idle connections, and clients reconnect.
 //!
-//! Does not know the protocol: a client that was the last to send is taken to wait for an answer.
+//! Protocol-agnostic: a client that sent last is assumed to await a response.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -15,14 +15,14 @@ use tokio_util::task::TaskTracker;
 use super::copy::{Traffic, copy};
 use crate::base::id::ComponentName;
 
-/// How long a connection must be silent to be closed: at first longer than programs think inside a
-/// transaction, and then half as long each time, so that a busy one is closed too.
+/// Initial and minimum idle time required to close a connection. Starts above typical pauses within
+/// a transaction and halves on each attempt, so busy connections close eventually.
 const SILENCE: (Duration, Duration) = (Duration::from_millis(500), Duration::from_millis(5));
 
-/// How often to look whether a question was answered.
+/// Poll interval while waiting for a response.
 const ANSWER_CHECK: Duration = Duration::from_millis(50);
 
-/// How far the end of the daemon has come.
+/// Daemon shutdown stage.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 enum Stage {
     #[default]
@@ -32,35 +32,35 @@ enum Stage {
     ClosingAll,
 }
 
-/// All open connections. The servers that accept them bound their number.
+/// All open connections. Their number is bounded by the accepting servers.
 #[derive(Debug, Default)]
 pub struct TcpConnections {
     stage: watch::Sender<Stage>,
-    /// Those whose question at the announcement has no answer yet.
+    /// Connections still awaiting a response that was pending when shutdown was announced.
     asking: TaskTracker,
-    /// Those with an end on another node.
+    /// Cross-node connections.
     remote: TaskTracker,
     local: TaskTracker,
     turns: parking_lot::Mutex<BTreeMap<ComponentName, Arc<Mutex<()>>>>,
 }
 
 impl TcpConnections {
-    /// Waits until the questions that are open now have been answered. Closes nothing.
+    /// Waits for responses to the current in-flight requests without closing any connection.
     pub async fn answered(&self) {
         self.advance(Stage::Announced, &self.asking).await;
     }
 
-    /// Closes the connections with an end on another node, each when it is silent, and waits for that.
+    /// Closes cross-node connections as they become idle, and waits for completion.
     pub async fn close_remote(&self) {
         self.advance(Stage::ClosingRemote, &self.remote).await;
     }
 
-    /// The same for the other connections.
+    /// Like `close_remote`, for local connections.
     pub async fn close_local(&self) {
         self.advance(Stage::ClosingAll, &self.local).await;
     }
 
-    /// What the new connections to a component hold while they wait for an instance.
+    /// Returns the per-component lock that new connections hold while waiting for an instance.
     pub(in crate::proxy) fn turn(&self, component: &ComponentName) -> Arc<Mutex<()>> {
         let mut all = self.turns.lock();
         all.retain(|name, turn| name == component || Arc::strong_count(turn) > 1);
@@ -109,13 +109,14 @@ impl TcpConnections {
         if !was_idle {
             return Err(io::ErrorKind::ConnectionAborted.into());
         }
-        // Either side may have ended already.
+        // Either side may already be closed.
         let _ = tokio::join!(client.shutdown(), server.shutdown());
         Ok(())
     }
 }
 
-/// Returns whether the connection was idle from the beginning. A short silence may be a gap in a download.
+/// Waits until the connection is idle. Returns whether it was idle from the start; a shorter pause
+/// may be a gap in a download.
 async fn until_silent(traffic: &Traffic) -> bool {
     let mut silence = SILENCE.0;
     loop {
