@@ -1,5 +1,4 @@
-//! The registry on this node: the thread that changes it, the changes that are possible, and its rows
-//! as typed definitions.
+//! The local registry: its writer thread, edits and typed row views.
 
 pub(crate) mod audit;
 pub(crate) mod cascade;

@@ -9,15 +9,15 @@ use crate::base::id::ComponentName;
 use crate::model::event_kind::EventKind;
 use crate::observe::events::Subject;
 
-/// What the event log says about a change.
+/// Event log entry describing an edit.
 #[derive(Debug)]
 pub(crate) struct AuditEntry {
     pub(crate) what: EventKind,
     pub(crate) subject: Subject,
-    /// The component whose events show the entry.
+    /// The component under which the entry appears in the event log.
     pub(crate) component: Option<ComponentName>,
     pub(crate) text: String,
-    /// The fingerprint of that component, if the change may begin a rollout.
+    /// The component's previous fingerprint, if the change may trigger a rollout.
     pub(crate) before: Option<String>,
 }
 
@@ -46,8 +46,7 @@ impl AuditEntry {
         Self::new(what, Subject::Component(name.to_string()), Some(name), text)
     }
 
-    /// An entry about a change of what a component is. If its instances are replaced because of the
-    /// change, a second entry says so.
+    /// Creates an entry for a definition change. A second entry is logged if it triggers a rollout.
     pub(crate) fn put(before: &Definitions, name: &ComponentName, text: impl Into<String>) -> Self {
         Self {
             before: fingerprint(before, name),
@@ -56,7 +55,7 @@ impl AuditEntry {
     }
 }
 
-/// The word for a put.
+/// Returns "created" or "changed".
 pub(crate) fn verb(is_created: bool) -> &'static str {
     if is_created { "created" } else { "changed" }
 }

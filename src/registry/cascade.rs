@@ -1,11 +1,10 @@
-//! What was removed along with a component comes back if the component lives on.
+//! Undoes cascade deletes when a component survives a concurrent removal.
 //!
-//! One side of a network partition may remove a component while the other side changes it. If the
-//! change is later, the component stays when the two meet again. The removal has deleted its event
-//! sources and settings too, without which it gets no events. So the nodes on the other side keep what
-//! such a removal deletes on them, and put it back as soon as the conflict shows.
+//! During a network partition, one side may remove a component while the other updates it. If the
+//! update is later, the component survives the merge, but its sources and settings are deleted.
+//! Nodes therefore retain remotely deleted definitions and restore them on detecting the conflict.
 //!
-//! Writes nothing itself: the registry writer does.
+//! The registry writer applies the resulting edits.
 
 use std::collections::VecDeque;
 
@@ -14,11 +13,11 @@ use super::rows::Definitions;
 use crate::base::id::ComponentName;
 use crate::crdt::{Dot, Key, Kind, Registry};
 
-/// How many deleted definitions are kept: more than the largest components have. They are needed
-/// until the other rows of the same removal have arrived, which takes seconds.
+/// Maximum retained deletions; more than the largest components have. Needed only for the seconds
+/// until the rest of the removal has replicated.
 const KEPT: usize = 1024;
 
-/// A definition of a component that a peer has removed.
+/// A component's dependent row that a peer deleted.
 #[derive(Debug)]
 struct Removed {
     /// All rows that one write deletes have the same dot.
@@ -31,7 +30,7 @@ struct Removed {
 pub(crate) struct RemovedAlong(VecDeque<Removed>);
 
 impl RemovedAlong {
-    /// Notes which of these changed rows are deletes. `definitions` are those before the change.
+    /// Records the deletions among `keys`. `definitions` is the state before the change.
     pub(super) fn note(&mut self, registry: &Registry, definitions: &Definitions, keys: &[Key]) {
         for key in keys {
             let Some(register) = registry.register(key) else {
@@ -55,7 +54,7 @@ impl RemovedAlong {
         }
     }
 
-    /// The components that live on, and the edits that bring back what belongs to them.
+    /// Returns the surviving components and the edits that restore their dependent rows.
     pub(super) fn restore(&mut self, registry: &Registry) -> Vec<(ComponentName, Edit)> {
         let lives_on = |removed: &Removed| {
             let key = Key::new(Kind::COMPONENT, removed.component.as_str()).ok();

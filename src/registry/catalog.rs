@@ -1,5 +1,5 @@
-//! The views of the registry and the routing table that is built from them, shared by all readers, and
-//! the news of their changes. Only the registry writer changes them.
+//! Shared registry views, the derived routing table, and change notifications. Mutated only by the
+//! registry writer.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -49,7 +49,7 @@ pub(crate) struct Catalog {
     pub(crate) endpoint_sets: Arc<EndpointSets>,
     /// Encrypts secrets.
     pub(crate) cluster_key: ClusterKey,
-    /// The nodes that were removed for good, as far as that is durable.
+    /// Nodes whose permanent removal is durable.
     pub(crate) removed: watch::Sender<BTreeSet<NodeId>>,
     pub(crate) modes: watch::Sender<NodeModes>,
     changes: watch::Sender<u64>,
@@ -95,13 +95,13 @@ impl Catalog {
         self.changes.send_modify(|count| *count += 1);
     }
 
-    /// Like [`Self::change`] for rows that are not definitions, such as the runs of a schedule:
-    /// does not notify those who follow definitions.
+    /// Like [`Self::change`], but without notifying definition watchers. For other rows, such as
+    /// run history.
     pub(crate) fn note(&self, change: impl FnOnce(&mut Definitions)) {
         change(&mut self.definitions.write());
     }
 
-    /// Changes when something new about the runs of this schedule is durable.
+    /// Subscribes to durable changes of a schedule's run history.
     pub(crate) fn run_news(&self, name: &SourceName) -> watch::Receiver<u64> {
         let mut news = self.run_news.lock();
         news.entry(name.clone())
@@ -109,7 +109,7 @@ impl Catalog {
             .subscribe()
     }
 
-    /// Notifies those who follow the runs of a schedule.
+    /// Notifies subscribers to a schedule's run history.
     pub(crate) fn tell_runs(&self, name: &SourceName) {
         let mut news = self.run_news.lock();
         if let Some(sender) = news.get(name) {
@@ -121,7 +121,7 @@ impl Catalog {
         }
     }
 
-    /// Announces that changes of these rows are durable, or undone.
+    /// Notifies subscribers that changes to these rows were committed or rolled back.
     pub(crate) fn announce(&self, keys: &[Key]) {
         let mut components = Vec::new();
         for key in keys {
@@ -133,25 +133,25 @@ impl Catalog {
         }
     }
 
-    /// The components that were announced since the last call.
+    /// The components that changed since the last call.
     pub(crate) fn take_changed(&self) -> BTreeSet<ComponentName> {
         std::mem::take(&mut *self.changed.lock())
     }
 
-    /// Waits until components were announced.
+    /// Waits until a component has changed.
     pub(crate) async fn has_changed(&self) {
         self.has_changed.notified().await;
     }
 
-    /// Changes whenever a definition changes.
+    /// Subscribes to definition changes.
     pub(crate) fn changes(&self) -> watch::Receiver<u64> {
         self.changes.subscribe()
     }
 
-    /// The settings of a component with decrypted values, for an instance that is being started.
+    /// Decrypts a component's settings for a starting instance.
     ///
     /// # Errors
-    /// A sentence for the user: which setting is missing or cannot be decrypted, and what to do.
+    /// A user-facing message if a setting is missing or cannot be decrypted.
     pub(crate) fn decrypted_settings(
         &self,
         component: &Component,
@@ -175,13 +175,13 @@ impl Catalog {
         Ok(values)
     }
 
-    /// What definitions need from the blob store, with their revisions and the releases of projects. Blocks
-    /// for some milliseconds per hundred components.
+    /// Returns the artifacts referenced by definitions, revisions and releases. Blocks for a few
+    /// milliseconds per hundred components.
     pub(crate) fn artifacts(&self) -> BTreeSet<Artifact> {
         let names = Vec::from_iter(self.read().names().cloned());
         let mut all = self.read().project_artifacts();
         for name in names {
-            // Locked for one component at a time, because changes wait for it.
+            // Lock per component to avoid blocking the writer.
             let definitions = self.read();
             let current = definitions.component(&name);
             all.extend(current.into_iter().flat_map(|one| one.value.artifacts()));
@@ -194,7 +194,7 @@ impl Catalog {
         all
     }
 
-    /// The source that gets the requests of this one, because both have the same host and path.
+    /// Returns the source that shadows `source` with the same host and path.
     pub(crate) fn shadowed_by(&self, source: &SourceName) -> Option<SourceName> {
         let table = self.table.load();
         let mut pairs = table.shadowed().iter();
@@ -268,8 +268,7 @@ impl Components for Catalog {
 /// of a millisecond, less than starting threads.
 pub(crate) const FEW: usize = 128;
 
-/// Applies `act` to each item and returns the results in order. Many items are divided among all
-/// processors.
+/// Order-preserving map that runs in parallel on all CPUs for large inputs.
 pub(crate) fn on_all_cores<I: Sync, O: Send>(items: &[I], act: impl Fn(&I) -> O + Sync) -> Vec<O> {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     if items.len() <= FEW || cores == 1 {

@@ -1,5 +1,5 @@
-//! A change that a user or the node itself makes to the registry, and its result. The files in `rows`
-//! make the edits; the registry writer runs them, one after the other.
+//! Registry edits and their results. The `rows` modules construct edits; the registry writer
+//! applies them serially.
 
 use std::fmt;
 
@@ -14,7 +14,7 @@ use crate::registry::audit::AuditEntry;
 
 type Check = dyn FnOnce(&Definitions, Wall) -> Result<Edited, EditError> + Send + Sync;
 
-/// A change of the registry. It is checked against the definitions that are in force at its turn.
+/// A registry change, validated against the definitions current when it is applied.
 pub(crate) struct Edit(Box<Check>);
 
 impl Edit {
@@ -40,8 +40,8 @@ impl fmt::Debug for Edit {
 /// The result of a change.
 #[derive(Debug, Default)]
 pub(crate) struct Edited {
-    /// The rows to write, all or none of them. The registry writer takes them, and sets `version` (that
-    /// of the last row) and `changed`.
+    /// Rows to write atomically. The registry writer consumes them and sets `version` (of the last
+    /// row) and `changed`.
     pub(crate) writes: Vec<Write>,
     pub(crate) audit: Option<AuditEntry>,
     pub(crate) version: Option<Version>,
@@ -69,7 +69,7 @@ impl Edited {
     }
 }
 
-/// Why a change was refused. Nothing was changed.
+/// Reason for rejecting an edit. The registry is unchanged.
 #[derive(Debug, Clone, thiserror::Error)]
 pub(crate) enum EditError {
     #[error("{0}")]
@@ -149,7 +149,7 @@ fn names(components: &[ComponentName]) -> String {
     shown.join(", ")
 }
 
-/// The error for a name that is not among `names`. `kind` says what it is the name of.
+/// Builds a not-found error for a resource of `kind`, suggesting the closest of `names`.
 pub(super) fn not_found<'a>(
     kind: &'static str,
     name: &str,

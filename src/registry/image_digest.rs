@@ -1,6 +1,5 @@
-//! Resolves the tag of an image to its digest when a component is written, so that every node
-//! always runs the same image. If the digest cannot be found out, only the tag counts, and the
-//! answer says so.
+//! Pins image tags to digests on write, so that all nodes run the same image. If resolution fails,
+//! the response carries a warning.
 
 use std::sync::Arc;
 
@@ -12,12 +11,12 @@ use crate::model::Component;
 use crate::model::component::{Image, PullPolicy, Workload};
 use crate::runtime::Runtime;
 
-/// No registry has told the digest of an image.
+/// An image digest could not be resolved from a registry.
 #[derive(Debug)]
 pub(crate) struct Unresolved {
-    /// For the user.
+    /// User-facing warning.
     pub(crate) note: String,
-    /// Whether the digest of the definition in force stays.
+    /// Whether the currently pinned digest is retained.
     pub(crate) is_kept: bool,
 }
 
@@ -36,7 +35,8 @@ pub(crate) async fn pin(
     else {
         return (doc, None);
     };
-    // An image that is never pulled is whatever each node has under this name.
+    // An image that is never pulled resolves to whichever local image each node has under this
+    // name.
     if image.pinned.is_some() || image.reference.contains('@') || image.pull == PullPolicy::Never {
         return (doc, None);
     }
@@ -76,10 +76,10 @@ pub(crate) async fn pin(
     (doc, note.map(|note| Unresolved { note, is_kept }))
 }
 
-/// The digest to which the definition in force pins the same tag.
+/// Returns the digest pinned for the same tag in the current definition.
 fn pinned_before(catalog: &Catalog, name: &ComponentName, image: &Image) -> Option<String> {
     match &catalog.read().component(name)?.value.workload {
-        // The digest of an image that was sent to the cluster means nothing to a registry.
+        // The digest of an uploaded image is not valid in an image registry.
         Workload::Image(before) if before.pull == PullPolicy::Cluster => None,
         Workload::Image(before) if before.reference == image.reference => before.pinned.clone(),
         Workload::Image(_) | Workload::Command(_) => None,
@@ -102,7 +102,7 @@ mod tests {
 
     const ONE: &str = "sha256:1111111111111111111111111111111111111111111111111111111111111111";
 
-    /// Answers with this digest, or with the reason why there is none.
+    /// Stub runtime that returns a fixed digest or error.
     #[derive(Debug)]
     struct Engine(Result<String, RuntimeError>);
 
@@ -148,7 +148,7 @@ mod tests {
         "api".parse().expect("a name")
     }
 
-    /// Returns the definition after a put, and the note.
+    /// Returns the definition after a put, and any warning.
     async fn put(
         engine: Result<&str, &str>,
         catalog: &Catalog,

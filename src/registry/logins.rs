@@ -1,4 +1,4 @@
-//! The passwords for image registries. A definition has them encrypted, so revisions and releases do too.
+//! Image registry passwords. Stored encrypted in definitions, and hence in revisions and releases.
 
 use std::sync::Arc;
 
@@ -22,11 +22,11 @@ fn login(component: &Component) -> Option<&Credentials> {
 }
 
 impl Catalog {
-    /// Encrypts the password of a new definition. One that has not changed stays as it is stored, so that the
-    /// definition is not changed either.
+    /// Encrypts a new definition's password. An unchanged password reuses its ciphertext to keep
+    /// the definition identical.
     ///
     /// # Errors
-    /// The system provides no randomness.
+    /// The system RNG failed.
     pub(crate) fn seal_login(&self, new: &mut Component) -> Result<(), EditError> {
         let (
             name,
@@ -70,7 +70,7 @@ impl Catalog {
         }
     }
 
-    /// The component as a runtime needs it.
+    /// Returns the component with its registry password decrypted for the runtime.
     pub(crate) fn with_login(&self, mut component: Arc<Component>) -> Arc<Component> {
         if login(&component).is_some()
             && let Component {

@@ -1,7 +1,6 @@
-//! The rollout of a component as the admin API shows it, from the catalog and the status of all
-//! nodes.
+//! Builds the admin API view of a rollout from the catalog and node statuses.
 //!
-//! Decides nothing: `rollout` does.
+//! Read-only; decisions are made in `rollout`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -37,7 +36,7 @@ pub(crate) fn status(
     let view = cluster.status();
     let trials = counters.values().filter_map(|one| one.trial.as_ref());
     let evidence = Evidence::of(trials.filter(|trial| trial.version == revision.fingerprint));
-    // A node that does not answer must not make a failed revision look recovered.
+    // An unresponsive node must not make a failed revision look recovered.
     let is_partial = counters.iter().any(|(node, one)| {
         one.trial.is_none() && view.load(name, *node).is_some_and(|load| load.has_trial)
     });

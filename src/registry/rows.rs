@@ -1,9 +1,8 @@
-//! The kinds of rows in the registry. Each kind is one file below, which has everything about it: its
-//! number and key, how concurrent values are merged, its typed view, and its edits with their entries
-//! for the event log. A new kind is such a file, its `mod` here, and one line in `kinds!`.
+//! Registry row kinds. Each submodule defines one kind: its number, key, merge rule, typed view,
+//! edits and audit entries. To add a kind, add a module here and a line in `kinds!`.
 //!
-//! `orders` is the shortest example, with a merge of its own. `put` and `remove` in `settings` show the
-//! usual edits, with versions and secrets.
+//! `orders` is the smallest example with a custom merge. `put` and `remove` in `settings` show
+//! typical edits with versions and secrets.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -51,28 +50,29 @@ pub(crate) trait Rows: Default {
     /// kinds with one number do not compile. Messages show it as `kind-N`, unless [`Kind`] has a name for it.
     const KIND: Kind;
 
-    /// What tells the rows of this kind apart. A row whose name cannot be parsed is ignored.
+    /// Row identifier within the kind. Rows with unparsable names are ignored.
     type Name: FromStr + Display + Send;
     type Value: Send;
 
-    /// Parses a row, and merges the values that were written at the same time: [`Register::winner`]
-    /// lets the latest one win. `None` if the row is deleted or this version cannot read it.
+    /// Parses a row and merges concurrent values; [`Register::winner`] gives last-writer-wins.
+    /// `None` if the row is deleted or unreadable by this version.
     fn read(name: &Self::Name, register: &Register) -> Option<Self::Value>;
 
     /// Puts a value into the view, or removes it. The change may not be durable yet.
     fn set(definitions: &mut Definitions, name: Self::Name, value: Option<Self::Value>);
 
-    /// Called when a change is durable or undone. Adds the components that the node task has to look at
-    /// again to `changed`.
+    /// Called when a change is committed or rolled back. Adds the components that need reconciling
+    /// to `changed`.
     fn announce(_catalog: &Catalog, _name: Self::Name, _changed: &mut Vec<ComponentName>) {}
 
-    /// Only for a row that [`components::remove`] deletes with its component: that component, and the
-    /// edit that puts the row back as it is now. The module `removed_along` says when that is needed.
+    /// For rows that [`components::remove`] cascade-deletes, returns the owning component and an
+    /// edit restoring the current value. See the `cascade` module.
     fn restore(_definitions: &Definitions, _name: Self::Name) -> Option<(ComponentName, Edit)> {
         None
     }
 
-    /// The key of a row. A secret is encrypted for it before the edit, with `Catalog::cluster_key`.
+    /// Returns a row's key. Secrets are bound to it when encrypted with `Catalog::cluster_key`
+    /// before the edit.
     fn key(name: &Self::Name) -> Result<Key, EditError> {
         Ok(Key::new(Self::KIND, &name.to_string()).map_err(PutError::from)?)
     }
@@ -82,14 +82,14 @@ pub(crate) trait Rows: Default {
         Self::write_if(name, row, Expect::Any)
     }
 
-    /// The same, if the row is as expected.
+    /// Like `write`, but conditional on `expect`.
     fn write_if(name: &Self::Name, row: Option<Row>, expect: Expect) -> Result<Write, EditError> {
         let key = Self::key(name)?;
         Ok(Write { key, row, expect })
     }
 }
 
-/// Makes [`Definitions`] and [`Definition`] from the list of kinds: for each its module and its type.
+/// Generates [`Definitions`] and [`Definition`] from `module: Type` pairs.
 macro_rules! kinds {
     ($($field:ident: $rows:ident,)+) => {
         $(use $field::$rows;)+
@@ -100,14 +100,14 @@ macro_rules! kinds {
             $(pub(crate) $field: $rows,)+
         }
 
-        /// One row that was parsed, and is not yet in its view.
+        /// A parsed row that has not been applied to its view yet.
         #[expect(clippy::enum_variant_names, reason = "each has the name of its kind")]
         pub(crate) enum Definition {
             $($rows(<$rows as Rows>::Name, Option<<$rows as Rows>::Value>),)+
         }
 
         impl Definition {
-            /// `None` if this version knows no such kind or name.
+            /// Parses a row. `None` for an unknown kind or invalid name.
             #[deny(unreachable_patterns)]
             pub(crate) fn read(key: &Key, register: Option<&Register>) -> Option<Self> {
                 match key.kind() {
@@ -184,7 +184,7 @@ impl Definitions {
             Definition::read(key, Some(register))
         });
         read.into_iter().flatten().for_each(|one| all.set(one));
-        // A node that starts looks at all components anyway.
+        // All components are reconciled at startup anyway.
         all.homes.take_changed();
         all
     }
@@ -196,7 +196,7 @@ pub(crate) struct Entry<T> {
     pub(crate) value: Arc<T>,
     pub(crate) version: Version,
     pub(crate) updated: Wall,
-    /// Concurrent writes with another value, which no user has resolved yet. Nearly always empty.
+    /// Unresolved conflicting siblings. Almost always empty.
     pub(crate) others: Vec<Sibling>,
 }
 
@@ -240,7 +240,7 @@ fn entry<T, E: Display>(
 
 /// The row that stores a value as JSON.
 pub(crate) fn json_row(value: &impl Serialize) -> Row {
-    // Only a map whose keys are no strings cannot be serialized, and no row has one.
+    // Serialization fails only for non-string map keys, which no row has.
     row(serde_json::to_vec(value).unwrap_or_default())
 }
 
@@ -261,8 +261,7 @@ fn decode_siblings<T: DeserializeOwned>(register: &Register) -> impl Iterator<It
     values(register).filter_map(|bytes| serde_json::from_slice(bytes).ok())
 }
 
-/// The bytes of all values that were written at the same time, the latest first. Deletes and rows of
-/// other formats are left out.
+/// Iterates over sibling values, newest first, skipping tombstones and other formats.
 fn values(register: &Register) -> impl Iterator<Item = &[u8]> {
     let rows = register
         .siblings()

@@ -1,14 +1,13 @@
-//! The values of settings as they are stored: plain, or encrypted with a key that is derived from
-//! the secret of the cluster. So every node can decrypt what any node of the cluster encrypted, and
-//! nobody else can. A rotation encrypts nothing again: whoever has taken an earlier secret from a node
-//! has taken the values of that time with it.
+//! Encryption at rest for settings and other row values.
 //!
-//! Values are encrypted with ChaCha20-Poly1305 and a nonce of 96 random bits. Two values with the
-//! same nonce would reveal each other. Among 2^32 values (a hundred thousand secrets, changed daily
-//! for a hundred years) the probability of such a pair is 2^-33. The key of the row is
-//! authenticated as well: a value that is moved to another row cannot be decrypted.
+//! Keys derive from the cluster secret, so only cluster members can decrypt. Rotation does not
+//! re-encrypt: an attacker who took an old secret from a node also got the values stored then.
 //!
-//! Rows of any kind may hold such values. Knows nothing of who uses one. No value gets into an error or into `Debug` output.
+//! Uses ChaCha20-Poly1305 with a random 96-bit nonce. Nonce reuse would expose both values; among
+//! 2^32 values (100,000 secrets changed daily for 100 years) its probability is 2^-33. The row key
+//! is associated data, so a ciphertext cannot be moved to another row.
+//!
+//! Values never appear in errors or `Debug` output.
 
 use std::fmt;
 
@@ -30,7 +29,7 @@ use crate::transport::trust;
 /// The format of the rows that this version writes.
 const FORMAT: u16 = 1;
 
-/// Distinguishes this key from all others that are derived from the secret.
+/// Domain separation label for key derivation.
 const LABEL: &[u8] = b"maelstrom settings";
 
 /// A value as it is stored. New variants are only added at the end.
@@ -43,23 +42,22 @@ enum StoredValue {
     },
 }
 
-/// Why a value cannot be read or encrypted. The text continues a sentence that starts with the
-/// setting.
+/// Encryption or decryption error. The message completes a sentence whose subject is the setting.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum SecretError {
-    /// A newer release wrote it.
+    /// Written by a newer release.
     #[error("was written by a newer version of Maelstrom; update this node")]
     Newer,
-    /// No release writes such bytes.
+    /// The encoding is corrupt.
     #[error("is damaged; put it again")]
     Damaged,
-    /// It was encrypted with another key or for another row, or it was altered.
+    /// Authentication failed: wrong key, wrong row, or tampering.
     #[error(
         "cannot be decrypted with the secret of this cluster: it was altered, or is from another \
          cluster; put it again"
     )]
     Sealed,
-    /// The system provides no randomness for a nonce.
+    /// The system RNG failed to produce a nonce.
     #[error("cannot be encrypted: the system returned no random bytes")]
     NoRandomness,
 }
@@ -67,9 +65,9 @@ pub(crate) enum SecretError {
 /// The keys that encrypt the settings of a cluster: one for each of its secrets.
 pub(crate) struct ClusterKey {
     pub(crate) cluster: ClusterId,
-    /// The secret with which this node has joined.
+    /// The secret with which this node joined the cluster.
     own: [u8; 32],
-    /// As far as it is durable.
+    /// The last durably committed keyring.
     pub(crate) keyring: watch::Sender<Keyring>,
 }
 
@@ -90,7 +88,7 @@ impl ClusterKey {
         }
     }
 
-    /// The keyring of this node, if the registry has these generations.
+    /// Builds a keyring from this node's secret and the `stored` generations.
     pub(super) fn keyring_with(&self, stored: &[Generation]) -> Keyring {
         Keyring::new(self.own, stored.iter().cloned())
     }
@@ -107,15 +105,15 @@ impl ClusterKey {
             .map(LessSafeKey::new)
     }
 
-    /// Encrypts a secret as a text, for a row that has other values too.
+    /// Encrypts a secret to base64 for embedding in a row.
     ///
     /// # Errors
-    /// The system provides no randomness.
+    /// The system RNG failed.
     pub(crate) fn seal(&self, key: &Key, value: &[u8]) -> Result<String, SecretError> {
         Ok(BASE64_STANDARD.encode(self.encrypt(key, value)?.bytes))
     }
 
-    /// Whether only a secret that has ended decrypts the row. Whoever had that secret may know the value.
+    /// Whether the row is encrypted under an expired secret, whose holders may know the value.
     pub(crate) fn is_exposed(&self, key: &Key, row: &Row) -> bool {
         let keyring = self.keyring.borrow();
         keyring.live().len() < keyring.all().len()
@@ -132,7 +130,7 @@ impl ClusterKey {
             .fill(&mut nonce)
             .map_err(|_| SecretError::NoRandomness)?;
         let mut bytes = value.to_vec();
-        // All nodes have this one, also during a rotation.
+        // Use the oldest live key, which all nodes have even during a rotation.
         let oldest = self
             .key(&self.keyring.borrow().live()[0])
             .ok_or(SecretError::Damaged)?;
@@ -146,10 +144,10 @@ impl ClusterKey {
         Ok(row(&StoredValue::Sealed { nonce, bytes }))
     }
 
-    /// The value of the row under `key`, decrypted if necessary.
+    /// Returns the value of the row at `key`, decrypting it if necessary.
     ///
     /// # Errors
-    /// Says what is wrong with the row.
+    /// The row is corrupt, has a newer format, or fails authentication.
     pub(crate) fn decrypt(&self, key: &Key, row: &Row) -> Result<Vec<u8>, SecretError> {
         self.open(key, row, self.keyring.borrow().all())
     }
@@ -174,7 +172,7 @@ impl ClusterKey {
     }
 }
 
-/// The row in a text of [`ClusterKey::seal`].
+/// Decodes the output of [`ClusterKey::seal`] into a row.
 pub(crate) fn row_of(sealed: &str) -> Row {
     Row {
         format: FORMAT,
@@ -196,7 +194,7 @@ pub(crate) fn shown(row: &Row) -> Option<Vec<u8>> {
 }
 
 fn row(value: &StoredValue) -> Row {
-    // Bytes and an array can always be encoded.
+    // Encoding bytes and an array cannot fail.
     Row {
         format: FORMAT,
         bytes: wire::encode(value).unwrap_or_default().into(),

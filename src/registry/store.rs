@@ -1,13 +1,10 @@
-//! The durable state of a node, in its data directory: its identity, the number of its starts, its
-//! clock and the registry.
+//! Durable node state: identity, incarnation, clock and registry.
 //!
-//! Every call blocks on the disk, so the daemon calls from a thread that may block. The store
-//! decides nothing: it keeps what the registry passes and returns it. The directory contains
-//! `lock`, held while a daemon runs, and `registry.redb`.
+//! All calls block on disk IO. The data directory contains `lock`, held while a daemon runs, and
+//! `registry.redb`.
 //!
-//! The file is an embedded database (redb): copy on write, checksummed pages, one fsync per commit.
-//! Each record has its own checksum too, so that a damaged row is found even if the pages are
-//! intact.
+//! redb is a copy-on-write embedded database with checksummed pages and one fsync per commit.
+//! Records carry their own checksums to detect corrupt rows in intact pages.
 
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{self, Read as _, Write as _};
@@ -31,27 +28,26 @@ mod file;
 
 pub use error::StoreError;
 
-/// The format of the file. It is increased when older releases could no longer read the file.
+/// The file format version, incremented whenever older releases can no longer read the file.
 pub const FORMAT: u64 = 4;
 
 /// The last format with a different checksum. Recognised only to reject it as incompatible instead of corrupt.
 const OLD_CHECKSUM_FORMAT: u64 = 2;
 
-/// How long to wait for the lock of a process that was killed. The process keeps the lock until its last
-/// thread has returned from the disk, which on a busy machine is after the next daemon has started.
+/// Timeout for a killed process to release the lock. It holds the lock until its last disk IO
+/// returns, which under load can be after the next daemon starts.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 const EXIT_CHECK: Duration = Duration::from_millis(10);
 
 /// The name of the database in the data directory.
 const DATABASE: &str = "registry.redb";
 
-/// The name of the note with the sync watermark: per writer, the last write that the stored rows
-/// contain. A row that it covers and that is missing counts as deleted in the whole cluster. The
-/// watermark is therefore removed when a row is quarantined, and the node gets the rows from its
-/// peers again.
+/// Metadata key of the sync watermark: the latest stored write per writer. A covered but missing
+/// row counts as deleted cluster-wide, so quarantining a row clears the watermark to resync from
+/// peers.
 pub const SYNCED: &str = "synced";
 
-/// A row that could not be read. It stays in the file, unchanged, in a table of its own.
+/// An unreadable row, preserved unchanged in the quarantine table.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Quarantined {
     /// The row's key, as far as it can be read.
@@ -66,15 +62,15 @@ pub struct Loaded {
     /// The cluster of the node. It is random at the first start; a node that joins a cluster takes
     /// over that cluster's id.
     pub cluster: ClusterId,
-    /// The incarnation of the node, which grows with each start.
+    /// The node's incarnation, incremented on every start.
     pub epoch: u64,
-    /// Whether the disk took the new incarnation. If it is full, nothing was written.
+    /// Whether the new incarnation was persisted. False if the disk is full.
     pub is_durable: bool,
     /// The high-water mark of the clock.
     pub hlc: Hlc,
     /// All rows, sorted by the hash of their key.
     pub registers: Vec<(Key, Register)>,
-    /// Rows that were quarantined at this start. Each deserves a warning.
+    /// Rows quarantined during this startup. The caller should warn about each.
     pub quarantined: Vec<Quarantined>,
     /// Whether the directory had no database.
     pub is_first_start: bool,
@@ -95,16 +91,15 @@ pub struct Store {
 }
 
 impl Store {
-    /// Opens the data directory and increases the incarnation. At the first start it creates the
-    /// directory with ids drawn from `seed`, which must then come from the system's random source;
-    /// later the seed is not used.
+    /// Opens the data directory and bumps the incarnation. On first start, creates it with IDs
+    /// derived from `seed`, which must come from the system RNG.
     ///
-    /// A full disk does not keep a node from its start: [`Loaded::is_durable`] says so. The time
-    /// `now` makes the incarnation grow even if the last ones were never written.
+    /// A full disk does not prevent startup; see [`Loaded::is_durable`]. `now` keeps the
+    /// incarnation increasing even if previous ones were never persisted.
     ///
     /// # Errors
-    /// A sentence for the operator: what is wrong with which path, and what to do. Never panics
-    /// because of the contents of the files, and never replaces a file that it cannot read.
+    /// The directory is locked, inaccessible, incompatible or corrupt. Never panics on file
+    /// contents or overwrites an unreadable file.
     pub fn open(dir: &Path, seed: u64, now: Wall) -> Result<(Self, Loaded), StoreError> {
         create_dir(dir)?;
         let lock = lock(dir)?;
@@ -115,8 +110,8 @@ impl Store {
         if is_first_start {
             create(dir, &path, seed)?;
         }
-        // The file contains the cluster secret, and the folder may have been created readable for
-        // all. File systems without modes are fine.
+        // The file contains the cluster secret, and the directory may be world-readable. Errors are
+        // ignored for file systems without permissions.
         let _ = fs::set_permissions(&path, fs::Permissions::from_mode(0o600));
         let load = |is_durable| {
             catch_panic(&path, "read", || {
@@ -153,10 +148,10 @@ impl Store {
         dir.join(DATABASE)
     }
 
-    /// Keeps other processes out of a data directory without opening its database.
+    /// Locks a data directory without opening its database.
     ///
     /// # Errors
-    /// Another process uses the directory, or there is none.
+    /// The directory is in use or missing.
     pub fn lock(dir: &Path) -> Result<Lock, StoreError> {
         lock(dir)
     }
@@ -224,9 +219,8 @@ impl Store {
         self.commit_with(changes, &[], hlc, None)
     }
 
-    /// Like [`Store::commit`], but also removes the rows in `forgotten` and sets the note
-    /// [`SYNCED`] if `synced` is given. One transaction is needed because the note must not be
-    /// stored without the rows that it covers.
+    /// Like [`Store::commit`], but also removes the `forgotten` rows and optionally sets
+    /// [`SYNCED`]. The watermark must be stored atomically with the rows it covers.
     ///
     /// # Errors
     /// As [`Store::commit`].
@@ -251,7 +245,7 @@ impl Store {
         self.with("write", |database| file::set_cluster(database, cluster))
     }
 
-    /// Durably stores a few bytes of another module under a name; `None` removes them.
+    /// Durably sets a metadata key; `None` removes it.
     ///
     /// # Errors
     /// As [`Store::commit`].
@@ -259,15 +253,15 @@ impl Store {
         self.with("write", |database| file::set_note(database, name, bytes))
     }
 
-    /// Reads a note.
+    /// Reads a metadata key.
     ///
     /// # Errors
-    /// The file cannot be read, or the note is damaged.
+    /// The file is unreadable or the value is corrupt.
     pub fn note(&mut self, name: &str) -> Result<Option<Vec<u8>>, StoreError> {
         self.with("read", |database| file::note(database, name))
     }
 
-    /// What is stored now, to be written to another file while this store goes on.
+    /// Takes a consistent snapshot for an online backup.
     ///
     /// # Errors
     /// The file cannot be read.
@@ -279,13 +273,12 @@ impl Store {
         })
     }
 
-    /// Makes an empty data directory that of a new node, which has the rows, the clock and the given
-    /// notes of `backup`: a file that [`Snapshot::write`] has written, or the database of a node that
-    /// is not running. `node` chooses its ID by that of the old one, and `edit` may change the rest.
-    /// The directory has a database only if everything succeeded.
+    /// Atomically initializes an empty data directory with the rows, clock and given metadata keys
+    /// of `backup`, a file from [`Snapshot::write`] or a stopped node's database. `node` maps the
+    /// old node ID to the new one; `edit` may make further changes.
     ///
     /// # Errors
-    /// The directory is in use or not empty, `backup` cannot be read, or the disk fails.
+    /// The directory is in use or not empty, `backup` is unreadable, or disk IO fails.
     pub fn restore<E: From<StoreError>>(
         backup: &Path,
         dir: &Path,
@@ -300,7 +293,7 @@ impl Store {
             return Err(StoreError::NotEmpty(dir.to_owned()).into());
         }
         let new = dir.join("registry.redb.new");
-        // A copy, because opening a database may change it.
+        // Work on a copy, because opening a database may modify it.
         let copy = dir.join("restore.tmp");
         let copied = copy_private(backup, &copy).and_then(|()| {
             create_private(&new)?;
@@ -336,8 +329,8 @@ impl Store {
         Ok(put_in_place(dir, &new, &path)?)
     }
 
-    /// Counts the beginnings and the ends of operations, so it is odd while one is under way. Other
-    /// threads see by it that the disk hangs.
+    /// Counter incremented before and after each operation, so odd while one is in progress. Lets
+    /// other threads detect disk stalls.
     pub fn steps(&self) -> Arc<AtomicU64> {
         Arc::clone(&self.steps)
     }
@@ -372,7 +365,7 @@ impl Store {
     }
 }
 
-/// The contents of a store at one moment.
+/// A point-in-time snapshot of a store.
 pub struct Snapshot {
     path: PathBuf,
     frozen: redb::ReadTransaction,
@@ -387,10 +380,10 @@ impl std::fmt::Debug for Snapshot {
 }
 
 impl Snapshot {
-    /// Writes the rows, the clock and the given notes to a new file that only its owner can read.
+    /// Writes the rows, clock and given metadata keys to a new owner-only file.
     ///
     /// # Errors
-    /// A row is damaged, or the disk fails. The file is then incomplete.
+    /// A row is corrupt or disk IO fails, leaving the file incomplete.
     pub fn write(&self, to: &Path, notes: &[&str]) -> Result<(), StoreError> {
         create_private(to)?;
         catch_panic(&self.path, "copy", || {
@@ -418,14 +411,13 @@ fn catch_panic<T>(
     }
 }
 
-/// Keeps other processes out until it is dropped or the process ends, in whatever way.
+/// Exclusive data directory lock, released on drop or process exit.
 #[derive(Debug)]
 pub struct Lock(File);
 
 impl Drop for Lock {
     fn drop(&mut self) {
-        // Closing the file is not enough: a child process that is being started holds a copy of the
-        // descriptor until its program runs.
+        // Unlock explicitly: a forked child shares the descriptor until it calls exec.
         let _ = self.0.unlock();
     }
 }
@@ -458,8 +450,8 @@ fn lock(dir: &Path) -> Result<Lock, StoreError> {
         patience = patience.saturating_sub(EXIT_CHECK);
         std::thread::sleep(EXIT_CHECK);
     }
-    // The process id and the format only inform other processes: the node must start even if the disk is
-    // full.
+    // The PID and format are informational, so ignore errors: the node must start even on a full
+    // disk.
     let _ = file
         .set_len(0)
         .and_then(|()| writeln!(file, "{}\n{FORMAT}", std::process::id()));
@@ -474,7 +466,7 @@ fn holder(lock: &Path) -> Option<u32> {
     text.lines().next()?.parse().ok()
 }
 
-/// A process has no command line any more once it has begun to exit.
+/// Whether a process is alive. An exiting process has an empty `cmdline`.
 fn is_running(id: u32) -> bool {
     fs::read(format!("/proc/{id}/cmdline")).is_ok_and(|line| !line.is_empty())
 }
@@ -498,7 +490,7 @@ fn create_dir(dir: &Path) -> Result<(), StoreError> {
         .map_err(|source| StoreError::from_io(dir, "create", source))
 }
 
-/// Creates an empty file that only its owner can read, in place of what is there.
+/// Creates an empty, owner-only file, replacing any existing one.
 fn create_private(path: &Path) -> Result<(), StoreError> {
     remove(path)?;
     let mut options = OpenOptions::new();
@@ -531,7 +523,7 @@ fn copy_private(from: &Path, to: &Path) -> Result<(), StoreError> {
         .map_err(|source| StoreError::from_io(to, "write", source))
 }
 
-/// Renames a complete database, so that it is there after a crash.
+/// Durably renames a complete database into place.
 fn put_in_place(dir: &Path, new: &Path, path: &Path) -> Result<(), StoreError> {
     let moved = File::open(new)
         .and_then(|file| file.sync_all())

@@ -1,5 +1,5 @@
-//! Workers get no events, so none has an event source; and a service that turns out to be a worker
-//! becomes one.
+//! Worker validation and inference: workers cannot have event sources, and services that behave
+//! like workers are reclassified.
 
 use serde_json::Value;
 
@@ -9,13 +9,14 @@ use crate::base::id::SourceName;
 use crate::model::Component;
 use crate::model::component::Kind;
 
-/// Whether a definition says so. Others are services, or what they were before.
+/// Whether a definition sets `kind` explicitly. Otherwise it is a service or keeps its previous
+/// kind.
 pub(crate) fn says_kind(doc: &Value) -> bool {
     doc.get("kind").is_some_and(|kind| !kind.is_null())
 }
 
-/// Checks a new definition against the event sources. What was a worker stays one if the definition does
-/// not say its kind (`says_kind`) and nothing shows a server.
+/// Validates a new definition against its event sources. A worker stays a worker unless `kind` is
+/// explicit or there is evidence of a server.
 pub(crate) fn checked(
     definitions: &Definitions,
     new: Component,
@@ -36,8 +37,8 @@ pub(crate) fn checked(
     Ok(new.as_worker().filter(|_| stays).unwrap_or(new))
 }
 
-/// This service as a worker. `None` if something shows that it is a server: a port, a health check, an
-/// event source, or an earlier revision that has served.
+/// Converts a service to a worker. `None` if there is evidence of a server: a port, health check,
+/// event source, or earlier revision that served.
 pub(crate) fn taken(definitions: &Definitions, service: &Component) -> Option<Component> {
     let has_served = definitions.revisions(&service.name).is_some_and(|all| {
         all.iter().any(|revision| {
@@ -51,7 +52,7 @@ pub(crate) fn taken(definitions: &Definitions, service: &Component) -> Option<Co
     service.as_worker()
 }
 
-/// Refuses an event source for a worker.
+/// Rejects an event source for a worker.
 pub(super) fn refuse_source(component: &Component) -> Result<(), EditError> {
     let name = &component.name;
     if component.kind != Kind::Worker {

@@ -1,8 +1,7 @@
-//! The only thread that changes the registry. It drives [`Writer`], which decides the order of writes,
-//! commits, frames and answers, and carries out its outputs: on the disk, the network and the catalog.
+//! The registry writer thread. Drives the [`Writer`] state machine, which orders writes, commits,
+//! frames and responses, and applies its outputs to disk, network and catalog.
 //!
-//! Knows nothing of HTTP and sockets: `api` and `node` call it. The files in `rows` say which changes
-//! are possible and which rows they write.
+//! Called by `api` and `node`. Edits are defined in `rows`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -27,32 +26,29 @@ use crate::crdt::{Key, Kind, PeerChange, Registry, Writer, Written};
 use crate::registry::rows::runs::RunClaim;
 use crate::registry::store::{Snapshot, Store, StoreError};
 
-/// A write that takes longer counts as failed until it returns: the disk hangs, and may do so for
-/// minutes. The slowest healthy disks, SD cards, take half a second.
+/// Disk stall threshold: slower writes count as failed until they return, which may take minutes.
+/// The slowest healthy disks (SD cards) take half a second.
 const SLOW_WRITE: Duration = Duration::from_secs(2);
 
-/// How long the thread may take to say how far behind peers are: some writes to disk.
+/// Timeout for a replication lag query; allows for a few disk writes.
 const LAGS_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The note that is written to test the disk: longer than any row that this node writes by itself.
+/// Metadata entry written to probe the disk. Larger than any row the node writes on its own.
 const TEST_NOTE: (&str, [u8; 16 * 1024]) = ("trial", [0; 16 * 1024]);
 
-/// How many places of the queue are kept for requests that must not be lost. Frames of peers do not
-/// get them.
+/// Queue slots reserved for requests that must not be dropped. Unavailable to peer frames.
 const RESERVED: usize = REQUESTS / 4;
 
-/// While changes keep coming, the routing table is built again only after this many times the
-/// duration of the last build. So a node that receives a whole registry spends a fifth of its time
-/// on routing tables.
+/// Throttles routing table rebuilds under load: the delay is this multiple of the last build time,
+/// capping rebuilds at 20% of a full sync.
 const ROUTE_PAUSE_FACTOR: u32 = 4;
 
-/// How many requests can wait for the thread: as many as take a second, at a few milliseconds for
-/// each write to disk.
+/// Request queue capacity: about one second of work at a few milliseconds per disk write.
 const REQUESTS: usize = 256;
 
 type Reply = oneshot::Sender<Result<Edited, EditError>>;
 
-/// Who waits for an edit, and the answer if it becomes durable.
+/// An edit's reply channel and the result to send once it is durable.
 type Receipt = (Option<Reply>, Edited);
 
 /// A request to the thread.
@@ -62,26 +58,25 @@ enum Request {
     Frame(NodeId, Bytes),
     /// The members of the cluster have changed.
     Peer(PeerChange),
-    /// Asks how far behind peers are.
+    /// Queries the replication lag of peers.
     Lags(Vec<NodeId>, oneshot::Sender<Vec<Lag>>),
-    /// A small value to store, without an acknowledgement.
+    /// Stores a metadata entry.
     Note(&'static str, Vec<u8>, oneshot::Sender<()>),
-    /// Asks for the grant of a planned time that must not run twice.
+    /// Requests a grant for an at-most-once run.
     Grant(RunClaim, oneshot::Sender<bool>),
-    /// Asks for what is stored now.
+    /// Requests a store snapshot.
     Snapshot(oneshot::Sender<Result<Snapshot, StoreError>>),
     /// Closes the store, even if there are still handles.
     Close,
 }
 
-/// Handle to the thread of the registry writer. The thread ends when it is closed, or when all
-/// handles are gone.
+/// Handle to the registry writer thread, which exits when closed or when all handles are dropped.
 #[derive(Debug, Clone)]
 pub(crate) struct RegistryWriter(mpsc::Sender<Request>);
 
 impl RegistryWriter {
-    /// Starts the thread. The returned task ends when the thread has ended and the store is closed.
-    /// `disk` says whether the last write to disk succeeded, and none hangs.
+    /// Spawns the thread. The returned task completes once the thread has exited and the store is
+    /// closed. `disk` reports disk health: the last write succeeded and none is stalled.
     pub(crate) fn start(
         replica: Replica,
         store: Store,
@@ -114,7 +109,7 @@ impl RegistryWriter {
         (Self(sender), tokio::task::spawn_blocking(run))
     }
 
-    /// Ends the thread after the requests that are already queued. Later changes are refused.
+    /// Stops the thread after draining queued requests. Later edits are rejected.
     pub(crate) async fn close(&self) {
         let _ = self.0.send(Request::Close).await;
     }
@@ -130,48 +125,46 @@ impl RegistryWriter {
         answer.await.unwrap_or(Err(EditError::Stopping))
     }
 
-    /// Hands over a frame from a peer. Returns false if the queue is full; the next comparison with
-    /// the peer makes up for it.
+    /// Enqueues a peer's frame. Returns false if the queue is full; anti-entropy repairs the loss.
     pub(crate) fn frame(&self, from: NodeId, bytes: Bytes) -> bool {
         self.0.capacity() > RESERVED && self.0.try_send(Request::Frame(from, bytes)).is_ok()
     }
 
-    /// Says how the members have changed.
+    /// Enqueues a membership change.
     ///
     /// # Errors
-    /// The queue is full. Gives back the change, which must not be lost.
+    /// Returns the change if the queue is full; the caller must retry.
     pub(crate) fn peer_change(&self, change: PeerChange) -> Result<(), PeerChange> {
         match self.0.try_send(Request::Peer(change)) {
             Err(mpsc::error::TrySendError::Full(Request::Peer(change))) => Err(change),
-            // The writer ends with the daemon.
+            // The writer only exits at daemon shutdown.
             _ => Ok(()),
         }
     }
 
     /// Stores a value for the next start, and waits until it is on disk.
     pub(crate) async fn note(&self, name: &'static str, value: &impl serde::Serialize) {
-        // Addresses and short names can always be encoded.
+        // Encoding addresses and short names cannot fail.
         let bytes = wire::encode(value).unwrap_or_default();
         let (done, stored) = oneshot::channel();
         let _ = self.0.send(Request::Note(name, bytes, done)).await;
         let _ = stored.await;
     }
 
-    /// Grants a planned time, unless it or a later one was granted before. The grant is durable.
+    /// Durably grants a scheduled time, unless it or a later one was already granted.
     pub(crate) async fn grant(&self, claim: RunClaim) -> bool {
         let (reply, answer) = oneshot::channel();
         self.0.try_send(Request::Grant(claim, reply)).is_ok() && answer.await.unwrap_or(false)
     }
 
-    /// What is stored now. `None` if this node is stopping.
+    /// Takes a store snapshot. `None` during shutdown.
     pub(crate) async fn snapshot(&self) -> Option<Result<Snapshot, StoreError>> {
         let (reply, answer) = oneshot::channel();
         self.0.send(Request::Snapshot(reply)).await.ok()?;
         answer.await.ok()
     }
 
-    /// How far behind these peers are, in the given order. Empty if this node is stopping, or if its
-    /// disk hangs.
+    /// Returns the replication lag of `peers`, in order. Empty during shutdown or a disk stall.
     pub(crate) async fn lags(&self, peers: Vec<NodeId>) -> Vec<Lag> {
         let (reply, answer) = oneshot::channel();
         let lags = async {
@@ -183,7 +176,7 @@ impl RegistryWriter {
     }
 }
 
-/// Reports a disk that takes nothing although no write fails, because the thread waits for one.
+/// Watchdog that marks the disk unhealthy when a write stalls.
 async fn watch_disk(steps: Arc<AtomicU64>, disk: watch::Sender<bool>) {
     let mut before = 0;
     loop {
@@ -192,12 +185,13 @@ async fn watch_disk(steps: Arc<AtomicU64>, disk: watch::Sender<bool>) {
     }
 }
 
-/// Returns what [`Store::steps`] says now, for the next call.
+/// Checks for a stall and returns the current [`Store::steps`] for the next call.
 fn check_progress(before: u64, steps: &AtomicU64, disk: &watch::Sender<bool>) -> u64 {
     let step = steps.load(Ordering::Relaxed);
     if step % 2 == 1 && step == before {
         disk.send_if_modified(|works| {
-            // Not if the write returns at this moment: the thread has the last word.
+            // Recheck under the lock to avoid overriding the writer thread if the write just
+            // returned.
             let hangs = steps.load(Ordering::Relaxed) == step;
             hangs && std::mem::replace(works, false)
         });
@@ -218,7 +212,7 @@ struct Thread {
     disk: watch::Sender<bool>,
     /// The rows of peers that were parsed during their commit.
     parsed: Vec<Option<Definition>>,
-    /// Why the last commit failed.
+    /// The error of the last failed commit.
     disk_error: String,
     removed_along: RemovedAlong,
     routes: Routes,
@@ -265,7 +259,7 @@ impl Thread {
             Request::Frame(from, bytes) => self.writer.handle_frame(from, bytes),
             Request::Peer(change) => self.writer.handle_peer(change),
             Request::Lags(peers, reply) => {
-                // The answer must describe what is durable.
+                // Flush first, so that the response reflects durable state.
                 self.carry_out();
                 let replica = self.writer.replica();
                 let _ = reply.send(peers.into_iter().map(|peer| replica.lag(peer)).collect());
@@ -285,8 +279,9 @@ impl Thread {
         }
     }
 
-    /// Checks a change and makes it in memory. The definitions are updated at once, so that the next
-    /// change of the batch is checked against them. The change is kept even if its caller has gone.
+    /// Validates an edit and applies it in memory. Definitions are updated immediately, so later
+    /// edits in the batch are validated against them. The edit is kept even if its caller was
+    /// cancelled.
     fn edit(&mut self, edit: Edit, mut reply: Option<Reply>) {
         let now = self.clock.now();
         let checked = edit.check(&self.catalog.read(), now.wall);
@@ -306,7 +301,7 @@ impl Thread {
         }
     }
 
-    /// Carries out the outputs of the writer, in order.
+    /// Executes the writer's outputs in order.
     fn carry_out(&mut self) {
         while let Some(output) = self.writer.poll_output(self.clock.now()) {
             match output {
@@ -340,7 +335,7 @@ impl Thread {
                     }
                 }
                 Output::Undone { keys, edits } => {
-                    // Readers may have used definitions that are undone now.
+                    // Readers may have seen definitions that were just rolled back.
                     self.define(read(self.writer.replica().registry(), &keys), &keys);
                     self.announce(&keys);
                     for (reply, _) in edits {
@@ -374,7 +369,7 @@ impl Thread {
         self.report_disk();
     }
 
-    /// This also withdraws what [`watch_disk`] has reported of a write that has returned since.
+    /// Publishes disk health, clearing any past stall reported by [`watch_disk`].
     fn report_disk(&self) {
         let works = self.writer.disk_works();
         (self.disk).send_if_modified(|known| std::mem::replace(known, works) != works);
@@ -391,7 +386,7 @@ impl Thread {
         };
     }
 
-    /// Brings back what peers removed along with components that live on.
+    /// Restores cascade-deleted rows of components that survived a concurrent removal.
     fn restore(&mut self) {
         if self.writer.is_blocked() {
             return;
@@ -406,13 +401,13 @@ impl Thread {
                      stays, with its event sources and settings; `maelctl comp rm` removes it"
                 );
             }
-            // Nobody waits for the answer. If another node was faster, the edit is refused.
+            // Fire and forget. The edit is rejected if another node got there first.
             self.edit(edit, None);
         }
         self.carry_out();
     }
 
-    /// Replaces definitions in the catalog. Readers are blocked no longer than that takes.
+    /// Swaps definitions into the catalog, blocking readers only for the swap.
     fn define(&self, read: Vec<Option<Definition>>, keys: &[Key]) {
         let set = |all: &mut Definitions| read.into_iter().flatten().for_each(|one| all.set(one));
         if are_ledgers(keys) {
@@ -422,7 +417,7 @@ impl Thread {
         }
     }
 
-    /// See [`RegistryWriter::grant`]. What cannot be made durable is not granted.
+    /// See [`RegistryWriter::grant`]. Denies the grant if it cannot be persisted.
     fn grant(&mut self, claim: &RunClaim) -> bool {
         let Some(ledger) = self.catalog.read().ledger(&claim.source) else {
             return false;
@@ -453,8 +448,8 @@ impl Thread {
     }
 }
 
-/// Runs of schedules begin and end many times a second. They are no definitions, and no route depends on
-/// them.
+/// Whether all keys are run histories or notification logs, which change frequently and affect
+/// neither definitions nor routes.
 fn are_ledgers(keys: &[Key]) -> bool {
     keys.iter()
         .all(|key| [Kind::RUNS, Kind::ALERT_LEDGER].contains(&key.kind()))

@@ -1,4 +1,4 @@
-//! What the receiver of each alert was told, as rows of the registry.
+//! Registry rows for each alert's notification log.
 
 use std::collections::BTreeMap;
 
@@ -31,7 +31,7 @@ impl AlertLedgerRows {
     }
 }
 
-/// Writes a ledger, unless its alert is gone or another node has written meanwhile.
+/// Writes a notification log, unless the alert was removed or the log changed concurrently.
 pub(crate) fn save(name: AlertName, save: Save) -> Edit {
     Edit::new(move |definitions, _| {
         definitions.alerts.require(&name)?;

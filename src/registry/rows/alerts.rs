@@ -12,7 +12,8 @@ use crate::observe::events::Subject;
 use crate::registry::audit::{AuditEntry, verb};
 use crate::registry::edit::{Edit, EditError, Edited, not_found};
 
-/// Each alert has a task on every node. Who needs more receivers has an Alertmanager.
+/// Maximum number of alerts, since each runs a task on every node. Use Alertmanager for more
+/// receivers.
 const ALERTS_MAX: usize = 32;
 
 #[derive(Debug, Default)]
@@ -46,7 +47,8 @@ impl AlertRows {
     }
 }
 
-/// Creates or replaces an alert. Its ledger stays, so a corrected URL gets what could not be delivered.
+/// Creates or replaces an alert. Its notification log is kept, so a corrected URL receives
+/// undelivered notifications.
 pub(crate) fn put(name: AlertName, row: Row, expect: Expect) -> Edit {
     Edit::new(move |definitions, _| {
         let created = !definitions.alerts.0.contains_key(&name);

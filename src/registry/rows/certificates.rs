@@ -1,5 +1,5 @@
-//! The certificate of each name and its order, as rows of the registry. Private keys and orders are encrypted;
-//! the rest is not, because two copies are merged by their times.
+//! Registry rows for certificates and ACME orders. Only private keys and orders are encrypted,
+//! because siblings are merged by timestamp.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,7 +17,7 @@ pub(crate) struct CertificateRows(pub(crate) BTreeMap<String, Record>);
 
 impl Rows for CertificateRows {
     const KIND: Kind = Kind::CERTIFICATE;
-    /// A host, or `*.` and a domain.
+    /// A hostname or wildcard (`*.domain`).
     type Name = String;
     type Value = Record;
 
@@ -52,7 +52,7 @@ pub(crate) enum CertificateError {
     InvalidName(#[from] EditError),
 }
 
-/// Encrypts a key or an order for the record of a name.
+/// Encrypts a private key or ACME order for the record of `name`.
 pub(crate) fn seal(
     key: &ClusterKey,
     name: &str,
@@ -73,7 +73,7 @@ pub(crate) fn unseal(
         .map_err(CertificateError::Secret)
 }
 
-/// Whether whoever had an earlier secret of the cluster may have the key of the certificate.
+/// Whether a holder of a previous cluster secret may have the certificate's private key.
 pub(crate) fn is_exposed(key: &ClusterKey, name: &String, record: &Record) -> bool {
     let both = CertificateRows::key(name)
         .ok()
@@ -81,7 +81,7 @@ pub(crate) fn is_exposed(key: &ClusterKey, name: &String, record: &Record) -> bo
     both.is_some_and(|(place, certificate)| key.is_exposed(&place, &row_of(&certificate.key)))
 }
 
-/// Stores the certificate of a user.
+/// Stores a user-supplied certificate.
 pub(crate) fn put(name: String, certificate: Certificate) -> Edit {
     Edit::new(move |definitions, _| {
         let created = !definitions.certificates.0.contains_key(&name);
@@ -109,8 +109,8 @@ pub(crate) fn remove(name: String) -> Edit {
     })
 }
 
-/// Writes the result of a step of the orderer, unless somebody else has written since the step began. The event
-/// log gets a new certificate, and a failure whose reason is new.
+/// Stores the result of an ACME controller step by compare-and-swap. Logs an event for a new
+/// certificate or a new failure reason.
 pub(crate) fn save(name: String, before: Option<Record>, after: Option<Record>) -> Edit {
     Edit::new(move |definitions, _| {
         if definitions.certificates.0.get(&name) != before.as_ref() {

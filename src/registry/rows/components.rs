@@ -53,32 +53,32 @@ impl Rows for ComponentRows {
 }
 
 impl ComponentRows {
-    /// Forgets the parsed definition of a component, because another row that is part of it has changed.
-    /// It is parsed again when it is next needed.
+    /// Invalidates a component's cached definition after a related row changed. It is reparsed
+    /// lazily.
     pub(super) fn parse_again(&mut self, name: &ComponentName) {
         if let Some(lazy) = self.0.get_mut(name) {
             lazy.entry = OnceLock::new();
         }
     }
 
-    /// Whether a minimum number of instances runs without any events.
+    /// Whether the component has a nonzero minimum instance count.
     pub(crate) fn has_minimum(&self, name: &ComponentName) -> bool {
         self.0.get(name).is_some_and(|lazy| lazy.has_minimum)
     }
 }
 
-/// A component whose definition is parsed when it is first needed.
+/// A component with a lazily parsed definition.
 #[derive(Debug)]
 pub(crate) struct LazyComponent {
     register: Register,
-    /// Whether a minimum number of instances runs without any events.
+    /// Whether the minimum instance count is nonzero.
     has_minimum: bool,
     is_global_job: bool,
-    /// The settings that the definition names.
+    /// Settings referenced by the definition.
     uses: Vec<CfgName>,
     /// The named volumes that the definition mounts.
     mounts: Vec<String>,
-    /// The node that a constraint names.
+    /// The node selected by name in a constraint.
     named_node: Option<String>,
     entry: OnceLock<Option<Arc<Entry<Component>>>>,
 }
@@ -159,7 +159,7 @@ impl Definitions {
         self.components.0.get(name)?.entry(name, self)
     }
 
-    /// The same for an edit, which is refused if there is none.
+    /// Like `component`, but returns an error if it does not exist.
     pub(super) fn require_component(&self, name: &ComponentName) -> Result<&Component, EditError> {
         let found = self.component(name).map(|entry| &*entry.value);
         let names = self.names().map(ComponentName::as_str);
@@ -179,8 +179,7 @@ impl Definitions {
         all.filter_map(|(name, lazy)| lazy.entry(name, self))
     }
 
-    /// The components that need a home because their definition names a node: they have none for that name,
-    /// or their node is lost.
+    /// Components constrained to a named node whose binding is missing or points to a lost node.
     pub(crate) fn without_home(
         &self,
         is_lost: impl Fn(NodeId) -> bool,
@@ -210,7 +209,7 @@ impl Definitions {
         self.components.0.keys()
     }
 
-    /// The components of which a minimum number of instances runs without any events.
+    /// Components with a nonzero minimum instance count.
     pub(crate) fn kept(&self) -> impl Iterator<Item = &ComponentName> {
         self.components
             .0

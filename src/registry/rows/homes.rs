@@ -1,7 +1,7 @@
-//! The homes of components, as rows of the registry. They are rows of their own, because a home is no
-//! part of a definition, and outlive their component, as its volumes do.
+//! Registry rows for node bindings. Stored separately from definitions because, like volumes, they
+//! outlive their component.
 //!
-//! `node::home` decides which node is one.
+//! `node::home` selects the node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,16 +20,16 @@ mod group;
 
 pub(crate) use group::Group;
 
-/// The homes by component, and the components by volume: a change of one home must not look at all
-/// components, of which there may be 100,000.
+/// Node bindings by component, indexed by volume so that an update need not scan up to 100,000
+/// components.
 #[derive(Debug, Default)]
 pub(crate) struct HomeRows {
     all: BTreeMap<ComponentName, Arc<Home>>,
-    /// The components whose home has a volume.
+    /// Components by bound volume.
     having: ByVolume,
-    /// The components whose definition mounts a volume.
+    /// Components by mounted volume.
     mounting: ByVolume,
-    /// The components that may have got another home, until that is announced.
+    /// Components whose binding may have changed since the last announcement.
     changed: BTreeSet<ComponentName>,
 }
 
@@ -61,14 +61,14 @@ pub(crate) fn bind(name: ComponentName, from: Option<NodeId>, home: Home) -> Edi
     Edit::new(move |definitions, _| {
         let component = definitions.require_component(&name)?;
         if component.home.as_ref().map(|home| home.node) != from {
-            // Another node was faster, or the definition was changed.
+            // Lost the race to another node, or the definition changed.
             return Ok(Edited::default());
         }
         let mut writes = volume_claims::follow(definitions, component, home.node)?;
         writes.extend(definitions.homes.replaced(&name, &home)?);
         let edited = Edited::of(writes);
         let text = match from {
-            // A constraint names the node, so this is no news for the author of the definition.
+            // No audit entry: the user chose this node with a constraint.
             _ if home.volumes.is_empty() => return Ok(edited),
             Some(from) => format!(
                 "it stays on node {}, the machine of the removed node {from}: its volume is there",
@@ -80,8 +80,8 @@ pub(crate) fn bind(name: ComponentName, from: Option<NodeId>, home: Home) -> Edi
     })
 }
 
-/// The writes for a restored backup. Homes that a constraint chose by name are removed, because another
-/// machine may have the name of a lost one, unless the component has claimed volumes there since.
+/// Builds the writes for a backup restore. Drops bindings made by node name, since another machine
+/// may reuse the name, unless the component has since claimed volumes there.
 pub(crate) fn restored(definitions: &Definitions) -> Result<Vec<Write>, EditError> {
     let homes = definitions.homes.iter();
     let writes = homes
@@ -102,18 +102,18 @@ pub(crate) fn restored(definitions: &Definitions) -> Result<Vec<Write>, EditErro
     writes.collect()
 }
 
-/// Marks the row that remembers where a component had volumes that it no longer mounts.
+/// Name infix of rows that record the location of volumes a component no longer mounts.
 const FORMER: &str = "-former-";
 
-/// The component that a row of this name is about.
+/// Extracts the component name from a row name.
 pub(crate) fn component_of(row: &ComponentName) -> &str {
     let name = row.as_str();
     name.rsplit_once(FORMER).map_or(name, |(name, _)| name)
 }
 
 impl HomeRows {
-    /// The writes that give a component another home. Volumes that only the earlier home had get a row of
-    /// their own, so that a definition which mounts them again does not start empty on another node.
+    /// Builds the writes that replace a component's binding. Volumes dropped from it get their own
+    /// row, so that remounting them does not create empty volumes on another node.
     pub(super) fn replaced(
         &self,
         name: &ComponentName,
@@ -138,7 +138,7 @@ impl HomeRows {
         Ok(writes)
     }
 
-    /// Notes a component for the next announcement.
+    /// Marks a component as changed for the next announcement.
     pub(super) fn note_changed(&mut self, name: ComponentName) {
         self.changed.insert(name);
     }
@@ -147,8 +147,8 @@ impl HomeRows {
         std::mem::take(&mut self.changed)
     }
 
-    /// Replaces the home of a component. Returns the components whose own home may change by that: this
-    /// one, and those that mount one of its volumes.
+    /// Replaces a component's binding. Returns the affected components: itself and those mounting
+    /// its volumes.
     fn insert(&mut self, name: ComponentName, home: Option<Home>) -> BTreeSet<ComponentName> {
         let before = self.all.remove(&name);
         let before = before.iter().flat_map(|home| &home.volumes);
@@ -178,30 +178,29 @@ impl HomeRows {
         self.all.iter().map(|(name, home)| (name, &**home))
     }
 
-    /// The home that was stored for this component itself.
+    /// Returns the component's own binding, ignoring inherited ones.
     pub(super) fn own(&self, name: &ComponentName) -> Option<&Home> {
         self.all.get(name).map(|home| &**home)
     }
 
-    /// The homes that have a volume, by row.
+    /// Iterates over the bindings that include `volume`, with their row names.
     pub(crate) fn having(&self, volume: &str) -> impl Iterator<Item = (ComponentName, Arc<Home>)> {
         let rows = self.having.get(volume).into_iter().flatten();
         rows.filter_map(|row| Some((row.clone(), Arc::clone(self.all.get(row)?))))
     }
 
-    /// Whether a component mounts this volume or has it at its home.
+    /// Whether any component mounts `volume` or has it in its binding.
     pub(crate) fn has_users(&self, volume: &str) -> bool {
         self.having.contains_key(volume) || self.mounting.contains_key(volume)
     }
 
-    /// The nodes that have volumes, with the names that they had.
+    /// Returns the nodes holding volumes, with their recorded names.
     pub(crate) fn by_node(&self) -> BTreeMap<NodeId, String> {
         let homes = self.all.values().filter(|home| !home.volumes.is_empty());
         homes.map(|home| (home.node, home.name.clone())).collect()
     }
 
-    /// The components that may have their home on one of these nodes: those for which it was stored, and
-    /// those that mount a volume of such a component.
+    /// Returns the components that may be bound to `nodes`, directly or through a shared volume.
     pub(crate) fn on(&self, nodes: &BTreeSet<NodeId>) -> BTreeSet<ComponentName> {
         let there = self.iter().filter(|(_, home)| nodes.contains(&home.node));
         let concerned = there.flat_map(|(name, home)| {
@@ -212,7 +211,7 @@ impl HomeRows {
         concerned.cloned().collect()
     }
 
-    /// The writes that bind to another node what is bound to this one.
+    /// Builds the writes that move all bindings from `from` to `to`.
     pub(crate) fn moved(&self, from: NodeId, to: NodeId) -> Result<Vec<Write>, EditError> {
         let there = self.iter().filter(|(_, home)| home.node == from);
         let moved = there.map(|(name, home)| {
@@ -225,8 +224,8 @@ impl HomeRows {
         moved.collect()
     }
 
-    /// The writes after a volume was removed from a node. Homes on other nodes stay: one that is down may
-    /// still have the data.
+    /// Builds the writes that remove `volume` from bindings to `node`. Other bindings remain, since
+    /// a down node may still hold the data.
     pub(super) fn without(&self, volume: &str, node: NodeId) -> Result<Vec<Write>, EditError> {
         let there = self.iter().filter(|(_, home)| home.node == node);
         let having = there.filter(|(_, home)| home.volumes.contains(volume));
@@ -239,8 +238,8 @@ impl HomeRows {
         writes.collect()
     }
 
-    /// The home of a component: its own, or the one of another component that has the same volume, if
-    /// only one node is known to have that.
+    /// Returns a component's effective binding: its own, or one inherited through a shared volume
+    /// known to exist on only one node.
     pub(crate) fn of(&self, component: &Component) -> Option<Arc<Home>> {
         let is_home = |home: &&Arc<Home>| component.has_home(home);
         let own = self.all.get(&component.name);
@@ -260,7 +259,7 @@ impl HomeRows {
     }
 }
 
-/// Moves a component from these volumes to those.
+/// Updates a component's entries in a by-volume index.
 fn replace<'a>(
     components: &mut ByVolume,
     name: &ComponentName,
@@ -281,7 +280,7 @@ fn replace<'a>(
     }
 }
 
-/// The write for the home of a component. `None` removes it.
+/// Builds the write for a component's binding. `None` deletes it.
 pub(super) fn write(name: &ComponentName, home: Option<&Home>) -> Result<Write, EditError> {
     HomeRows::write(name, home.map(json_row))
 }
@@ -344,7 +343,7 @@ mod tests {
         assert_eq!(of(&homes, "db", &many), Some(1), "it has data there");
         assert_eq!(of(&homes, "db", &elsewhere), None);
 
-        // Two databases of different nodes may have called their volumes alike.
+        // Volumes on different nodes may have the same name.
         homes.insert("db2".parse().expect("a name"), home(2, "data"));
         assert_eq!(of(&homes, "db2", &written), Some(2));
         assert_eq!(of(&homes, "backup", &read), None);
@@ -372,7 +371,7 @@ mod tests {
         let mut homes = HomeRows::default();
         homes.insert("db".parse().expect("a name"), home(1, "data"));
         homes.insert("other".parse().expect("a name"), home(1, "files"));
-        // Perhaps it is down, and has all data of this component.
+        // This node may be down and hold all of the component's data.
         homes.insert("db2".parse().expect("a name"), home(2, "data"));
         let removed = homes.without("data", NodeId(1)).expect("rows");
         let rows = removed.iter().map(|write| (write.key.name(), &write.row));

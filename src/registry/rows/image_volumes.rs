@@ -1,7 +1,7 @@
-//! The volumes that the images of components declare, as rows of the registry. They are rows of their own,
-//! because they are known only once a node has the image, and outlive their component, as the data do.
+//! Registry rows for image-declared volumes. Stored separately because they are known only once a
+//! node has the image, and outlive their component like the data.
 //!
-//! Knows nothing of where a volume is: `homes` does.
+//! Volume locations are tracked in `homes`.
 
 use std::collections::BTreeMap;
 
@@ -42,15 +42,15 @@ impl ImageVolumeRows {
         self.0.get(name).map_or(&[], Vec::as_slice)
     }
 
-    /// All of them, with their components.
+    /// Iterates over all declared volumes with their components.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&ComponentName, &Volume)> {
         let all = self.0.iter();
         all.flat_map(|(name, volumes)| volumes.iter().map(move |volume| (name, volume)))
     }
 }
 
-/// Notes the volumes that the image of a component declares: for each path in the container, the name
-/// of the volume. The data stay where a path has a volume already.
+/// Records image-declared volumes as a map from container path to volume name. Paths that already
+/// have a volume keep it.
 pub(crate) fn declare(name: ComponentName, volumes: BTreeMap<String, String>) -> Edit {
     Edit::new(move |definitions, _| {
         definitions.require_component(&name)?;
@@ -72,8 +72,8 @@ pub(crate) fn declare(name: ComponentName, volumes: BTreeMap<String, String>) ->
     })
 }
 
-/// Forgets a volume that was removed from this node, the last one known to have it: as one that an image
-/// declares, and as a reason for a home on this node.
+/// Removes a volume from image declarations and from bindings to `node`, after its last known copy
+/// was deleted there.
 pub(crate) fn forget(volume: String, node: NodeId) -> Edit {
     Edit::new(move |definitions, _| {
         let mut writes = definitions.homes.without(&volume, node)?;

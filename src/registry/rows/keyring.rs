@@ -1,5 +1,5 @@
-//! The secrets of the cluster, as one row of the registry. It exists from the first rotation on, and is not encrypted:
-//! each file that has it has the secret of its node too.
+//! Registry row for the cluster keyring, created by the first rotation. Unencrypted, since any file
+//! containing it also contains the node's secret.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use crate::registry::catalog::Catalog;
 use crate::registry::edit::{Edit, EditError, Edited};
 use crate::transport::token::Secret;
 
-/// The generations of all copies of the row.
+/// Secret generations from all siblings of the row.
 #[derive(Debug, Default)]
 pub(crate) struct KeyringRows(pub(crate) Vec<Generation>);
 
@@ -38,7 +38,7 @@ impl Rows for KeyringRows {
     }
 }
 
-/// Begins a rotation. The earlier secrets end after `grace` at the latest.
+/// Starts a rotation. Previous secrets expire after at most `grace`.
 pub(crate) fn rotate(catalog: Arc<Catalog>, secret: Secret, grace: Duration) -> Edit {
     Edit::new(move |definitions, now| {
         let keyring = catalog.cluster_key.keyring_with(&definitions.keyring.0);
@@ -51,7 +51,7 @@ pub(crate) fn rotate(catalog: Arc<Catalog>, secret: Secret, grace: Duration) -> 
     })
 }
 
-/// Ends earlier secrets if [`Keyring::completed`] says so.
+/// Expires previous secrets as determined by [`Keyring::completed`].
 pub(crate) fn complete(catalog: Arc<Catalog>, holders: Vec<Option<String>>) -> Edit {
     Edit::new(move |definitions, now| {
         let keyring = catalog.cluster_key.keyring_with(&definitions.keyring.0);
@@ -78,7 +78,7 @@ fn save(
     Ok(Edited::of([write]).logged(AuditEntry::new(what, subject, None, text)))
 }
 
-/// The generations in all copies of the row of the keyring.
+/// Collects the generations from all siblings of the keyring row.
 pub(crate) fn generations(register: &Register) -> Vec<Generation> {
     let siblings = super::decode_siblings::<Vec<Generation>>(register);
     siblings.flatten().collect()

@@ -1,5 +1,5 @@
-//! The names and labels that operators have given nodes by command: one row of the registry per node. They take
-//! precedence over the settings of the node.
+//! Registry rows for operator-assigned node names and labels. These override the node's own
+//! configuration.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ use crate::observe::events::Subject;
 use crate::registry::audit::AuditEntry;
 use crate::registry::edit::{Edit, Edited};
 
-/// For each node, all its changes as one.
+/// Accumulated name and label overrides per node.
 #[derive(Debug, Default)]
 pub(crate) struct NodeLabelRows(pub(crate) BTreeMap<NodeId, NodeChange>);
 
@@ -35,7 +35,7 @@ pub(crate) fn stored(registry: &Registry, node: NodeId) -> Option<NodeChange> {
     NodeLabelRows::read(&node, registry.get(NodeLabelRows::KIND, &node.to_string())?)
 }
 
-/// Adds a change to the earlier ones. `name` is that of before, for the event log.
+/// Merges `change` into a node's overrides. `name` is the previous name, for the event log.
 pub(crate) fn change(node: NodeId, name: String, change: NodeChange) -> Edit {
     Edit::new(move |definitions, _| {
         let labels = change.labels.iter().map(|(key, value)| match value {

@@ -15,17 +15,17 @@ use crate::registry::audit::AuditEntry;
 use crate::registry::catalog::Catalog;
 use crate::registry::edit::{Edit, EditError, Edited};
 
-/// What operators have set for the nodes that are not active.
+/// Operator-set modes of cordoned and draining nodes.
 pub(crate) type NodeModes = BTreeMap<NodeId, NodeRow>;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub(crate) struct NodeRow {
-    /// The node was removed for good.
+    /// Whether the node was permanently removed.
     removed: bool,
-    /// When that was. Join tokens of before have ended.
+    /// Removal time. Earlier join tokens are revoked.
     removed_at: Wall,
     pub(crate) mode: NodeMode,
-    /// While the node is drained, it keeps what no other node can run.
+    /// Whether a drain keeps instances that no other node can run.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) keeps_bound: bool,
 }
@@ -38,9 +38,9 @@ impl Rows for NodeRows {
     type Name = NodeId;
     type Value = NodeRow;
 
-    /// Of concurrent writes the latest one counts, but a node that was removed stays removed.
+    /// Last writer wins, except that removal is permanent.
     fn read(_: &NodeId, register: &Register) -> Option<NodeRow> {
-        // A row that cannot be read is of a later release. It counts as the default.
+        // An unreadable row comes from a newer release; use the default.
         let parse = |row: &Row| serde_json::from_slice::<NodeRow>(&row.bytes).unwrap_or_default();
         let rows = register
             .siblings()
@@ -71,7 +71,7 @@ impl Rows for NodeRows {
 }
 
 impl NodeRows {
-    /// The nodes that were removed for good.
+    /// Returns the permanently removed nodes.
     pub(crate) fn removed(&self) -> BTreeSet<NodeId> {
         let removed = self.0.iter().filter(|(_, row)| row.removed);
         removed.map(|(node, _)| *node).collect()
@@ -94,7 +94,7 @@ impl NodeRows {
     }
 }
 
-/// Removes a node for good, as `maelctl node rm` does. `name` is for the event log.
+/// Permanently removes a node (`maelctl node rm`). `name` is for the event log.
 pub(crate) fn remove(node: NodeId, name: String) -> Edit {
     Edit::new(move |_, now| {
         let text = "it cannot join again with its ID, and all earlier join tokens have ended";
@@ -103,7 +103,7 @@ pub(crate) fn remove(node: NodeId, name: String) -> Edit {
     })
 }
 
-/// Sets the mode of a node. `keeps_bound`: while the node is drained, it keeps what no other node can run.
+/// Sets a node's mode. With `keeps_bound`, a drain keeps instances that no other node can run.
 pub(crate) fn set_mode(node: NodeId, name: String, mode: NodeMode, keeps_bound: bool) -> Edit {
     Edit::new(move |definitions, _| {
         if definitions

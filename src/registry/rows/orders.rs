@@ -1,4 +1,4 @@
-//! What operators have ordered for components beside their definitions, as rows of the registry.
+//! Registry rows for operator overrides of components.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use crate::registry::audit::AuditEntry;
 use crate::registry::catalog::Catalog;
 use crate::registry::edit::{Edit, EditError, Edited};
 
-/// Only for components that got orders.
+/// Operator overrides by component, where present.
 #[derive(Debug, Default)]
 pub(crate) struct OrderRows(BTreeMap<ComponentName, Orders>);
 
@@ -51,7 +51,7 @@ pub(crate) fn stop(name: ComponentName, is_stopped: bool) -> Edit {
     Edit::new(move |definitions, _| {
         definitions.require_component(&name)?;
         let orders = definitions.orders.of(&name);
-        // Without this, to start what was never stopped would write a row and an event.
+        // Avoid writing a row and an event for a no-op.
         if orders.is_stopped == is_stopped {
             return Ok(Edited::default());
         }

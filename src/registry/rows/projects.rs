@@ -1,5 +1,5 @@
-//! Projects, as rows of the registry, and the edits with which a release moves on. `rollout::release` says
-//! how copies of a row are merged.
+//! Registry rows for projects, and the edits that advance a release. `rollout::release` defines how
+//! siblings merge.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -52,7 +52,7 @@ impl FromStr for Owner {
     }
 }
 
-/// It is read like the map of all projects.
+/// All projects by name. Dereferences to the map.
 #[derive(Debug, Default)]
 pub(crate) struct ProjectRows {
     projects: BTreeMap<ProjectName, Arc<Project>>,
@@ -118,13 +118,13 @@ impl Rows for ProjectRows {
 }
 
 impl Definitions {
-    /// The project for an edit or a question, which is refused if there is none.
+    /// Returns the project, or an error if it does not exist.
     pub(crate) fn require_project(&self, name: &ProjectName) -> Result<&Arc<Project>, EditError> {
         let names = self.projects.keys().map(ProjectName::as_str);
         (self.projects.get(name)).ok_or_else(|| not_found("project", name.as_str(), names))
     }
 
-    /// What the last release of a project that succeeded has put.
+    /// Returns the target state of the project's last successful release.
     pub(crate) fn current_content(&self, name: &ProjectName) -> Option<&Arc<Content>> {
         let id = self.projects.get(name)?.current()?.id;
         self.releases.get(name, id, Side::Target)
@@ -143,19 +143,19 @@ impl Definitions {
         names
     }
 
-    /// The targets of the releases that are under way.
+    /// Iterates over the target states of in-progress releases.
     fn rolling(&self) -> impl Iterator<Item = &Arc<Content>> {
         let all = self.projects.iter();
         let all = all.filter(|(_, project)| project.release.stage == Stage::Rolling);
         all.filter_map(|(name, one)| self.releases.get(name, one.release.id, Side::Target))
     }
 
-    /// The archive with which a release that is under way fills a volume, if that is new.
+    /// Returns the archive with which an in-progress release seeds `volume` if it is new.
     pub(crate) fn seed(&self, volume: &str) -> Option<Digest> {
         (self.rolling()).find_map(|content| content.seeds.get(volume).copied())
     }
 
-    /// What releases, and their undo, need from the blob store.
+    /// Returns the artifacts needed to apply or roll back releases.
     pub(crate) fn project_artifacts(&self) -> BTreeSet<Artifact> {
         let seeds = self.rolling().flat_map(|content| content.seeds.values());
         let all = self.releases.all().flat_map(|content| content.artifacts());
@@ -169,7 +169,7 @@ pub(crate) struct Begin {
     pub(crate) name: Owner,
     pub(crate) release: Release,
     pub(crate) target: Content,
-    /// The project and its state on which the plan is based.
+    /// The project snapshot that the plan was computed from.
     pub(crate) base: (Option<Arc<Project>>, Content),
 }
 
@@ -241,7 +241,8 @@ impl From<Begin> for Edit {
     }
 }
 
-/// A release in the stage in which a node has seen it. Its edits are refused if it has moved on.
+/// A release as last observed by this node. Its edits fail with a conflict if the release has since
+/// advanced.
 #[derive(Debug, Clone)]
 pub(crate) struct Seen {
     pub(crate) name: Owner,
@@ -249,7 +250,7 @@ pub(crate) struct Seen {
 }
 
 impl Seen {
-    /// Makes an edit together with a change of the project.
+    /// Combines `edit` atomically with a project update.
     pub(crate) fn with(
         &self,
         edit: Option<Edit>,
@@ -300,7 +301,7 @@ impl Seen {
         })
     }
 
-    /// Enters a stage. With its end, the members that are gone are forgotten.
+    /// Transitions to `stage`. Terminal stages prune members that no longer exist.
     pub(crate) fn enter(&self, stage: Stage) -> Edit {
         let number = self.project.release.number;
         let (what, text) = match &stage {
@@ -383,7 +384,7 @@ pub(super) fn roll_back(
     ProjectRows::write(&Owner::Project(name.clone()), Some(json_row(&project))).map(Some)
 }
 
-/// Removes the rows of a project, and none of its members.
+/// Removes a project's rows but not its members.
 pub(crate) fn remove(name: ProjectName) -> Edit {
     Edit::new(move |definitions, _| {
         definitions.require_project(&name)?;

@@ -1,5 +1,5 @@
-//! The definitions of a release, as rows of the registry: one with what the project is to be, and one with
-//! what it was. Neither ever changes.
+//! Registry rows for releases: two immutable snapshots each, of the project's target and previous
+//! state.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
@@ -18,11 +18,11 @@ use crate::model::blob::{Artifact, Digest};
 use crate::model::cfg::CfgKey;
 use crate::model::{Component, Invalid};
 
-/// Each under the result of [`Side::row_name`].
+/// Release snapshots, keyed by [`Side::row_name`].
 #[derive(Debug, Default)]
 pub(crate) struct ReleaseRows(BTreeMap<String, Arc<Content>>);
 
-/// Which of the two rows of a release.
+/// Selects a release's target or previous snapshot.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Side {
     Target,
@@ -39,19 +39,19 @@ impl Side {
     }
 }
 
-/// A state of a project.
+/// Snapshot of a project's definitions.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Content {
     pub(crate) components: BTreeMap<ComponentName, Wanted>,
     pub(crate) sources: BTreeMap<SourceName, Value>,
-    /// The jobs that run on the way to this state.
+    /// Jobs to run while applying this snapshot.
     pub(crate) jobs: BTreeSet<ComponentName>,
     /// The `before` job of each component that gets a new version. It need not belong to the project.
     pub(crate) migrations: BTreeMap<ComponentName, ComponentName>,
-    /// The archives that fill new volumes, by volume.
+    /// Seed archives for new volumes, by volume name.
     pub(crate) seeds: BTreeMap<String, Digest>,
-    /// Whether the components of the project that are not named here are removed.
+    /// Whether to remove project components absent from this snapshot.
     pub(crate) prune: bool,
     pub(crate) host: Option<String>,
     /// Only in the release of a single component: the ID by which its client can interrupt the job.
@@ -60,16 +60,16 @@ pub(crate) struct Content {
     pub(crate) ends_instances: bool,
 }
 
-/// A state of one component.
+/// Desired state of one component.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Wanted {
     pub(crate) service: String,
-    /// The canonical document, with `kind` if its author has set that.
+    /// The canonical document; includes `kind` if set explicitly.
     pub(crate) doc: Value,
     pub(crate) after: BTreeSet<ComponentName>,
     pub(crate) runs: bool,
-    /// The rows of its own settings, by their names.
+    /// Component-scoped setting rows by name.
     pub(crate) settings: BTreeMap<String, SettingRow>,
 }
 
@@ -85,7 +85,7 @@ impl From<&Row> for SettingRow {
 
 impl SettingRow {
     pub(super) fn row(&self) -> Row {
-        // Without bytes the setting counts as damaged.
+        // An empty row is treated as corrupt.
         let bytes = BASE64_STANDARD.decode(&self.1).unwrap_or_default().into();
         let format = self.0;
         Row { format, bytes }
@@ -127,7 +127,7 @@ impl Content {
             .filter(|job| !self.components.contains_key(*job))
     }
 
-    /// What its components need from the blob store, without the seeds.
+    /// Iterates over the components' artifacts, excluding volume seeds.
     pub(crate) fn artifacts(&self) -> impl Iterator<Item = Artifact> {
         let all = self.components.iter();
         let all = all.filter_map(|(name, one)| Component::parse_stored(name, &one.doc, &[]).ok());
@@ -166,7 +166,7 @@ impl ReleaseRows {
 }
 
 impl Definitions {
-    /// The component that a put of this state would store.
+    /// Returns the component that applying `wanted` would store.
     pub(crate) fn wanted(
         &self,
         name: &ComponentName,
@@ -182,7 +182,7 @@ impl Definitions {
         Ok(worker.unwrap_or(new).bound_like(old))
     }
 
-    /// The project's settings of a component as they are now, by their names.
+    /// Returns a component's current project-owned settings by name.
     pub(crate) fn member_settings(
         &self,
         component: &ComponentName,
@@ -199,14 +199,15 @@ impl Definitions {
         self.settings.own(component).filter_map(row).collect()
     }
 
-    /// Whether a component has another definition or other settings than this state.
+    /// Whether a component's definition or settings differ from `wanted`.
     pub(crate) fn differs(&self, name: &ComponentName, wanted: &Wanted, members: &Members) -> bool {
         let doc = self.wanted(name, wanted).map(|new| new.to_doc());
         self.component(name).map(|entry| entry.value.to_doc()) != doc.ok()
             || self.member_settings(name, members) != wanted.settings
     }
 
-    /// The state of these members as it is now. `known` says what definitions do not, such as their order.
+    /// Snapshots the current state of `members`. `known` supplies metadata absent from definitions,
+    /// such as ordering.
     pub(crate) fn snapshot(&self, members: &Members, known: &[&Content]) -> Content {
         let component = |name: &ComponentName| {
             let mut known = known
@@ -215,7 +216,7 @@ impl Definitions {
             let known = known.next().cloned().unwrap_or_default();
             let component = &self.component(name)?.value;
             let mut doc = component.to_doc();
-            // With its kind, because a put of this state must lead back to it.
+            // Include `kind` so that the snapshot round-trips.
             doc["kind"] = serde_json::json!(component.kind);
             let settings = self.member_settings(name, members);
             Some((
@@ -239,7 +240,7 @@ impl Definitions {
     }
 }
 
-/// The sources of the project that a release removes: those of a component that stays behind do not go.
+/// The project's sources that a release removes. Sources of unpruned orphan components are kept.
 pub(crate) fn dropped_sources<'a>(
     present: impl Iterator<Item = &'a Source>,
     target: &Content,

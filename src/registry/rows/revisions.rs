@@ -1,5 +1,5 @@
-//! Stores the revisions of components as rows of the registry. A revision is written together with
-//! the definition that replaces it. `rollout::revisions` says what is kept.
+//! Registry rows for revision history. A revision is written atomically with the definition that
+//! replaces it. `rollout::revisions` defines retention.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,7 @@ use crate::deploy::{ChangeReason, Outcome, Revision, Revisions};
 use crate::model::Component;
 use crate::registry::edit::EditError;
 
-/// Only for components that changed since they were created. A row is parsed when it is needed.
+/// Lazily parsed revision histories of components modified since creation.
 #[derive(Debug, Default)]
 pub(crate) struct RevisionRows(BTreeMap<ComponentName, Register>);
 
@@ -39,8 +39,8 @@ impl RevisionRows {
 }
 
 impl Definitions {
-    /// All revisions of a component with the one in force. `None` if there is no definition that
-    /// this version can read.
+    /// Returns all revisions of a component, including the current one. `None` if it has no
+    /// readable definition.
     pub(crate) fn revisions(&self, name: &ComponentName) -> Option<Revisions> {
         let entry = self.component(name)?;
         let copies = self.revisions.0.get(name).into_iter().flat_map(values);
@@ -77,10 +77,11 @@ fn write(name: &ComponentName, revisions: &Revisions) -> Result<Write, EditError
     RevisionRows::write(name, Some(row(revisions.encode(ROW_MAX))))
 }
 
-/// The additional write for a definition that replaces the one in force. `None` if no instance has
-/// to be replaced, or if there is no definition yet: the first one is only stored in its own row. A
-/// rollback also records the failure. `serves`: whether instances of the definition in force serve. Then it
-/// is good enough to go back to, even if it is replaced before its rollout was judged.
+/// Builds the history write that accompanies a definition update. `None` if the fingerprint is
+/// unchanged or this is the first definition. A rollback also records the failure.
+///
+/// If `serves`, the current definition has serving instances and is a valid rollback target even
+/// before its rollout is evaluated.
 pub(crate) fn replaced(
     definitions: &Definitions,
     new: &Component,
@@ -125,7 +126,7 @@ pub(crate) fn marked(
     marked.map(|revisions| write(name, &revisions)).transpose()
 }
 
-/// The revision in force.
+/// Returns the current revision.
 pub(crate) fn in_force(definitions: &Definitions, name: &ComponentName) -> Option<Revision> {
     let fingerprint = definitions.fingerprint(&definitions.component(name)?.value);
     definitions
@@ -134,8 +135,8 @@ pub(crate) fn in_force(definitions: &Definitions, name: &ComponentName) -> Optio
         .cloned()
 }
 
-/// Whether a revision differs from the definition in force in more than its settings. `now` is the
-/// fingerprint of that definition.
+/// Whether `revision` differs from the current definition, whose fingerprint is `now`, in more than
+/// its settings.
 pub(crate) fn is_other(
     definitions: &Definitions,
     name: &ComponentName,
@@ -157,7 +158,7 @@ pub(crate) fn matching(definitions: &Definitions, component: &Component) -> Opti
     Some(found.number)
 }
 
-/// The revision to go back to, and its document: revision `to`, or else the newest earlier one that
+/// Returns the rollback target and its document: revision `to`, or else the latest earlier one that
 /// did not fail.
 pub(crate) fn earlier(
     definitions: &Definitions,

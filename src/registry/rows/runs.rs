@@ -1,5 +1,5 @@
-//! Stores the runs of schedules as rows of the registry, and the grants that this node gave for
-//! runs that must not start twice as notes in its store. `schedule` says what they mean.
+//! Persists run history as registry rows, and this node's grants for at-most-once runs as store
+//! metadata. See `schedule` for the semantics.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ use crate::registry::store::{Store, StoreError};
 use crate::source::cron::history::{Outcome, Status};
 use crate::source::cron::{Ledger, claim};
 
-/// A claim to a planned time that must not be run twice.
+/// A claim on the scheduled time of an at-most-once run.
 #[derive(Debug, Clone, serde::Serialize, serde::Deserialize)]
 pub(crate) struct RunClaim {
     pub(crate) source: SourceName,
@@ -23,7 +23,7 @@ pub(crate) struct RunClaim {
     pub(crate) planned: Wall,
 }
 
-/// A row is parsed when it is needed, which on most nodes is never.
+/// Run history by source. Parsed lazily, since most nodes never need it.
 #[derive(Debug, Default)]
 pub(crate) struct RunRows(BTreeMap<SourceName, Register>);
 
@@ -63,8 +63,8 @@ fn write(name: &SourceName, ledger: Option<&Ledger>) -> Result<Write, EditError>
     RunRows::write(name, ledger.map(|ledger| row(ledger.encode())))
 }
 
-/// The additional write for a schedule that is new, enabled again or planned for other times: runs
-/// from before this change are not made up for.
+/// Builds the history write for a new, re-enabled or rescheduled source, so that earlier times are
+/// not caught up.
 pub(crate) fn begun(
     definitions: &Definitions,
     new: &Source,
@@ -102,8 +102,7 @@ pub(crate) fn begun(
     write(&new.name, Some(&ledger)).map(Some)
 }
 
-/// Changes the recorded runs of a schedule. They are a history of their own, so the event log gets no
-/// entry.
+/// Updates a schedule's run history. Writes no audit entry.
 pub(crate) fn change(
     name: SourceName,
     change: impl FnOnce(&mut Ledger) + Send + Sync + 'static,
@@ -120,7 +119,7 @@ pub(crate) fn change(
     })
 }
 
-/// The additional write for the removal of a schedule.
+/// Builds the write that deletes a schedule's run history, if any.
 pub(crate) fn removed(
     definitions: &Definitions,
     name: &SourceName,
@@ -132,9 +131,9 @@ pub(crate) fn removed(
         .transpose()
 }
 
-/// The writes that continue schedules from a backup. Nobody knows which runs were fired after it, so
-/// those that must not run twice only run at times after `now`. A run that was under way is not
-/// repeated: it may be the one that made the backup.
+/// Builds the writes that resume schedules after a restore. Runs since the backup are unknown, so
+/// at-most-once schedules resume after `now`. In-progress runs are not repeated: one of them may
+/// have made the backup.
 pub(crate) fn restored(definitions: &Definitions, now: Wall) -> Result<Vec<Write>, EditError> {
     let mut writes = Vec::new();
     for (name, source) in definitions.sources.iter() {
@@ -157,7 +156,7 @@ pub(crate) fn restored(definitions: &Definitions, now: Wall) -> Result<Vec<Write
     Ok(writes)
 }
 
-/// The name of the note with the latest planned time that was granted.
+/// Returns the metadata key of the latest granted scheduled time.
 fn note_name(source: &SourceName, is_manual: bool) -> String {
     format!(
         "{}/{source}",
@@ -169,8 +168,7 @@ fn note_name(source: &SourceName, is_manual: bool) -> String {
     )
 }
 
-/// Grants a planned time, unless it or a later one was granted before. The grant is durable when
-/// this returns.
+/// Durably grants a scheduled time, unless it or a later one was already granted.
 pub(crate) fn grant(
     store: &mut Store,
     ledger: &Ledger,
@@ -179,7 +177,7 @@ pub(crate) fn grant(
 ) -> Result<bool, StoreError> {
     let name = note_name(&claim.source, claim.is_manual);
     let granted = store.note(&name)?.map(|bytes| {
-        // If another release wrote the note, everything up to now counts as granted.
+        // Unknown format from another release: treat everything up to now as granted.
         bytes
             .try_into()
             .map_or(now, |bytes| Wall(u64::from_be_bytes(bytes)))

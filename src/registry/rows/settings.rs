@@ -1,8 +1,8 @@
-//! All settings in the registry, still encrypted, and the rule which of them a component gets.
+//! Registry rows for settings, and their resolution per component. Values stay encrypted.
 //!
-//! A component gets each setting that its definition names; its own value takes precedence over the
-//! global one. It also gets each of its own settings that the definition does not name, as a
-//! variable of that name. Decrypts nothing.
+//! A component receives every setting that its definition references, with component-scoped values
+//! overriding global ones. Unreferenced component-scoped settings become environment variables of
+//! the same name.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -40,12 +40,12 @@ impl Setting {
         self.0.latest().wall()
     }
 
-    /// The write that is in effect. It distinguishes values without revealing anything about them.
+    /// Dot of the winning write. Identifies the value without revealing it.
     fn dot(&self) -> Option<Dot> {
         self.0.siblings().first().map(|winner| winner.dot)
     }
 
-    /// Concurrent writes with another value, which no user has resolved yet.
+    /// Iterates over unresolved conflicting siblings.
     pub(crate) fn others(&self) -> impl Iterator<Item = &Sibling> {
         let is_conflict = self.0.is_conflict();
         self.0
@@ -56,7 +56,7 @@ impl Setting {
     }
 }
 
-/// All settings, and which components name them.
+/// All settings, with an index of the components referencing them.
 #[derive(Debug, Default)]
 pub(crate) struct SettingRows {
     global: BTreeMap<CfgName, Setting>,
@@ -64,11 +64,11 @@ pub(crate) struct SettingRows {
     users: BTreeMap<CfgName, BTreeSet<ComponentName>>,
 }
 
-/// One setting as a component gets it.
+/// A setting resolved for a component.
 #[derive(Debug)]
 pub(crate) struct Resolved<'a> {
     pub(crate) to: CfgUse,
-    /// Where it was found, or where it is missing.
+    /// The matching key, or the global key if the setting is missing.
     pub(crate) key: CfgKey,
     pub(crate) setting: Option<&'a Setting>,
 }
@@ -126,7 +126,7 @@ pub(crate) fn put(key: CfgKey, row: Row, expect: Expect) -> Edit {
     })
 }
 
-/// Removes a setting. `force`: even if components could not start without it.
+/// Removes a setting. Without `force`, fails if a component requires it.
 pub(crate) fn remove(key: CfgKey, force: bool, expect: Expect) -> Edit {
     Edit::new(move |definitions, _| {
         let settings = &definitions.settings;
@@ -224,8 +224,7 @@ impl SettingRows {
         }
     }
 
-    /// The components whose definitions name a setting, whether or not they have their own value
-    /// for it.
+    /// Components that reference a setting, including those that override it.
     pub(crate) fn named_by(&self, name: &CfgName) -> impl Iterator<Item = &ComponentName> {
         self.users.get(name).into_iter().flatten()
     }
@@ -240,8 +239,7 @@ impl SettingRows {
         named.chain(&key.component)
     }
 
-    /// The components that could not start without this setting: they name it, and there is no
-    /// other of that name that they would get.
+    /// Components that reference this setting and have no fallback for it.
     pub(crate) fn needed_by(&self, key: &CfgKey) -> Vec<ComponentName> {
         match &key.component {
             None => self.users(key).cloned().collect(),
@@ -292,9 +290,8 @@ impl SettingRows {
         }
     }
 
-    /// Identifies the settings that a component gets. It changes whenever one of them is written,
-    /// also with the same value, and reveals nothing about the values. `None` if the component gets
-    /// none.
+    /// Fingerprints a component's settings without revealing their values. Changes on every write,
+    /// even of the same value. `None` if it has no settings.
     pub(crate) fn mark(&self, component: &Component) -> Option<String> {
         let resolved = self.resolve(component);
         let marks = resolved.iter().map(|one| {

@@ -19,10 +19,10 @@ use crate::registry::audit::{AuditEntry, changed_fields, verb};
 use crate::registry::edit::{Edit, EditError, Edited, not_found};
 use crate::registry::workers;
 
-/// The most event sources `tcp`: all sockets of a daemon fit into one message.
+/// Maximum number of TCP sources, so that all of a daemon's sockets fit in one handover message.
 const TCP_SOURCES_MAX: usize = 200;
 
-/// It is read like the map of all sources.
+/// All event sources by name. Dereferences to the map.
 #[derive(Debug, Default)]
 pub(crate) struct SourceRows {
     all: BTreeMap<SourceName, Entry<Source>>,
@@ -109,15 +109,15 @@ impl SourceRows {
             })
     }
 
-    /// The sources `tcp` by their port. If two were put for one port at the same time, the one whose name
-    /// sorts first has it.
+    /// Returns TCP sources by port. On a conflict from concurrent writes, the name that sorts first
+    /// wins.
     pub(crate) fn tcp(&self) -> BTreeMap<u16, Arc<Source>> {
         let sources = self.tcp.values().rev();
         let by_port = sources.filter_map(|source| Some((source.tcp_port()?, Arc::clone(source))));
         by_port.collect()
     }
 
-    /// The source for an edit, which is refused if there is none.
+    /// Returns the source, or an error if it does not exist.
     pub(super) fn require(&self, name: &SourceName) -> Result<&Source, EditError> {
         let found = self.all.get(name).map(|entry| &*entry.value);
         let names = self.all.keys().map(SourceName::as_str);
@@ -140,7 +140,7 @@ pub(crate) fn put(source: Source, expect: Expect) -> Edit {
     })
 }
 
-/// The document of a source, with fields such as `http.host` in place of its section.
+/// Flattens a source's trigger section into dotted fields such as `http.host`.
 fn flat(source: &Source) -> serde_json::Value {
     let (mut doc, kind) = (source.to_doc(), source.trigger.name());
     let section = doc[kind].take();
@@ -150,7 +150,7 @@ fn flat(source: &Source) -> serde_json::Value {
     doc
 }
 
-/// Switches an event source on or off.
+/// Enables or disables an event source.
 pub(crate) fn enable(name: SourceName, enabled: bool) -> Edit {
     Edit::new(move |definitions, now| {
         let mut source = definitions.sources.require(&name)?.clone();
@@ -206,7 +206,7 @@ fn replaced(
     Ok(Edited::of(begun.into_iter().chain([put])))
 }
 
-/// In the network of a node, a port that the component has not declared may belong to any program.
+/// Rejects undeclared ports on the host network, where they could belong to any process.
 fn check_port(definitions: &Definitions, source: &Source) -> Result<(), EditError> {
     let (Trigger::Http(Http {
         port: Some(port), ..
@@ -229,7 +229,7 @@ fn check_port(definitions: &Definitions, source: &Source) -> Result<(), EditErro
     )))
 }
 
-/// Without its setting, a login would let nobody in.
+/// Rejects authentication that references a missing setting, which would lock everyone out.
 fn check_logins(definitions: &Definitions, source: &Source) -> Result<(), EditError> {
     let Trigger::Http(Http { guards, .. }) = &source.trigger else {
         return Ok(());

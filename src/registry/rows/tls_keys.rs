@@ -1,5 +1,5 @@
-//! The keys that all nodes with https share, as encrypted rows of the registry: that of the ACME account, and
-//! those of session tickets. Of two that were made at the same time, the later one wins.
+//! Encrypted registry rows for cluster-wide TLS keys: the ACME account key and session ticket keys.
+//! Last writer wins.
 
 use std::collections::BTreeMap;
 
@@ -29,11 +29,12 @@ impl Rows for TlsKeyRows {
     }
 }
 
-/// What one of these rows has, when it is decrypted. None has `Debug`.
+/// Decrypted contents of a TLS key row. Implementors omit `Debug`.
 pub(crate) trait TlsKey: Serialize + DeserializeOwned {
     const NAME: &'static str;
 
-    /// `None` if there is none that this node can read, or it is of before a rotation and must be replaced.
+    /// Loads the key. `None` if it is missing, unreadable, or predates a rotation and must be
+    /// replaced.
     fn load(catalog: &Catalog) -> Option<Self> {
         let row = catalog.read().tls_keys.0.get(Self::NAME)?.clone();
         let place = TlsKeyRows::key(&Self::NAME.to_owned()).ok()?;
@@ -43,7 +44,7 @@ pub(crate) trait TlsKey: Serialize + DeserializeOwned {
         serde_json::from_slice(&catalog.cluster_key.decrypt(&place, &row).ok()?).ok()
     }
 
-    /// The edit that stores it.
+    /// Returns an edit that stores the key.
     fn put(&self, catalog: &Catalog) -> Edit {
         let (name, plain) = (
             Self::NAME.to_owned(),
@@ -58,7 +59,7 @@ pub(crate) trait TlsKey: Serialize + DeserializeOwned {
     }
 }
 
-/// The one account of the cluster. A certificate authority knows it by its key.
+/// Key identifying the cluster's ACME account.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct AccountKey {
     /// PKCS #8.
@@ -70,10 +71,10 @@ impl TlsKey for AccountKey {
     const NAME: &'static str = "acme-account";
 }
 
-/// They are random, and not derived from the secret of the cluster: a later leak must not open old recordings.
+/// Session ticket keys. Random rather than derived from the cluster secret, for forward secrecy.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct TicketKeys {
-    /// The current one, the previous one, and the next one, which a peer may use a moment earlier.
+    /// The current, previous and next key. A peer may switch to the next one slightly earlier.
     pub(crate) keys: [[u8; 32]; 3],
     pub(crate) changed: Wall,
 }

@@ -1,4 +1,4 @@
-//! The tokens of the admin API, as rows of the registry. A row has the hash of a token, and never the token.
+//! Registry rows for admin API tokens. Only hashes are stored.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,20 +14,20 @@ use crate::observe::events::Subject;
 use crate::registry::audit::AuditEntry;
 use crate::registry::edit::{Edit, EditError, Edited, not_found};
 
-/// Each request looks at all of them.
+/// Maximum number of tokens, since every request scans them.
 const TOKENS_MAX: usize = 1000;
 
-/// What a token allows.
+/// Permissions and metadata of a token.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Grant {
     /// SHA-256 of the secret part of the token.
     pub(crate) hash: Vec<u8>,
     pub(crate) role: Role,
-    /// Names, or beginnings of names with a `*` after them. Empty: all names.
+    /// Allowed names or `prefix*` patterns. Empty allows all.
     pub(crate) only: Vec<String>,
     pub(crate) created: Wall,
     pub(crate) expires: Wall,
-    /// Who has created it.
+    /// The token's creator.
     pub(crate) by: String,
     /// The name of the token with which it was created.
     pub(crate) parent: Option<String>,
@@ -51,7 +51,7 @@ impl Rows for TokenRows {
 }
 
 impl TokenRows {
-    /// The tokens that were created with this one, or with one of these. Its holder has seen them all.
+    /// Returns all descendants of a token, whose secrets its holder may know.
     pub(crate) fn created_with(&self, name: &str) -> Vec<String> {
         let (mut found, mut next) = (vec![name.to_owned()], 0);
         while let Some(parent) = found.get(next).cloned() {
@@ -102,7 +102,7 @@ pub(crate) fn create(name: String, grant: Grant) -> Edit {
     })
 }
 
-/// Ends a token, and those that were created with it.
+/// Revokes a token and its descendants.
 pub(crate) fn revoke(name: String) -> Edit {
     Edit::new(move |definitions, _| {
         let all = &definitions.tokens.0;

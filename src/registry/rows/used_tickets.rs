@@ -1,4 +1,4 @@
-//! The join tokens for one machine that were used, as rows of the registry; and whether a join token still counts.
+//! Join token validation, and registry rows for redeemed single-use tokens.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,10 +9,10 @@ use crate::crdt::{Kind, Register};
 use crate::registry::edit::{Edit, EditError, Edited};
 use crate::transport::join::Ticket;
 
-/// How long after the end of its token a row is kept: other nodes may have slower clocks.
+/// Row retention after token expiry, to tolerate clock skew.
 const KEPT: Duration = Duration::from_hours(48);
 
-/// The end of each token, by the id of its ticket.
+/// Expiry times of redeemed tokens, by ticket ID.
 #[derive(Debug, Default)]
 pub(crate) struct UsedTicketRows(BTreeMap<u64, Wall>);
 
@@ -30,7 +30,7 @@ impl Rows for UsedTicketRows {
     }
 }
 
-/// Uses a signed ticket. It is [`EditError::Refused`] if the ticket does not count any more.
+/// Redeems a signed ticket. Fails with [`EditError::Refused`] if it is no longer valid.
 pub(crate) fn redeem(ticket: Ticket) -> Edit {
     Edit::new(move |definitions, now| {
         let used = &definitions.used_tickets.0;

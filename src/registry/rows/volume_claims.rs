@@ -1,7 +1,7 @@
-//! Volume claims: each row records that a volume on a node holds data of this cluster.
+//! Volume claims: each row records that a volume on a node holds this cluster's data.
 //!
-//! A home cannot tell that: it may be assigned before its volumes exist, and need not list volumes
-//! that were added later. Like the data, a claim outlives the components that mount the volume.
+//! A node binding does not imply that: it may predate its volumes or omit ones added later. Like
+//! the data, a claim outlives the components that mount the volume.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,8 +22,8 @@ pub(crate) struct Claim {
     volume: String,
     /// The last component that used the volume was removed, so another program may own it by now.
     is_orphaned: bool,
-    /// A lesser state means that the data is lost. `Absent` after the operator has accepted the volume
-    /// as it is, until its node marks it.
+    /// Minimum expected state; anything lower indicates data loss. `Absent` from when an operator
+    /// accepts the volume until its node marks it.
     #[serde(default)]
     expected: VolumeState,
 }
@@ -57,7 +57,7 @@ impl ClaimRows {
         self.0.get(&row_name(node, volume))
     }
 
-    /// The least state in which a volume may be mounted.
+    /// Returns the minimum state required to mount a volume.
     pub(crate) fn expected(&self, node: NodeId, volume: &str) -> VolumeState {
         self.get(node, volume)
             .map_or(VolumeState::Absent, |claim| claim.expected)
@@ -122,8 +122,8 @@ pub(crate) fn claim(node: NodeId, volumes: BTreeMap<String, VolumeState>) -> Edi
     })
 }
 
-/// Accepts whatever a node has under the name of a volume, even nothing. The claim stays bound, so a
-/// sidecar does not block the next start.
+/// Accepts a volume's current state on a node, even if absent. The claim stays bound, so a sidecar
+/// does not block the next start.
 pub(crate) fn accept(node: NodeId, volume: String) -> Edit {
     Edit::new(move |definitions, _| {
         let Some(claim) = definitions.volume_claims.get(node, &volume) else {
@@ -146,10 +146,11 @@ pub(crate) fn release(node: NodeId, volume: String) -> Edit {
     })
 }
 
-/// The writes that make the claims of a component follow its home to a host that rejoined as `to`. They
-/// must precede the write of the home, which lets instances start.
+/// Builds the writes that transfer a component's claims to a host that rejoined as `to`. They must
+/// precede the binding write, which lets instances start.
 ///
-/// A new `node=` constraint has no current home and transfers nothing: the operator chose that node's volumes.
+/// A new `node=` constraint has no current binding and transfers nothing: the operator chose that
+/// node's volumes.
 pub(super) fn follow(
     definitions: &Definitions,
     component: &Component,

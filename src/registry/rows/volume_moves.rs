@@ -17,11 +17,11 @@ use crate::registry::catalog::Catalog;
 use crate::registry::edit::{Edit, EditError, Edited};
 use crate::runtime::VolumeState;
 
-/// Only for volumes that somebody has tried to move.
+/// The latest move of each volume, if one was ever attempted.
 #[derive(Debug, Default)]
 pub(crate) struct MoveRows(BTreeMap<String, Arc<VolumeMove>>);
 
-/// The volumes of one move, each with the number of its row.
+/// Move sequence numbers by volume, for one move.
 pub(crate) type Numbers = BTreeMap<String, u64>;
 
 impl Rows for MoveRows {
@@ -64,7 +64,8 @@ impl MoveRows {
         all.all(|(volume, number)| self.get(volume).is_some_and(|last| check(last, *number)))
     }
 
-    /// The write after the last copy of a volume was removed: a new one may be on any node.
+    /// Builds the write that clears a volume's move record after its last copy was removed, so it
+    /// can be recreated on any node.
     pub(super) fn without(&self, volume: &str) -> Result<Option<Write>, EditError> {
         let delete = |_| Self::write(&volume.to_owned(), None);
         self.get(volume).map(delete).transpose()
@@ -83,8 +84,7 @@ pub(crate) fn begin(volumes: BTreeSet<String>, from: NodeId, to: NodeId) -> Edit
     })
 }
 
-/// Takes a move from this stage to the next one. After the last one, the components have their home on
-/// the target, which has this name.
+/// Advances a move past `stage`. The final step rebinds the components to the node named `target`.
 pub(crate) fn advance(numbers: Numbers, stage: Stage, target: String) -> Edit {
     Edit::new(move |definitions, _| {
         let refused = |why: &str| EditError::Refused(why.to_owned());
@@ -115,9 +115,9 @@ pub(crate) fn advance(numbers: Numbers, stage: Stage, target: String) -> Edit {
     })
 }
 
-/// Ends the moves that nobody carries out: those of this node, `me`, which is not moving anything now, and
-/// those of removed nodes. It also corrects the homes that a put has written on a node which did not know
-/// of a move to this one. `None` if there is nothing to do.
+/// Fails abandoned moves: those of the local node `me`, which must have none running, and those of
+/// removed nodes. Also corrects stale bindings written concurrently with a move to `me`. `None` if
+/// nothing needs repair.
 pub(crate) fn repair(
     definitions: &Definitions,
     me: NodeId,
@@ -180,7 +180,7 @@ pub(super) fn revived(
     Ok(writes)
 }
 
-/// The writes that put the homes of a group on another node.
+/// Builds the writes that rebind a volume group to another node.
 fn rehomed(group: &Group, node: NodeId, name: &str) -> Result<Vec<Write>, EditError> {
     let writes = group.homes.iter().map(|(row, home)| {
         let home = Home {

@@ -1,12 +1,11 @@
-//! What can go wrong with a data directory, as sentences for the operator: what happened, where,
-//! and what to do about it.
+//! Data directory errors with actionable operator-facing messages.
 
 use std::io;
 use std::path::{Path, PathBuf};
 
 use crate::registry::store::FORMAT;
 
-/// Why the data directory could not be used. Data that was committed before is untouched.
+/// A data directory error. Previously committed data is unaffected.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
     #[error(
@@ -15,7 +14,7 @@ pub enum StoreError {
     )]
     InUse {
         dir: PathBuf,
-        /// The process that uses it, in brackets; empty if unknown.
+        /// The process holding the lock, in parentheses; empty if unknown.
         holder: String,
     },
     #[error(
@@ -29,21 +28,21 @@ pub enum StoreError {
         /// The format of the file.
         found: u64,
     },
-    /// A backup is not restored over a node.
+    /// The restore target already contains a node's data.
     #[error(
         "{} already has the data of a node: use an empty directory with --data-dir, or move that one \
          away",
         .0.display()
     )]
     NotEmpty(PathBuf),
-    /// Nothing was restored from the file.
+    /// The backup file is invalid. Nothing was restored.
     #[error("{} is not a complete backup: {why}", path.display())]
     NoBackup {
         path: PathBuf,
-        /// What is wrong with the file.
+        /// Description of the defect.
         why: String,
     },
-    /// The file is left where it is.
+    /// The database is corrupt. The file is left untouched.
     #[error(
         "{} is damaged ({why}): restore it from a backup, or move it away and start again; \
          the node then starts as a new one without components, or joins its cluster with --join \
@@ -52,7 +51,7 @@ pub enum StoreError {
     )]
     Damaged {
         path: PathBuf,
-        /// What is wrong with the file.
+        /// Description of the defect.
         why: String,
     },
     /// The disk is full. Nothing was changed.
@@ -60,7 +59,7 @@ pub enum StoreError {
              and try again", path.display())]
     Full {
         path: PathBuf,
-        /// What was attempted.
+        /// The attempted operation.
         doing: &'static str,
     },
     #[error(
@@ -70,15 +69,15 @@ pub enum StoreError {
     )]
     Permission {
         path: PathBuf,
-        /// What was attempted.
+        /// The attempted operation.
         doing: &'static str,
         source: io::Error,
     },
-    /// Any other error of the system. If it was a write, it is unknown whether the disk has it.
+    /// Any other IO error. The outcome of a write is unknown.
     #[error("cannot {doing} {}", path.display())]
     Io {
         path: PathBuf,
-        /// What was attempted.
+        /// The attempted operation.
         doing: &'static str,
         source: io::Error,
     },

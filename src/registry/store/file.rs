@@ -1,6 +1,4 @@
-//! The tables of the database and its transactions. The only module that uses redb.
-//!
-//! Knows nothing of directories, locks or first starts.
+//! redb tables and transactions.
 
 use std::io;
 use std::path::Path;
@@ -20,8 +18,7 @@ use crate::registry::store::{FORMAT, Loaded, OLD_CHECKSUM_FORMAT, Quarantined, S
 
 type Bytes = &'static [u8];
 
-/// Format, ids, epoch and clock as numbers, and the notes of other modules as `note/<name>`, each
-/// with a checksum.
+/// Checksummed metadata: format, IDs, epoch, clock, and other modules' keys under `note/<name>`.
 const META: TableDefinition<'_, &'static str, Bytes> = TableDefinition::new("meta");
 /// The hash of a key and the key itself, mapped to the encoded row with a checksum. Peers send rows
 /// in the order of their hashes, so a node that joins only appends.
@@ -33,7 +30,7 @@ const QUARANTINE: TableDefinition<'_, Bytes, Bytes> = TableDefinition::new("quar
 /// commit visits are worth caching: about 1 % of 40 MB with 100,000 rows. redb's default is 1 GiB.
 const CACHE: usize = 4 << 20;
 
-/// Why an operation on the file failed.
+/// The cause of a failed database operation.
 pub(super) enum Failure {
     Engine(redb::Error),
     Damaged(String),
@@ -83,7 +80,7 @@ fn builder() -> Builder {
     builder
 }
 
-/// Opens a file that must be complete; an empty one is refused.
+/// Opens an existing database. An empty file is rejected.
 pub(super) fn open(path: &Path) -> Result<Database, Failure> {
     Ok(builder().open(path)?)
 }
@@ -118,14 +115,14 @@ fn create_tables(
     Ok(())
 }
 
-/// The state of a file at one moment. Later writes do not change it.
+/// Opens a read transaction as a consistent snapshot.
 pub(super) fn freeze(database: &Database) -> Result<ReadTransaction, Failure> {
     use redb::ReadableDatabase as _;
     Ok(database.begin_read()?)
 }
 
-/// Creates a file with the rows, the clock and the named notes of another one, for a node that has
-/// never started. `node` chooses its ID by that in the other file. Refuses damaged rows.
+/// Creates a database for a fresh node from the rows, clock and given metadata keys of `from`.
+/// `node` maps the old node ID to the new one. Fails on corrupt rows.
 pub(super) fn copy(
     from: &ReadTransaction,
     to: &Path,
@@ -159,7 +156,7 @@ pub(super) fn copy(
     Ok(())
 }
 
-/// Refuses a file of another format, which must not be taken for a damaged one and put aside.
+/// Rejects other formats, so that they are not mistaken for corruption and moved aside.
 fn check_format(meta: &impl ReadableTable<&'static str, Bytes>) -> Result<(), Failure> {
     let stored = meta.get("format")?;
     let is_last =
@@ -179,7 +176,7 @@ pub(super) fn load(database: &Database, now: Wall, is_durable: bool) -> Result<L
     let loaded = {
         let mut meta = transaction.open_table(META)?;
         check_format(&meta)?;
-        // An epoch that could not be written was the time of its start.
+        // The wall clock keeps the epoch ahead of earlier ones that were never persisted.
         let epoch = number(&meta, "epoch")?.saturating_add(1).max(now.0);
         set_number(&mut meta, "epoch", epoch)?;
         let mut rows = transaction.open_table(ROWS)?;
@@ -267,7 +264,7 @@ fn table_key_of(key: &[u8]) -> Vec<u8> {
     [&hash.to_be_bytes(), key].concat()
 }
 
-/// Writes and removes rows, and writes the clock's high-water mark and a note, in one durable
+/// Commits row changes, the clock's high-water mark and a metadata entry in one durable
 /// transaction.
 pub(super) fn commit(
     database: &Database,
@@ -309,7 +306,7 @@ pub(super) fn set_cluster(database: &Database, cluster: ClusterId) -> Result<(),
     Ok(transaction.commit()?)
 }
 
-/// Writes a note, or removes it if `bytes` is `None`.
+/// Sets a metadata key, or removes it if `bytes` is `None`.
 pub(super) fn set_note(
     database: &Database,
     name: &str,

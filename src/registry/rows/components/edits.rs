@@ -1,4 +1,4 @@
-//! The edits that put, undo, judge and remove the definition of a component.
+//! Component edits: put, undo, record a rollout outcome, and remove.
 
 use super::ComponentRows;
 use crate::base::id::ComponentName;
@@ -21,14 +21,14 @@ use crate::registry::workers;
 #[derive(Debug)]
 pub(crate) struct Put {
     pub(crate) component: Component,
-    /// Whether its author has set `kind`.
+    /// Whether `kind` was set explicitly.
     pub(crate) says_kind: bool,
     pub(crate) expect: Expect,
-    /// Whether the instances end that run now.
+    /// Whether to terminate the running instances.
     pub(crate) ends: bool,
-    /// A new home, if the definition leads to one.
+    /// The new node binding, if the definition requires one.
     pub(crate) home: Option<Home>,
-    /// Whether instances of the definition in force serve.
+    /// Whether instances of the current definition are serving.
     pub(crate) serves: bool,
     pub(crate) why: ChangeReason,
 }
@@ -86,7 +86,7 @@ pub(crate) fn undo(name: ComponentName, to: Option<u32>) -> Edit {
     })
 }
 
-/// Records the outcome of a revision, and goes back to an earlier one if it failed.
+/// Records a revision's outcome and, on failure, rolls back to `back_to` if given.
 pub(crate) fn judge(
     name: ComponentName,
     number: u32,
@@ -97,7 +97,7 @@ pub(crate) fn judge(
         let Some(revision) =
             revisions::in_force(definitions, &name).filter(|one| one.number == number)
         else {
-            // Another node was faster.
+            // Lost the race to another node.
             return Ok(Edited::default());
         };
         let release = match outcome.problem() {
@@ -128,7 +128,7 @@ pub(crate) fn judge(
     })
 }
 
-/// What the event log says of an outcome. That a healthy revision stays is no news.
+/// Returns the event log entry for an outcome. `Proven` is not logged.
 fn judged(number: u32, outcome: &Outcome, back_to: Option<u32>) -> Option<(EventKind, String)> {
     Some(match (outcome.problem(), back_to) {
         (None, _) if *outcome == Outcome::Proven => return None,
@@ -147,7 +147,8 @@ fn judged(number: u32, outcome: &Outcome, back_to: Option<u32>) -> Option<(Event
     })
 }
 
-/// Makes a service that never listened on a port a worker, unless something shows that it is a server.
+/// Reclassifies a service that never listened on a port as a worker, unless there is evidence that
+/// it is a server.
 pub(crate) fn take_for_worker(name: ComponentName) -> Edit {
     Edit::new(move |definitions, _| {
         let Some(worker) = workers::taken(definitions, definitions.require_component(&name)?)
@@ -212,7 +213,7 @@ pub(crate) fn remove(name: ComponentName, expect: Expect) -> Edit {
     })
 }
 
-/// The writes that bring back an earlier revision. `why` gets its number.
+/// Builds the writes that roll back to an earlier revision. `why` receives its number.
 fn go_back(
     definitions: &Definitions,
     name: &ComponentName,
@@ -244,7 +245,8 @@ fn put(
     let replaced = revisions::replaced(definitions, &component, why, serves, now)?;
     let row = Some(json_row(&component.to_doc()));
     let put = ComponentRows::write_if(&component.name, row, expect)?;
-    // Instances with volumes of their own would go on, and their data would end with them.
+    // Terminate instances with per-instance volumes, which would otherwise keep writing ephemeral
+    // data.
     let keeps_volumes = |one: &Component| one.kept_image_volumes().next().is_some();
     let had_own = before.is_some_and(|one| one.max_instances.get() > 1);
     let name = &component.name;

@@ -1,4 +1,4 @@
-//! Finds the components that belong together because they share volumes.
+//! Groups components that share volumes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,19 +14,19 @@ use crate::registry::rows::Definitions;
 pub(crate) struct Group {
     pub(crate) volumes: BTreeSet<String>,
     pub(crate) components: BTreeMap<ComponentName, Arc<Component>>,
-    /// Their homes by row, also those of removed components.
+    /// Node bindings by row name, including those of removed components.
     pub(crate) homes: BTreeMap<ComponentName, Arc<Home>>,
 }
 
 impl Group {
-    /// The nodes of its homes: one, unless the volumes of several nodes have the same name.
+    /// Returns the bound nodes: one, unless several nodes have volumes of the same name.
     pub(crate) fn nodes(&self) -> BTreeSet<NodeId> {
         self.homes.values().map(|home| home.node).collect()
     }
 }
 
 impl Definitions {
-    /// These volumes, the components that mount them, the other volumes of those components, and so on.
+    /// Computes the transitive closure of `volumes` and the components that mount them.
     pub(crate) fn group(&self, volumes: impl IntoIterator<Item = String>) -> Group {
         let (mut group, mut open) = (Group::default(), Vec::from_iter(volumes));
         while let Some(volume) = open.pop() {
@@ -37,7 +37,7 @@ impl Definitions {
             for component in self.mounting(&volume) {
                 let name = &component.name;
                 open.extend(component.named_volumes().map(|one| one.source.clone()));
-                // Without volumes in it, if a constraint is the only reason for it.
+                // A binding due only to a constraint lists no volumes.
                 let own = self.homes.all.get(name);
                 let own = own.filter(|own| Some(*own) == component.home.as_ref());
                 homes.extend(own.map(|own| (name.clone(), Arc::clone(own))));
@@ -49,7 +49,7 @@ impl Definitions {
         group
     }
 
-    /// The components with which this one shares a volume that its home does not have yet.
+    /// Returns the components that share a volume not yet in `component`'s binding.
     pub(crate) fn sharers(&self, component: &Component) -> Sharers {
         let mut sharers = Sharers::default();
         let home = component.home.as_ref();
@@ -67,8 +67,8 @@ impl Definitions {
         sharers
     }
 
-    /// The same if these other components are about to be put. All that are joined by volumes count, also
-    /// by way of others, so that those which are put first choose one node for all.
+    /// Like `sharers`, but includes the pending components in `coming`. Sharing is transitive, so
+    /// the first one stored picks a node for all.
     pub(crate) fn future_sharers(&self, component: &Component, coming: &[Component]) -> Sharers {
         let volumes = |one: &Component| {
             BTreeSet::from_iter(one.named_volumes().map(|one| one.source.clone()))
