@@ -1,8 +1,7 @@
-//! Runtimes start, freeze and stop instances. There are two behind one trait: [`process`] for plain
-//! processes and [`docker`] for containers. Both pass the same contract test
-//! (`tests/support/contract.rs`).
+//! Runtimes start, freeze and stop instances: [`process`] for plain processes, [`docker`] for
+//! containers. Both pass the same contract test (`tests/support/contract.rs`).
 //!
-//! A runtime makes no decisions and knows nothing of requests, queues or the registry.
+//! They provide mechanism only; policy is up to the caller.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -105,7 +104,7 @@ impl InstanceSpec {
     }
 }
 
-/// Replaces each `$(NAME)` that names a setting. A value is not searched again.
+/// Expands each `$(NAME)` that refers to a setting, non-recursively.
 fn with_settings(word: &str, cfg: &[SettingValue]) -> String {
     let value = |name: &str| {
         let given = cfg
@@ -150,21 +149,21 @@ pub struct Owner {
     pub cluster: ClusterId,
 }
 
-/// What a node imposes on all its instances.
+/// Node-wide isolation settings for instances.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Confinement {
-    /// Whether programs that name no user run as other users than the daemon.
+    /// Whether processes without a configured user run as a user other than the daemon's.
     pub has_users: bool,
-    /// The bytes of memory that all instances may use together.
+    /// Total memory limit for all instances, in bytes.
     pub memory: Option<u64>,
 }
 
 /// A running instance, which is not necessarily ready.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Started {
-    /// The address on which it listens or will listen.
+    /// The instance's listen address, which may not be bound yet.
     pub address: SocketAddr,
-    /// Process id or container id, to show to people.
+    /// PID or container ID, for display.
     pub handle: String,
 }
 
@@ -178,7 +177,7 @@ pub struct Found {
     pub frozen: bool,
 }
 
-/// What a node has under the name of a volume. Ordered by how much that proves.
+/// State of a named volume on a node, ordered by strength of evidence of ownership.
 #[derive(
     Debug,
     Default,
@@ -209,24 +208,23 @@ pub struct VolumeWriter {
     pub is_foreign: bool,
     /// The name of the container.
     pub container: String,
-    /// Its service, if docker compose started it.
+    /// The compose service, if docker compose started the container.
     pub compose_service: Option<String>,
 }
 
-/// The exit code of what was killed.
+/// Exit code of a process killed by SIGKILL.
 const SIGKILL: i32 = 128 + 9;
 
-/// How an instance ended.
+/// Exit status of an instance.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Exit {
     /// Exit code, or 128 + signal.
     pub code: Option<i32>,
     /// Whether the kernel killed it because it ran out of memory.
     pub out_of_memory: bool,
-    /// Whether the kernel killed a process about then because the machine, or the daemon's control
-    /// group, ran out of memory.
+    /// Whether a host-wide or daemon-cgroup OOM kill occurred around the same time.
     pub is_machine_full: bool,
-    /// The processor that its image is made for, and that of this machine, if they differ.
+    /// Image and host CPU architectures, if they differ.
     pub processors: Option<(String, String)>,
 }
 
@@ -259,18 +257,17 @@ impl fmt::Display for Exit {
 pub struct RuntimeError {
     /// `Pull` or `Start` for a failed start, `Ready` for everything later.
     pub phase: Phase,
-    /// What failed and what the user can do about it.
+    /// Actionable user-facing message.
     pub reason: String,
-    /// Whether the runtime itself cannot be reached (Docker is stopped), or the registry: this says
-    /// nothing of what was to be started.
+    /// Whether the runtime or image registry is unreachable, so the component is not at fault.
     pub unavailable: bool,
-    /// Volumes that the image declares and the component does not know: the name for each path. Nothing
-    /// starts before the cluster knows them, because they decide where and how often it may run.
+    /// Image-declared volumes not yet recorded for the component, as names by path. They must be
+    /// recorded before a start because they constrain placement and scaling.
     pub undeclared: BTreeMap<String, String>,
 }
 
 impl RuntimeError {
-    /// An error of one operation, while the runtime itself can be reached.
+    /// Creates an error for a failed operation on a runtime that is still reachable.
     pub(crate) fn new(phase: Phase, reason: String) -> Self {
         Self {
             phase,
@@ -281,15 +278,15 @@ impl RuntimeError {
     }
 }
 
-/// An event that a runtime reports on its own.
+/// An asynchronous notification from a runtime.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RuntimeEvent {
-    /// An instance ended, whether or not it was stopped. Reported exactly once for each started or
-    /// adopted instance.
+    /// An instance exited, whether or not it was asked to stop. Reported exactly once per started
+    /// or adopted instance.
     Exited(InstanceId, Exit),
     /// The runtime cannot be reached. Its instances may still be running.
     Lost(String),
-    /// The runtime can be reached again. [`Runtime::adopt`] tells which instances run.
+    /// The runtime is reachable again. Call [`Runtime::adopt`] to list the running instances.
     Back,
 }
 
@@ -305,15 +302,15 @@ pub enum Progress {
 /// Receives the progress of a start. Must not block.
 pub type OnProgress = Arc<dyn Fn(Progress) + Send + Sync>;
 
-/// What the tag of an image refers to.
+/// The digest that an image tag resolves to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ImageDigest {
     pub digest: String,
-    /// It was built or loaded on this node, and no registry has it.
+    /// Whether the image was built or loaded locally and is in no registry.
     pub is_local: bool,
 }
 
-/// Gets what a project has brought, from whichever node has it.
+/// Fetches uploaded artifacts from any node that has them.
 pub trait Blobs: fmt::Debug + Send + Sync + 'static {
     /// The blobs on this node.
     fn store(&self) -> &BlobStore;
@@ -331,29 +328,30 @@ pub trait Runtime: fmt::Debug + Send + Sync + 'static {
     /// `process` or `docker`.
     fn name(&self) -> &'static str;
 
-    /// Applies to the instances that start from now on. Only the first call counts.
+    /// Configures isolation for future instances. Only the first call has an effect.
     fn confine(&self, confinement: Confinement) {
         let _ = confinement;
     }
 
-    /// For whoever puts a program: its user on this node, and what that user cannot read. Blocks.
+    /// Returns diagnostics about a component's user on this node and the paths it cannot read.
+    /// Blocking.
     fn notes(&self, component: &Component) -> Vec<String> {
         let _ = component;
         Vec::new()
     }
 
-    /// The processor that images must be made for, such as `amd64`. Empty if unknown.
+    /// CPU architecture required of images, such as `amd64`. Empty if unknown.
     fn processor(&self) -> &'static str {
         ""
     }
 
-    /// The files of its instances, among them the names that each may call.
+    /// Returns the per-instance files, including service mesh names.
     fn files(&self) -> Option<&Files> {
         None
     }
 
-    /// Says where images with `pull: cluster` and mounts of type `files` come from. Called once, before the
-    /// first start.
+    /// Sets the source of `pull: cluster` images and `files` mounts. Called once, before the first
+    /// start.
     fn set_blobs(&self, blobs: std::sync::Weak<dyn Blobs>) {
         let _ = blobs;
     }
@@ -364,8 +362,8 @@ pub trait Runtime: fmt::Debug + Send + Sync + 'static {
         Box::pin(async { Vec::new() })
     }
 
-    /// Resolves the tag of an image to its digest, which is the same for all nodes. The error says
-    /// why this node cannot. Answers within seconds.
+    /// Resolves an image tag to its digest, which is the same on all nodes. Returns within seconds,
+    /// with an explanation on failure.
     fn digest<'a>(&'a self, image: &'a Image) -> BoxFuture<'a, Result<ImageDigest, RuntimeError>> {
         let _ = image;
         let name = self.name();
@@ -379,14 +377,13 @@ pub trait Runtime: fmt::Debug + Send + Sync + 'static {
         Box::pin(async { None })
     }
 
-    /// The names of all named volumes on this node, without those that an image got by itself. `None` if
-    /// this runtime has none, or does not answer.
+    /// Lists named volumes, excluding anonymous ones. `None` if unsupported or the runtime is
+    /// unreachable.
     fn volumes(&self) -> BoxFuture<'_, Option<BTreeSet<String>>> {
         Box::pin(async { None })
     }
 
-    /// All volumes on this node, and whether an instance or another container has each of them. Empty
-    /// if this runtime has none.
+    /// Lists all volumes and whether each is in use by a container. Empty if unsupported.
     fn volume_uses(&self) -> BoxFuture<'_, Result<BTreeMap<String, bool>, RuntimeError>> {
         Box::pin(async { Ok(BTreeMap::new()) })
     }
@@ -417,13 +414,13 @@ pub trait Runtime: fmt::Debug + Send + Sync + 'static {
         Box::pin(async { Ok(Vec::new()) })
     }
 
-    /// Removes a volume with its data. Fails if a container has it.
+    /// Removes a volume and its data. Fails if it is in use.
     fn remove_volume<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<(), RuntimeError>> {
         let _ = name;
         Box::pin(async { Ok(()) })
     }
 
-    /// What copies volumes to other nodes and from them. `None` if this runtime has no volumes.
+    /// Returns the volume import/export handle. `None` if volumes are unsupported.
     fn copier(&self) -> Option<docker::Copier> {
         None
     }
@@ -442,7 +439,7 @@ pub trait Runtime: fmt::Debug + Send + Sync + 'static {
         progress: OnProgress,
     ) -> BoxFuture<'a, Result<Started, RuntimeError>>;
 
-    /// Stops giving the instance processor time. It keeps its memory and sockets.
+    /// Suspends the instance. It keeps its memory and sockets.
     fn freeze<'a>(&'a self, id: &'a InstanceId) -> BoxFuture<'a, Result<(), RuntimeError>>;
 
     /// Resumes a frozen instance.
@@ -457,8 +454,8 @@ pub trait Runtime: fmt::Debug + Send + Sync + 'static {
         grace: Duration,
     ) -> BoxFuture<'a, Result<(), RuntimeError>>;
 
-    /// As [`Runtime::stop`], but only the first process of the instance gets the signal, because it lets
-    /// its children finish their work. In a container, [`Runtime::stop`] does the same.
+    /// Like [`Runtime::stop`], but signals only the main process, which shuts down its children
+    /// gracefully. Equivalent for containers.
     fn stop_first<'a>(
         &'a self,
         id: &'a InstanceId,
@@ -474,15 +471,14 @@ pub trait Runtime: fmt::Debug + Send + Sync + 'static {
         Box::pin(async { None })
     }
 
-    /// The connections on a port of an instance that the system has opened and the program has not
-    /// accepted yet. `None` if it does not listen there, or the runtime cannot see that.
+    /// Returns the accept queue length of an instance's port. `None` if not listening or unknown.
     fn queued<'a>(&'a self, id: &'a InstanceId, port: u16) -> BoxFuture<'a, Option<u32>> {
         let _ = (id, port);
         Box::pin(async { None })
     }
 
-    /// Checks that whoever listens at the address of an instance is no stranger. The error says who is. A
-    /// container with a network of its own has its address to itself.
+    /// Verifies that the instance owns the listener at `address`; the error names the actual owner.
+    /// Always holds in a private network namespace.
     fn check_port<'a>(
         &'a self,
         id: &'a InstanceId,
@@ -506,8 +502,8 @@ pub trait Runtime: fmt::Debug + Send + Sync + 'static {
         Box::pin(async { None })
     }
 
-    /// Runs a command beside an instance for at most `limit`: as the same user, with the same variables,
-    /// files and folder. The error says why it did not exit with code 0.
+    /// Runs a command for at most `limit` with an instance's user, environment, files and working
+    /// directory. Fails unless it exits with code 0.
     fn run_beside<'a>(
         &'a self,
         spec: &'a InstanceSpec,
@@ -532,14 +528,14 @@ pub trait Runtime: fmt::Debug + Send + Sync + 'static {
         Box::pin(async { Err(ExecError::Unsupported(self.name())) })
     }
 
-    /// What an instance uses. `None` if the runtime cannot tell.
+    /// Returns an instance's resource usage, if available.
     fn usage<'a>(&'a self, id: &'a InstanceId) -> BoxFuture<'a, Option<Usage>> {
         let _ = id;
         Box::pin(async { None })
     }
 
-    /// Finds the running instances of this node and takes over their exit events and logs. Removes
-    /// what is left of instances that ended. Called at start-up and after [`RuntimeEvent::Back`].
+    /// Adopts this node's running instances, including their exit events and logs, and cleans up
+    /// after exited ones. Called at startup and after [`RuntimeEvent::Back`].
     fn adopt(&self) -> BoxFuture<'_, Result<Vec<Found>, RuntimeError>>;
 
     /// Stops watching the instances, as dropping the runtime does. They keep running, and another
@@ -552,8 +548,8 @@ pub trait Runtime: fmt::Debug + Send + Sync + 'static {
         Box::pin(async { Ok(Vec::new()) })
     }
 
-    /// Removes what these nodes of the cluster left within reach of this runtime, such as
-    /// containers on a shared Docker engine. The nodes must be gone for good.
+    /// Removes resources orphaned by these nodes, such as containers on a shared Docker engine. The
+    /// nodes must be permanently gone.
     fn remove_left_by<'a>(
         &'a self,
         gone: &'a BTreeSet<NodeId>,

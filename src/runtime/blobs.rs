@@ -1,7 +1,7 @@
-//! The blobs on the disk of one node, each in a file that is named by its digest. A file gets that name
-//! only when it is complete, checked and durable.
+//! Local content-addressed blob store. A file is renamed to its digest only once complete, verified
+//! and durable.
 //!
-//! Knows nothing of other nodes, nor of what is needed. All methods block.
+//! All methods block.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -19,16 +19,17 @@ use crate::model::units::round_bytes;
 /// How long a blob is kept after it was last needed.
 pub const KEPT_FOR: Duration = Duration::from_secs(24 * 3600);
 
-/// The same where room is short. The release that names a new blob begins when all its blobs have arrived.
+/// Minimum retention under disk pressure. Protects new blobs, which are unreferenced until the
+/// upload completes and the release begins.
 pub const KEPT_AT_LEAST: Duration = Duration::from_secs(600);
 
-/// What blobs leave free on the disk, in bytes, for the registry and for logs.
+/// Disk headroom in bytes reserved for the registry and logs.
 const SPARE: u64 = 16 << 20;
 
-/// The ending of the folder into which an archive was unpacked.
+/// Extension of directories holding unpacked archives.
 const UNPACKED: &str = "unpacked";
 
-/// Why a blob was not stored. Nothing of it is left.
+/// Failure to store a blob. No partial data remains.
 #[derive(Debug, thiserror::Error)]
 pub enum BlobError {
     #[error("its disk has {} free, and {} are needed", round_bytes(*.free), round_bytes(*.needed))]
@@ -39,11 +40,11 @@ pub enum BlobError {
     Disk(#[from] io::Error),
 }
 
-/// The folder with the blobs.
+/// A directory of content-addressed blobs.
 #[derive(Debug, Clone)]
 pub struct BlobStore(PathBuf);
 
-/// A blob that is being written. It is removed if this is dropped.
+/// A partially written blob, deleted on drop.
 pub struct NewBlob {
     file: NamedTempFile,
     hash: Context,
@@ -65,7 +66,7 @@ impl NewBlob {
 }
 
 impl BlobStore {
-    /// The folder is created with the first blob.
+    /// The directory is created lazily.
     pub fn new(data_dir: &Path) -> Self {
         Self(data_dir.join("blobs"))
     }
@@ -79,10 +80,10 @@ impl BlobStore {
         self.0.join(digest.hex())
     }
 
-    /// Whether a blob is here. If so, it counts as needed at this time.
+    /// Updates a blob's last-used time. Returns whether it exists.
     pub fn touch(&self, digest: Digest, now: Wall) -> bool {
         let time = UNIX_EPOCH + Duration::from_millis(now.0);
-        // A disk that is read-only removes nothing either.
+        // Ignore errors: GC cannot delete from a read-only disk either.
         (File::open(self.path(digest)).map(|file| file.set_modified(time))).is_ok()
     }
 
@@ -96,14 +97,14 @@ impl BlobStore {
         }
     }
 
-    /// `None` if the blob is not here, or is no manifest.
+    /// Reads a manifest. `None` if the blob is missing or is not a manifest.
     pub fn manifest(&self, digest: Digest) -> Option<Manifest> {
         let file = File::open(self.path(digest)).ok()?;
         serde_json::from_reader(io::BufReader::new(file.take(MANIFEST_MAX))).ok()
     }
 
     /// # Errors
-    /// The disk has no room for this many more bytes.
+    /// There is not enough free disk space for `bytes`.
     pub fn check_room(&self, bytes: u64) -> Result<(), BlobError> {
         fs::create_dir_all(&self.0)?;
         let disk = rustix::fs::statvfs(&self.0).map_err(io::Error::from)?;
@@ -117,17 +118,17 @@ impl BlobStore {
     }
 
     /// # Errors
-    /// The disk has no room for a blob of this size.
+    /// There is not enough free disk space for a blob of this size.
     pub fn create(&self, size: u64) -> Result<NewBlob, BlobError> {
         self.check_room(size)?;
         let (file, hash) = (NamedTempFile::new_in(&self.0)?, Context::new(&SHA256));
         Ok(NewBlob { file, hash })
     }
 
-    /// Makes a blob durable under its digest.
+    /// Verifies a blob and persists it under its digest.
     ///
     /// # Errors
-    /// It has another digest, or the disk has not taken it.
+    /// Digest mismatch or disk failure.
     pub fn keep(&self, NewBlob { file, hash }: NewBlob, digest: Digest) -> Result<(), BlobError> {
         if hash.finish().as_ref() != digest.0 {
             return Err(BlobError::Damaged(digest));
@@ -137,7 +138,7 @@ impl BlobStore {
         Ok(File::open(&self.0)?.sync_all()?)
     }
 
-    /// Removes a blob if its bytes are no longer those of its digest, so that it is fetched again.
+    /// Removes a blob that fails digest verification, so that it is refetched.
     pub fn remove_if_damaged(&self, digest: Digest) {
         let hashed = || -> io::Result<bool> {
             let (mut file, mut hash) = (File::open(self.path(digest))?, Context::new(&SHA256));
@@ -153,10 +154,10 @@ impl BlobStore {
         }
     }
 
-    /// Unpacks an archive unless that was done before, and returns the path of its file or folder.
+    /// Unpacks an archive if necessary, and returns the path of the extracted file or directory.
     ///
     /// # Errors
-    /// The blob is missing or no such archive, or the disk is full.
+    /// The blob is missing or not a valid archive, or the disk is full.
     pub fn unpacked(&self, digest: Digest) -> Result<PathBuf, BlobError> {
         let folder = self.path(digest).with_extension(UNPACKED);
         if !folder.exists() {
@@ -164,11 +165,11 @@ impl BlobStore {
             self.check_room(archive.metadata()?.len())?;
             let new = tempfile::tempdir_in(&self.0)?;
             let mut archive = tar::Archive::new(io::BufReader::new(archive));
-            // All times in the archive are equal, and a web server would take a changed file for the old one.
+            // Archive mtimes are constant, which would defeat a web server's cache validation.
             archive.set_preserve_mtime(false);
             archive.unpack(&new)?;
             rustix::fs::syncfs(File::open(&new)?).map_err(io::Error::from)?;
-            // Another start may have been faster.
+            // A concurrent start may have won the race.
             fs::rename(&new, &folder)
                 .or_else(|error| folder.exists().then_some(()).ok_or(error))?;
         }
@@ -180,8 +181,8 @@ impl BlobStore {
         }
     }
 
-    /// Removes the blobs that are not `needed` and were last needed more than `after` ago, and what an
-    /// earlier process has left unfinished. Returns how many blobs that were.
+    /// Garbage-collects blobs that are not `needed` and unused for `after`, and stale temporary
+    /// files. Returns the number of blobs removed.
     pub fn sweep(&self, needed: &BTreeSet<Digest>, after: Duration, now: Wall) -> usize {
         let mut removed = 0;
         for entry in fs::read_dir(&self.0).into_iter().flatten().flatten() {
@@ -200,7 +201,7 @@ impl BlobStore {
         removed
     }
 
-    /// First takes its name from a folder, so that a part of it is never taken for the whole.
+    /// Renames a directory before deleting it, so that a partial one is never used.
     fn remove_folder(&self, path: &Path) -> io::Result<()> {
         let doomed = path.with_extension("removed");
         fs::rename(path, &doomed)?;

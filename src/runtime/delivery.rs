@@ -1,5 +1,5 @@
-//! Asks the supervisor of a job what has become of its event. Its node may have been replaced since it
-//! got the event, and another one may wait for the result.
+//! Queries a job's supervisor for the status of its event. The daemon may have been replaced since
+//! delivery, while another node awaits the result.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -23,10 +23,10 @@ const EXIT_CODE: &str = "maelstrom-exit-code";
 /// The longest result in bytes: more than a supervisor keeps.
 const RESULT_MAX: usize = 128 * 1024;
 
-/// A supervisor answers within a millisecond, unless the machine is short of everything.
+/// Response timeout. Supervisors respond within a millisecond unless the host is overloaded.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What has become of the event of a job.
+/// Execution status of a job.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum JobState {
@@ -35,16 +35,16 @@ pub enum JobState {
     Ended(i32, String),
 }
 
-/// How a job is asked to end.
+/// Signal used to stop a job.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum EndSignal {
-    /// Somebody pressed Ctrl-C.
+    /// SIGINT, as from Ctrl-C.
     Interrupt,
     Terminate,
 }
 
-/// Asks the job at this address for the delivery of an event, and ends it if there is a signal. `None`
-/// if the job has another event, or does not answer.
+/// Queries the job at `address` for delivery `id`, optionally signaling it. `None` if it handles
+/// another event or does not respond.
 pub async fn ask(address: SocketAddr, id: &str, end: Option<EndSignal>) -> Option<JobState> {
     let exchanged = async {
         let mut request = http::Request::get("/").header(HOST, LOCALHOST);

@@ -1,7 +1,5 @@
-//! Containers through the API of the Docker engine. They survive the daemon and are adopted by the
-//! next one. No container is ever leaked, and none of another node, cluster or program is touched.
-//!
-//! Makes no decisions and knows nothing of requests, queues or the registry.
+//! Docker runtime. Containers survive the daemon and are adopted by its successor. It never leaks
+//! containers or touches those of other nodes, clusters or tools.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -83,11 +81,11 @@ struct Shared {
     files: Files,
     network: PrivateNetwork,
     parent: parent::Parent,
-    /// The bytes of memory for all containers together.
+    /// Total memory limit for all containers, in bytes.
     memory: std::sync::OnceLock<u64>,
     /// The engine's default log driver.
     log_driver: String,
-    /// The processor of the engine's machine, in the words of images. Empty if unknown.
+    /// CPU architecture of the Docker host (OCI name). Empty if unknown.
     processor: &'static str,
     /// Whether `adopt` was called. Before that, a container that is not in the table is not a
     /// stray.
@@ -97,15 +95,14 @@ struct Shared {
 }
 
 impl DockerRuntime {
-    /// Connects to Docker and starts to watch for containers that end. `host` is the path of
-    /// Docker's socket or a `DOCKER_HOST` (`unix://PATH`, `tcp://HOST:PORT`); `None` stands for
-    /// `/var/run/docker.sock`.
+    /// Connects to Docker and starts watching for container exits. `host` is a socket path or a
+    /// `DOCKER_HOST` (`unix://PATH`, `tcp://HOST:PORT`), and defaults to `/var/run/docker.sock`.
     ///
-    /// `data_dir` must exist. `events` should have room for one event per instance: a full queue
-    /// delays reports, but loses none.
+    /// `data_dir` must exist. `events` should have capacity for one event per instance: a full
+    /// channel delays events but drops none.
     ///
     /// # Errors
-    /// Docker does not answer (`unavailable`), or the host is of a kind that is not supported.
+    /// Docker is unreachable (`unavailable`), or the kind of host is unsupported.
     pub async fn connect(
         host: Option<&str>,
         data_dir: &Path,
@@ -149,10 +146,10 @@ impl DockerRuntime {
         Ok(Self(shared))
     }
 
-    /// Checks whether Docker answers on `host`, to choose a runtime.
+    /// Checks whether Docker is reachable on `host`, for runtime auto-detection.
     ///
     /// # Errors
-    /// Docker does not answer; the text says what to do.
+    /// Docker does not respond. The message suggests a fix.
     pub async fn ping(host: Option<&str>) -> Result<(), RuntimeError> {
         Client::connect(host)
             .await
@@ -294,7 +291,8 @@ impl Runtime for DockerRuntime {
         progress: OnProgress,
     ) -> BoxFuture<'a, Result<Started, RuntimeError>> {
         let (shared, spec) = (Arc::clone(&self.0), spec.clone());
-        // In a task of its own: if the caller is cancelled, what was created is still removed.
+        // Spawned for cancellation safety: anything created is cleaned up even if the caller is
+        // cancelled.
         let (reply, result) = oneshot::channel();
         crate::base::telemetry::spawn("docker-start", start::start(shared, spec, progress, reply));
         Box::pin(async move { result.await.unwrap_or_else(|_| Err(panicked())) })
@@ -325,7 +323,7 @@ impl Runtime for DockerRuntime {
         grace: Duration,
     ) -> BoxFuture<'a, Result<(), RuntimeError>> {
         let (shared, id, signal) = (Arc::clone(&self.0), id.clone(), signal.to_owned());
-        // In a task of its own, so that a stop is completed once it has begun.
+        // Spawned so that the stop completes even if the caller is cancelled.
         let task = crate::base::telemetry::spawn("docker-stop", async move {
             ending::stop(&shared, &id, &signal, grace).await
         });
@@ -335,7 +333,7 @@ impl Runtime for DockerRuntime {
     fn listening<'a>(&'a self, id: &'a InstanceId) -> BoxFuture<'a, Option<Vec<SocketAddr>>> {
         Box::pin(async move {
             let instance = self.0.table.get(id).filter(|_| self.0.client.is_local())?;
-            // On the host's network, the sockets of all other programs would be found too.
+            // With host networking, this would also list the sockets of unrelated processes.
             let pid = Some(instance.pid()).filter(|pid| *pid != 0 && !instance.is_on_host())?;
             let list_sockets = move || listening::of_network(pid);
             tokio::task::spawn_blocking(list_sockets).await.ok()?
@@ -353,7 +351,8 @@ impl Runtime for DockerRuntime {
                 .table
                 .get(id)
                 .filter(|one| one.is_on_host() && self.0.client.is_local());
-            // Only root sees the sockets of a container, and only if the engine counts processes as we do.
+            // Inspecting a container's sockets requires root and the same PID namespace as the
+            // engine.
             let pid = instance.and_then(|one| i32::try_from(one.pid()).ok());
             let Some(pid) =
                 pid.filter(|pid| tree::instance_env(*pid).is_some_and(|(found, _)| found == *id))
@@ -507,7 +506,7 @@ impl Shared {
             .flatten()
     }
 
-    /// Lets a container run that is not in the table, because a frozen one cannot end.
+    /// Thaws an untracked container, since a frozen one cannot exit.
     async fn thaw_unknown(&self, container: &str) {
         let found = self.client.inspect(container).await;
         let state = found.ok().and_then(|found| found.state).unwrap_or_default();
@@ -524,7 +523,7 @@ impl Shared {
     }
 }
 
-/// Thaws a container in the way in which it was frozen. A running container is not an error.
+/// Thaws a container using the mechanism that froze it. A running container is not an error.
 async fn thaw(shared: &Shared, container: &str, frozen: &mut Frozen) -> Result<(), CallError> {
     match frozen {
         Frozen::No => return Ok(()),
@@ -547,7 +546,7 @@ async fn thaw(shared: &Shared, container: &str, frozen: &mut Frozen) -> Result<(
             });
             match call.await {
                 Ok(()) => {}
-                // Someone else has unpaused it, or it has ended.
+                // The container was unpaused externally or has exited.
                 Err(error) if error.is_missing() || error.message.contains("is not paused") => {}
                 Err(error) if error.is_conflict() => {}
                 Err(error) => return Err(error),

@@ -1,7 +1,5 @@
-//! What both runtimes need for `maelctl exec`: the arguments of the supervisor that runs the command
-//! (`src/supervisor/exec.rs`), and temporary instances.
-//!
-//! Starts nothing itself.
+//! Shared runtime support for `maelctl exec`: supervisor arguments (`src/supervisor/exec.rs`) and
+//! temporary instance specs.
 
 use std::fmt;
 use std::sync::Arc;
@@ -15,10 +13,11 @@ use crate::model::session::Exec;
 use crate::runtime::ExecError;
 use crate::supervisor::exec::{IDLE, SESSION};
 
-/// The version of temporary instances, by which the next daemon knows them. No fingerprint is a word.
+/// Sentinel version that identifies temporary instances on adoption. Cannot collide with a
+/// fingerprint.
 const TEMPORARY: &str = "temporary";
 
-/// Where a temporary container has its first process.
+/// In-container path of a temporary instance's idle process.
 const IDLE_PROGRAM: &str = "/run/maelstrom/idle";
 
 /// Both directions of a session: to and from the supervisor of a command, or a client.
@@ -45,18 +44,18 @@ pub(super) fn static_supervisor() -> Result<std::path::PathBuf, ExecError> {
 }
 
 impl InstanceSpec {
-    /// An instance with all that this one has, in which nothing runs but the commands of
-    /// [`Runtime::exec`](super::Runtime::exec).
+    /// Converts this to a spec with the same environment that runs only
+    /// [`Runtime::exec`](super::Runtime::exec) commands.
     ///
     /// # Errors
-    /// The supervisor for containers is missing.
+    /// The container supervisor is not installed.
     pub fn into_temporary(self) -> Result<Self, ExecError> {
         let mut component = Component::clone(&self.component);
         match &mut component.workload {
             Workload::Command(command) => {
                 let program = supervisor::of_this_machine().display().to_string();
                 command.argv = vec![program, IDLE.to_owned()];
-                // Another instance may have the port.
+                // The port may be in use by another instance.
                 (component.kind, component.port) = (Kind::Worker, None);
             }
             Workload::Image(image) => {
@@ -69,7 +68,8 @@ impl InstanceSpec {
                     read_only: true,
                     options: String::new(),
                 });
-                // A proxy that finds containers by their labels would send it requests.
+                // Clear the labels, or a proxy with label-based discovery would route requests to
+                // this instance.
                 component.labels.clear();
             }
         }
@@ -86,7 +86,7 @@ impl InstanceSpec {
 }
 
 impl Found {
-    /// Whether it was started for a session, which has ended with its daemon.
+    /// Whether this is a temporary instance from an exec session of a previous daemon.
     pub fn is_temporary(&self) -> bool {
         self.version == TEMPORARY
     }

@@ -1,9 +1,8 @@
-//! Settings that instances get as files, and the names that they may call. The files are kept in memory and never on a disk, in a
-//! directory that only the user of the instance may enter. They are removed with their instance; the next
-//! daemon removes those that a killed one left.
+//! Per-instance files: file-based settings and service mesh names.
 //!
-//! Knows nothing of how an instance is started. Blocks the calling thread, because the files are
-//! small and in memory.
+//! They live on tmpfs, never on disk, in a directory accessible only to the instance's user. They
+//! are removed with the instance, or by the next daemon after a crash. IO is synchronous because
+//! the files are small and in memory.
 
 use std::fs;
 use std::io::{self, Write as _};
@@ -21,7 +20,7 @@ use crate::base::id::InstanceId;
 use crate::model::cfg::Delivery;
 use crate::model::failure::Phase;
 
-/// Where file systems in memory are usually mounted.
+/// Common tmpfs mount points.
 const IN_MEMORY: [&str; 2] = ["/dev/shm", "/run"];
 
 /// The types that `statfs` reports for tmpfs and ramfs.
@@ -30,15 +29,15 @@ const MEMORY_TYPES: [u64; 2] = [0x0102_1994, 0x8584_58f6];
 /// The directory of the files that have a name but no path.
 const NAMED: &str = "named";
 
-/// The directory with the names of an instance, and the socket for its keeper.
+/// Subdirectory for an instance's mesh names and the socket its socket holder connects to.
 const CALLS: &str = "calls";
 
-/// Who must be able to read the files.
+/// The user that needs read access to the files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Reader {
     /// The user of the daemon.
     Us,
-    /// Another user of this machine: its ID and that of its group.
+    /// Another local user, by UID and GID.
     User(u32, u32),
     /// Any user, because an image may run as any. The parent directory keeps the other users of
     /// this machine out; a container does not pass through it, because the files are mounted
@@ -56,7 +55,7 @@ pub(super) struct SettingsFiles {
     /// Variables that hold the path of a file: the name of the variable, and the path or name of
     /// the file.
     pub(super) variables: Vec<(String, String)>,
-    /// What the instance may call, and the directory with the record of that.
+    /// The instance's mesh names and the directory that stores them.
     pub(super) calls: Option<(Names, PathBuf)>,
 }
 
@@ -76,7 +75,7 @@ fn failed(reason: String) -> RuntimeError {
 }
 
 impl Files {
-    /// Creates no directory yet.
+    /// Directories are created lazily.
     pub(super) fn new(owner: &Owner) -> Self {
         let in_memory =
             |dir: &&str| rustix::fs::statfs(*dir).is_ok_and(|stat| is_memory(stat.f_type));
@@ -96,13 +95,13 @@ impl Files {
         self.instances().map(|(id, dir)| (id, dir.join(CALLS)))
     }
 
-    /// Waits until there is a new one among [`Self::callers`]. Only one task may wait.
+    /// Waits until an instance is added to [`Self::callers`]. Supports only one waiter.
     pub async fn new_caller(&self) {
         self.has_new_caller.notified().await;
     }
 
     fn instances(&self) -> impl Iterator<Item = (InstanceId, PathBuf)> {
-        // Nobody else must be able to write there: a record says what a socket leads to.
+        // The root must not be writable by others: its records determine mesh routing.
         let root = self.root.as_ref().filter(|root| check_root(root).is_ok());
         let entries = root.and_then(|root| fs::read_dir(root).ok());
         let entries = entries.into_iter().flatten().flatten();
@@ -191,7 +190,8 @@ impl Files {
                     0
                 };
                 fs::set_permissions(dir, fs::Permissions::from_mode(dir_mode | listing))?;
-                // The directories stay ours: the record of its names must be out of the reach of the instance.
+                // Keep ownership of the directories so that the instance cannot modify its mesh
+                // names.
                 std::os::unix::fs::chown(dir, None, gid)?;
             }
         }
@@ -225,7 +225,7 @@ impl Files {
         Ok(all)
     }
 
-    /// Where a running program finds the files that [`Self::write_files`] has written for it.
+    /// Returns the locations of files previously written by [`Self::write_files`].
     pub(super) fn placed(&self, spec: &InstanceSpec) -> SettingsFiles {
         let files = spec.cfg.iter().filter_map(|given| match &given.to {
             Delivery::File { path, variable } => Some((path, variable)),
@@ -284,8 +284,8 @@ fn may_write(dir: &str) -> bool {
     .is_ok()
 }
 
-/// Creates the root for the daemon's user alone. In a directory that everybody may write to,
-/// another user may have created it first; that is an error, unless the daemon may remove it.
+/// Creates the root directory, private to the daemon's user. In a world-writable parent, another
+/// user may have created it first; that is an error unless the daemon can remove it.
 fn create_root(root: &Path) -> io::Result<()> {
     if fs::symlink_metadata(root)
         .is_ok_and(|found| found.uid() != rustix::process::geteuid().as_raw())

@@ -1,7 +1,5 @@
-//! Freezes instances by writing the file of their cgroup in the kernel, where that is permitted.
-//! Docker's pause does the same 15 ms later, through containerd and runc.
-//!
-//! Knows only process ids and files, not the Docker API.
+//! Freezes instances directly through the cgroup freezer where permitted. This is 15 ms faster than
+//! Docker's pause, which goes through containerd and runc.
 
 use std::fs;
 use std::io;
@@ -14,7 +12,7 @@ use procfs::{FromRead as _, ProcessCGroups};
 /// millisecond; a process in uninterruptible IO takes as long as its disk.
 const SETTLE: Duration = Duration::from_secs(2);
 
-/// The pause between checks whether all processes have stopped.
+/// Poll interval while waiting for all processes to freeze.
 const POLL: Duration = Duration::from_millis(1);
 
 /// A cgroup that can be frozen.
@@ -25,8 +23,8 @@ pub(super) struct Freezer {
     v2: bool,
 }
 
-/// Writes to a file of the kernel, in a single write, because it takes each write as a whole
-/// command. `fs::write` would create a missing file in a plain directory.
+/// Writes a cgroup control file in a single write, since the kernel treats each as one command.
+/// Unlike `fs::write`, never creates the file.
 pub(super) fn write(file: &Path, text: &str) -> io::Result<()> {
     let mut file = fs::OpenOptions::new().write(true).open(file)?;
     io::Write::write_all(&mut file, text.as_bytes())
@@ -88,7 +86,7 @@ impl Freezer {
         }
     }
 
-    /// Whether all its processes have stopped.
+    /// Whether all processes in the cgroup are frozen.
     fn is_still(&self) -> io::Result<bool> {
         if !self.v2 {
             return Ok(fs::read_to_string(&self.control)?.trim() == "FROZEN");
@@ -104,7 +102,7 @@ impl Freezer {
         let settled = tokio::time::timeout(SETTLE, async {
             while !self.is_still()? {
                 tokio::time::sleep(POLL).await;
-                // Version 1 may stay in FREEZING until the state is written again.
+                // A cgroup v1 freezer may stay in FREEZING until the state is written again.
                 self.set(true)?;
             }
             Ok(())

@@ -1,7 +1,7 @@
-//! The ports on which an instance listens, whether it accepts connections there, and what to do if
-//! requests are sent to another one: many programs ignore `PORT`.
+//! Inspects an instance's listening sockets and accept queues, and diagnoses port mismatches, since
+//! many programs ignore `PORT`.
 //!
-//! Starts and stops nothing, but can restrict the port of an instance to loopback.
+//! Can also restrict an instance's port to loopback.
 
 mod sock_diag;
 
@@ -24,17 +24,18 @@ const RESOLVER: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 11));
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Listener {
     address: SocketAddr,
-    /// Connections that the system has opened and the program has not accepted yet.
+    /// Accept queue length.
     queued: u32,
     inode: u64,
-    /// The ID of the user who opened it.
+    /// UID of the socket's owner.
     user: u32,
-    /// Whether it is bound to the loopback interface. `/proc` does not tell.
+    /// Whether the socket is bound to the loopback interface. Not available from `/proc`.
     is_on_loopback: bool,
 }
 
 impl Listener {
-    /// Its address, or 127.0.0.1 if it has every address of the loopback interface only.
+    /// Returns the effective address: 127.0.0.1 for a wildcard socket bound to the loopback
+    /// interface.
     fn reached_at(&self) -> SocketAddr {
         if self.is_on_loopback && self.address.ip().is_unspecified() {
             (Ipv4Addr::LOCALHOST, self.address.port()).into()
@@ -55,11 +56,11 @@ pub(super) fn of_processes(pids: &[Pid]) -> Vec<SocketAddr> {
         .collect()
 }
 
-/// Binds the sockets with which these processes listen on `port` of every address to the loopback interface
-/// (`SO_BINDTODEVICE` in socket(7)). From then on the system refuses the connections of other machines.
+/// Binds the wildcard listeners of `pids` on `port` to the loopback interface (`SO_BINDTODEVICE`,
+/// see socket(7)), blocking remote connections.
 ///
 /// # Errors
-/// The system refuses access to the socket of a process: that needs Linux 5.6 and ptrace permission.
+/// The socket is inaccessible; this requires Linux 5.6 and ptrace permission.
 pub(super) fn restrict_to_loopback(port: u16, pids: impl FnOnce() -> Vec<Pid>) -> io::Result<()> {
     let is_open =
         |one: &Listener| one.address.port() == port && one.reached_at().ip().is_unspecified();
@@ -75,7 +76,7 @@ pub(super) fn restrict_to_loopback(port: u16, pids: impl FnOnce() -> Vec<Pid>) -
             }
             let process = pidfd_open(pid, PidfdFlags::empty())?;
             let socket = pidfd_getfd(process, number, PidfdGetfdFlags::empty())?;
-            // The process may have used the number for another socket meanwhile.
+            // The descriptor may have been reused for another socket.
             if rustix::fs::fstat(&socket)?.st_ino == inode {
                 socket2::Socket::from(socket).bind_device(Some(b"lo"))?;
             }
@@ -84,12 +85,12 @@ pub(super) fn restrict_to_loopback(port: u16, pids: impl FnOnce() -> Vec<Pid>) -
     Ok(())
 }
 
-/// Checks that no stranger listens where the requests for an instance go: any user may open its port while
-/// the program is starting. `pids` are the processes of the instance. Root and the user of the daemon are no
-/// strangers to an instance that has their rights, so that it may have a helper open the port, as `docker run -p` does.
+/// Verifies that the listener at `address` belongs to the instance's `pids`, since any user could
+/// hijack the port during startup. Unless the instance has its own user, sockets of root and the
+/// daemon's user are trusted, to allow helpers such as `docker run -p`.
 ///
 /// # Errors
-/// Says who listens there.
+/// Nothing listens there, or a foreign process does.
 pub(super) fn check_owner(
     address: SocketAddr,
     has_own_user: bool,
@@ -97,7 +98,7 @@ pub(super) fn check_owner(
 ) -> Result<(), CheckError> {
     let mut there = listeners(None);
     if there.is_empty() {
-        // The system does not tell.
+        // Socket information is unavailable.
         return Ok(());
     }
     there.retain(|one| {
@@ -119,8 +120,8 @@ pub(super) fn check_owner(
     }
 }
 
-/// All addresses on which programs listen in the network of a process. `None` if we cannot see the
-/// process: it is gone, or only the container engine knows it under this ID.
+/// Lists the listening addresses in a process's network namespace. `None` if it has exited or is in
+/// another PID namespace.
 pub(super) fn of_network(pid: i64) -> Option<Vec<SocketAddr>> {
     fs::metadata(format!("/proc/{pid}/net/tcp")).ok()?;
     let addresses = listeners(Some(pid))
@@ -130,8 +131,8 @@ pub(super) fn of_network(pid: i64) -> Option<Vec<SocketAddr>> {
     Some(addresses.collect())
 }
 
-/// The connections on a port that the system has opened and no program has accepted yet, in the
-/// network of a process or in our own. `None` if nobody listens there.
+/// Returns a port's accept queue length in the network namespace of `pid`, or ours. `None` if there
+/// is no listener.
 pub(super) fn queued(pid: Option<i64>, port: u16) -> Option<u32> {
     let on_port = listeners(pid)
         .into_iter()
@@ -139,13 +140,13 @@ pub(super) fn queued(pid: Option<i64>, port: u16) -> Option<u32> {
     on_port.map(|listener| listener.queued).max()
 }
 
-/// The addresses of this machine at which programs listen on a port.
+/// The local addresses that have a listener on this port.
 pub fn on_port(port: u16) -> Vec<SocketAddr> {
     let addresses = listeners(None).into_iter().map(|one| one.address);
     addresses.filter(|address| address.port() == port).collect()
 }
 
-/// All listening sockets in the network of a process, or in our own, except those for calls.
+/// Lists listeners in the network namespace of `pid`, or ours, excluding service mesh sockets.
 fn listeners(pid: Option<i64>) -> Vec<Listener> {
     let mut all = match pid {
         Some(pid) => table(&pid.to_string()),
@@ -160,7 +161,7 @@ fn sockets(pid: &Pid) -> impl Iterator<Item = u64> + use<> {
     descriptors(*pid).map(|(_, inode)| inode)
 }
 
-/// The number and the inode of each socket that a process has open.
+/// Iterates over the descriptor and inode of each of a process's sockets.
 fn descriptors(pid: Pid) -> impl Iterator<Item = (RawFd, u64)> {
     let open = Process::new(pid.as_raw_pid()).and_then(|process| process.fd());
     open.into_iter().flatten().flatten().filter_map(|info| {
@@ -183,18 +184,17 @@ fn table(pid: &str) -> Vec<Listener> {
     }))
 }
 
-/// What to do about an instance that does not answer yet.
+/// Recommended action for an instance that is not responding yet.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Advice {
-    /// It listens where it should, or nowhere yet: wait.
+    /// Keep waiting: the instance listens on the expected address, or is not listening yet.
     Wait,
-    /// It only listens on this other address: send the requests there.
+    /// Send requests to this address instead, the only one the instance listens on.
     Use(SocketAddr),
-    /// It listens elsewhere, and nothing shows whether that is intended. The text says what its
-    /// owner can do.
+    /// It listens elsewhere, possibly on purpose. Holds a hint for the user.
     Tell(String),
-    /// It listens on the right port where no request can reach it. The text says what its owner can
-    /// do. Some databases do so while they are set up.
+    /// It listens on the right port but an unreachable address, as some databases do during
+    /// initialization. Holds a hint for the user.
     Refuse(String),
 }
 
@@ -271,7 +271,7 @@ pub fn advise(
     }
 }
 
-/// The lowest port of a container that can be reached, unless it listens on the `expected` one.
+/// The container's lowest reachable port, unless it listens on the `expected` one.
 pub fn first_port(expected: SocketAddr, listening: &[SocketAddr]) -> Option<SocketAddr> {
     let outside = listening.iter();
     let outside = outside.filter(|found| !found.ip().to_canonical().is_loopback());

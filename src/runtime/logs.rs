@@ -1,8 +1,7 @@
-//! The log book: the output of instances, access logs and the entries of the event log, stored on disk
-//! within bounds and streamed to followers.
+//! Log store: instance output, access logs and the event log, with bounded disk usage and live
+//! tailing.
 //!
-//! It outlives instances and the daemon. Text is stored unchanged. Knows nothing of processes,
-//! containers or HTTP.
+//! Logs outlive instances and the daemon. Text is stored verbatim.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -35,28 +34,27 @@ use segments::Segments;
 /// too, so both runtimes show the same lines.
 pub const LINE_MAX: usize = 16 * 1024;
 
-/// The time to copy some lines, several times over.
+/// Time allowed for capture tasks to flush pending output.
 const CATCH_UP: Duration = Duration::from_millis(20);
 
-/// How many of the node's own log lines about a component can wait for the disk. The node writes about
-/// three for each start or stop of an instance.
+/// Maximum buffered system lines per component. Each instance start or stop writes about three.
 const WAITING_MAX: usize = 64;
 
-/// How many bytes of an access log or of events can wait for the disk: 10,000 events at once, or a fifth of
-/// a second at 50,000 requests a second.
+/// Maximum buffered bytes per access or event log: 10,000 events, or 200 ms at 50,000 requests per
+/// second.
 const RECORDS_WAITING_MAX: usize = 4 << 20;
 
-/// How many compressed files are read for the last lines of an instance. They have some 60,000 lines.
+/// The number of compressed segments searched for an instance's log tail (about 60,000 lines).
 const RECENT_FILES: usize = 8;
 
 /// How many logs are open at once. Each takes one of the 1024 file descriptors that a process has
 /// by default; opening a closed one again takes about 20 µs.
 const OPEN_MAX: usize = 128;
 
-/// What a log holds.
+/// The type of a log.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum LogKind {
-    /// What the instances of a component write.
+    /// Output of a component's instances.
     #[default]
     Output,
     /// One line for each request to a component.
@@ -65,7 +63,7 @@ pub enum LogKind {
     Events,
 }
 
-/// Identifies a log. As text it is the name of its files.
+/// Identifies a log. Its string form is used in the log's file names.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct LogName {
     kind: LogKind,
@@ -105,7 +103,7 @@ impl fmt::Display for LogName {
     }
 }
 
-/// Where a line came from.
+/// The stream that a log line belongs to.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, strum::Display,
 )]
@@ -129,14 +127,15 @@ pub struct Line {
     pub text: String,
 }
 
-/// What all logs have in common.
+/// State shared by all logs.
 #[derive(Debug)]
 struct Shared {
     dir: PathBuf,
     retention: Retention,
-    /// The running time at the last sweep.
+    /// Cumulative uptime at the last sweep.
     running: Mutex<Duration>,
-    /// Counts the writes to all logs, so that a follower knows which lines its search has seen.
+    /// Global write sequence number, used by followers to skip lines already returned by their
+    /// search.
     writes: AtomicU64,
     followers: Mutex<Vec<Follower>>,
 }
@@ -146,9 +145,9 @@ struct Shared {
 struct Log {
     name: LogName,
     shared: Arc<Shared>,
-    /// Locked for moments only, by any thread.
+    /// This lock is held only briefly, so any thread may take it.
     waiting: Mutex<Waiting>,
-    /// Locked while the disk works, so only by threads that may block.
+    /// Held during disk IO; lock only on blocking threads.
     stored: Mutex<Stored>,
 }
 
@@ -156,12 +155,11 @@ struct Log {
 #[derive(Debug, Default)]
 struct Waiting {
     lines: Vec<Line>,
-    /// The length of their texts.
+    /// Total text size in bytes.
     bytes: usize,
-    /// Messages for which there was no place.
+    /// Number of messages dropped because the buffer was full.
     lost: u64,
-    /// The number of the last use, counted over all logs: the log with the lowest one is closed
-    /// first.
+    /// LRU sequence number of the last access.
     used: u64,
 }
 
@@ -173,7 +171,7 @@ struct Stored {
 }
 
 impl Log {
-    /// Locks the files. Messages that were waiting are written first.
+    /// Locks the files, flushing pending messages first.
     fn stored(&self) -> MutexGuard<'_, Stored> {
         self.write([])
     }
@@ -235,12 +233,12 @@ impl Stored {
     }
 }
 
-/// All logs of this node. Many threads can use it at once. Calls block on the disk, so tasks make them
-/// `on_disk`; only [`LogBook::system`] and [`LogBook::record`] may be called from anywhere.
+/// The thread-safe store of this node's logs. Methods block on disk IO, so async tasks must wrap
+/// them in `on_disk`, except for [`LogBook::system`] and [`LogBook::record`].
 #[derive(Debug)]
 pub struct LogBook {
     shared: Arc<Shared>,
-    /// Wakes those who copy the output of instances.
+    /// Wakes the output capture tasks.
     asked: Notify,
     logs: Mutex<OpenLogs>,
 }
@@ -260,7 +258,7 @@ impl LogBook {
         Self::open_with(data_dir, Retention::default())
     }
 
-    /// As [`LogBook::open`], for logs that keep more or less than usual.
+    /// Like [`LogBook::open`], with custom retention.
     ///
     /// # Errors
     /// The directory cannot be created.
@@ -289,20 +287,20 @@ impl LogBook {
         self.shared.retention
     }
 
-    /// Waits until what instances have written so far is in the log, as far as that takes no longer than
-    /// a moment: whoever calls a function looks for its lines next.
+    /// Briefly waits for pending instance output to be captured, so that logs read right after an
+    /// invocation are current.
     pub async fn catch_up(&self) {
         self.asked.notify_waiters();
         tokio::time::sleep(CATCH_UP).await;
     }
 
-    /// Waits until somebody reads the log.
+    /// Waits until a reader requests a catch-up.
     pub async fn asked(&self) {
         self.asked.notified().await;
     }
 
-    /// The current time, for lines that have no time of their own. Reads the clock here instead of
-    /// getting a time from the caller, because lines arrive between two turns of any loop.
+    /// Returns the current time for lines without a timestamp. Reads the clock directly, because
+    /// lines arrive between ticks.
     #[expect(
         clippy::disallowed_methods,
         reason = "the stamp of a line decides nothing"
@@ -322,8 +320,8 @@ impl LogBook {
         drop(self.log(&LogName::output(component)).write(lines));
     }
 
-    /// Writes a message of the runtime about an instance. Never blocks: while the disk hangs, some
-    /// messages wait for it and the rest is counted as lost.
+    /// Logs a runtime message about an instance. Never blocks: during a disk stall, messages are
+    /// buffered up to a limit, then dropped and counted.
     pub fn system(&self, at: Wall, instance: &InstanceId, text: impl Into<String>) {
         let line = Line {
             at,
@@ -334,8 +332,7 @@ impl LogBook {
         self.write_soon(&LogName::output(&instance.component()), line);
     }
 
-    /// Writes a line that no instance wrote: that of a request, or an event. Never blocks, as
-    /// [`LogBook::system`].
+    /// Appends an access or event log line. Non-blocking, like [`LogBook::system`].
     pub fn record(&self, kind: LogKind, name: &ComponentName, at: Wall, text: String) {
         let line = Line {
             at,
@@ -367,7 +364,7 @@ impl LogBook {
         waiting.lines.push(line);
         let is_first = waiting.lines.len() == 1;
         drop(waiting);
-        // Whoever took the first one writes those that come after it too, or the next one does.
+        // Only the first buffered line schedules a flush, which covers the rest.
         if is_first && tokio::runtime::Handle::try_current().is_ok() {
             telemetry::spawn("log", on_disk(move || drop(log.stored())));
         }
@@ -386,8 +383,8 @@ impl LogBook {
         self.search(&search, || files.next().is_some()).lines
     }
 
-    /// The text of the last `count` lines that an instance wrote itself, oldest first and not sanitised.
-    /// It may be gone already. For the answer that says why it failed.
+    /// Returns an instance's last `count` output lines, oldest first and unsanitized, for failure
+    /// reports. Works after it has exited.
     pub fn last_lines(&self, instance: &InstanceId, count: usize) -> Vec<String> {
         // The node writes only a few lines of its own about an instance.
         let more = count.saturating_add(WAITING_MAX);
@@ -413,7 +410,7 @@ impl LogBook {
         (found.lines, follow)
     }
 
-    /// Writes the lines that wait for the disk. For the end of the daemon.
+    /// Flushes buffered lines. Called at shutdown.
     pub fn flush(&self) {
         let logs: Vec<Arc<Log>> = self.logs.lock().logs.values().cloned().collect();
         logs.iter().for_each(|log| drop(log.stored()));
@@ -449,7 +446,7 @@ impl OpenLogs {
     /// Closes the least recently used log that nobody uses now. Its files stay.
     fn close_oldest(&mut self, except: &Arc<Log>) {
         let idle = |log: &Arc<Log>| {
-            // The one reference is the map's.
+            // A strong count of 1 means that only the map holds the log.
             if Arc::ptr_eq(log, except) || Arc::strong_count(log) > 1 {
                 return None;
             }

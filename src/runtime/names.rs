@@ -1,8 +1,8 @@
-//! The names by which an instance calls other components. Each has a loopback address of its own, at
-//! which the node accepts the calls.
+//! Service mesh names of an instance. Each maps to its own loopback address, where the node accepts
+//! calls.
 //!
-//! [`Names`] is stored with the files of its instance, so a daemon that adopts the instance knows what it
-//! may call. Opens no socket for calls: `supervisor::keeper` holds them, and the daemon serves them.
+//! [`Names`] is stored with the instance's files so that it survives adoption. The supervisor's
+//! socket holder keeps the sockets open and the daemon serves them.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -18,35 +18,35 @@ use crate::base::hash::hash64;
 use crate::base::id::ComponentName;
 use crate::model::component::{Kind, Use, Workload};
 
-/// The port at the address of each name that leads to the main port of the callee, whichever that is.
-/// Linux gives no port above 60999 to a program that asks for a free one.
+/// Port on each mesh address that maps to the callee's main port. Above Linux's ephemeral range,
+/// which ends at 60999.
 pub const CALL_PORT: u16 = 61_000;
 
-/// The addresses of the names in a container that has a network of its own.
+/// Mesh address range in containers with a private network namespace.
 pub const CONTAINER_RANGE: &str = "127.1.0.0/24";
 
-/// The variable in which the SDKs of AWS look for the Invoke API.
+/// The environment variable from which the AWS SDKs read the Invoke API endpoint.
 const LAMBDA_VARIABLE: &str = "AWS_ENDPOINT_URL_LAMBDA";
 
 /// The file with the [`Names`] of an instance.
 const RECORD: &str = "names.json";
 
-/// The hosts file of a program.
+/// The name of a process instance's hosts file.
 pub(super) const HOSTS: &str = "hosts";
 
-/// What one instance may call.
+/// Service mesh configuration of one instance.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Names {
     pub callees: Vec<Callee>,
-    /// Where a function reaches the Invoke API.
+    /// The address at which a function reaches the Invoke API.
     pub invoke_api: Option<Ipv4Addr>,
-    /// Whether the instance is in the network of the node.
+    /// Whether the instance uses host networking.
     pub is_on_host: bool,
     /// The ports on which the instance is known to listen itself.
     pub own_ports: BTreeSet<u16>,
 }
 
-/// One name of an instance.
+/// A mesh name and the component it resolves to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Callee {
     pub name: String,
@@ -56,13 +56,13 @@ pub struct Callee {
     pub ports: BTreeSet<u16>,
 }
 
-/// Whether this is the address of a name, and so no address on which a program listens.
+/// Whether this is a service mesh address rather than an application listener.
 pub fn is_name(address: &SocketAddr) -> bool {
     matches!(address, SocketAddr::V4(v4) if matches!(v4.ip().octets(), [127, 1..=255, _, _]))
 }
 
 impl Names {
-    /// The names of an instance. They are the same at each call. `None` if it calls nothing.
+    /// Deterministically computes an instance's mesh names. `None` if it calls nothing.
     pub(super) fn of(spec: &InstanceSpec) -> Option<Self> {
         let (component, variables) = (&*spec.component, spec.variables());
         let is_on_host = component.uses_host_network();
@@ -116,9 +116,9 @@ impl Names {
         })
     }
 
-    /// The variables that lead to the callees, without those that the user has set. `own_port` is the
-    /// port of the instance. A container with its own network has its hosts file, and gets none for its
-    /// names: images read variables such as `REDIS_PORT` for purposes of their own.
+    /// Returns service discovery variables not already set by the user. `own_port` is the
+    /// instance's port. Containers with private networking rely on the hosts file instead, since
+    /// images give variables like `REDIS_PORT` their own meaning.
     pub(super) fn variables(&self, spec: &InstanceSpec, own_port: u16) -> Vec<(String, String)> {
         let mut all = Vec::new();
         for (one, address) in self.hosts(spec).filter(|_| self.is_on_host) {
@@ -128,7 +128,7 @@ impl Names {
             };
             let prefix = one.variable_prefix();
             let (host, set) = (format!("{prefix}_HOST"), spec.variables());
-            // With a host of the user's choice, this port would lead nowhere.
+            // The mesh port is invalid if the user overrode the host.
             if set.get(&*host).is_none_or(|host| *host == one.name) {
                 all.push((format!("{prefix}_PORT"), port.to_string()));
             }
@@ -144,10 +144,10 @@ impl Names {
         all
     }
 
-    /// Writes the record, and the hosts file of a program.
+    /// Writes the record and, for processes, the hosts file.
     ///
     /// # Errors
-    /// There is no room; or another instance has one of the addresses, which the next start avoids.
+    /// Out of space, or an address collides with another instance; the next start picks new ones.
     pub(super) fn write(&self, spec: &InstanceSpec, folder: &Path) -> io::Result<()> {
         let addresses = self.callees.iter().map(|callee| callee.address);
         for address in addresses.chain(self.invoke_api).filter(|_| self.is_on_host) {
@@ -161,7 +161,7 @@ impl Names {
             for (one, address) in self.hosts(spec) {
                 _ = writeln!(hosts, "{address} {}", one.name);
             }
-            // Some resolvers return the addresses of all lines with a name.
+            // Some resolvers return the addresses of every line that matches a name.
             let is_ours = |word: &str| spec.component.uses.iter().any(|one| one.name == word);
             for line in fs::read_to_string("/etc/hosts").unwrap_or_default().lines() {
                 let words = line.split_whitespace().filter(|word| !is_ours(word));
@@ -171,12 +171,12 @@ impl Names {
             let readable = std::os::unix::fs::PermissionsExt::from_mode(0o644);
             fs::set_permissions(folder.join(HOSTS), readable)?;
         }
-        // Last and in one step: the daemon serves the folders that have it.
+        // Write last and atomically: the daemon serves any directory containing this record.
         let bytes = serde_json::to_vec(self)?;
         atomic_file::write(&folder.join(RECORD), &bytes, Durability::Buffered)
     }
 
-    /// The record in the folder of an instance. `None` if the instance has ended.
+    /// Reads the record from an instance's directory. `None` if the instance has exited.
     pub fn read(folder: &Path) -> Option<Self> {
         serde_json::from_slice(&fs::read(folder.join(RECORD)).ok()?).ok()
     }

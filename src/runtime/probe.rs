@@ -1,8 +1,6 @@
-//! Checks whether an instance can take events: it must accept a connection and, if the component
-//! names a path, answer a `GET`.
+//! Health probes: a TCP connect, plus an HTTP `GET` if the component configures a path.
 //!
-//! Uses a new connection for each attempt, and so sees what the next client would see. Knows
-//! nothing of runtimes.
+//! Each attempt uses a new connection, as a new client would.
 
 use std::fmt;
 use std::io;
@@ -19,12 +17,11 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::model::component::{Component, Health, Kind, LOCALHOST, Workload};
 use crate::runtime::CheckError;
 
-/// The first pause between two attempts. A process answers about a millisecond after it was
-/// spawned. A refused connection on this machine takes 20 µs, so attempts at this rate cost a few
-/// percent of a core for moments only.
+/// Initial retry delay. Processes can be ready about 1 ms after spawning, and a refused local
+/// connection costs only 20 µs.
 const PAUSE_FIRST: Duration = Duration::from_micros(500);
 
-/// The longest pause, and so the longest delay until a slow start (seconds) is seen to be ready.
+/// Maximum retry delay; bounds how late readiness is detected.
 const PAUSE_MAX: Duration = Duration::from_millis(20);
 
 /// The instance to check.
@@ -54,7 +51,7 @@ pub enum AttemptError {
     Request(#[from] http::Error),
 }
 
-/// Why an instance cannot take events.
+/// A failed health probe.
 #[derive(Debug, thiserror::Error)]
 pub struct ProbeError {
     /// `127.0.0.1:80`, or `GET http://127.0.0.1:80/path`.
@@ -62,7 +59,7 @@ pub struct ProbeError {
     /// Status or error of the last attempt.
     pub seen: AttemptError,
     pub tries: u32,
-    /// From the start of the first attempt to the end of the last.
+    /// Total elapsed time across attempts.
     pub time: Duration,
 }
 
@@ -76,12 +73,12 @@ impl fmt::Display for ProbeError {
     }
 }
 
-/// Repeats the check until the instance can take events, for at most `limit`. If the check still fails
-/// `patience` after the last refused connection, calls `tell` once; a slow start alone is not reported. Each
-/// attempt asks for the `subject` anew: its route may come later, and its health settings may change.
+/// Probes until the instance is ready, for at most `limit`. Calls `tell` once if probes still fail
+/// `patience` after the last refused connection, so a slow start alone is not reported. `subject`
+/// is re-evaluated per attempt, since routes and health settings may change.
 ///
 /// # Errors
-/// The result of the last attempt that had its full time.
+/// The result of the last attempt not cut short by `limit`.
 pub async fn wait_ready(
     subject: impl Fn() -> Subject,
     limit: Duration,
@@ -118,7 +115,7 @@ pub async fn wait_ready(
         }
         last = Some(error.seen);
         sleep(pause).await;
-        // Grows by a quarter: 5 ms late after 50 ms, and at the maximum after 100 ms.
+        // Back off by 25 %: the delay is 5 ms after 50 ms, and reaches its cap after 100 ms.
         pause = PAUSE_MAX.min(pause + pause / 4);
     }
 }
@@ -140,13 +137,13 @@ pub async fn check(subject: Subject) -> Result<(), ProbeError> {
         })
 }
 
-/// How long a server may take to answer when it is checked for HTTP.
+/// Response timeout when probing whether a server speaks HTTP.
 const HTTP_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The question to the supervisor of a job, and its answer, as in `src/supervisor/job.rs`.
+/// Header for querying whether a job has its event; see `src/supervisor/job.rs`.
 const TAKEN: &str = "maelstrom-taken";
 
-/// Whether the job at this address still waits for its event. False if it does not say so.
+/// Whether the job at this address confirms that it is still waiting for its event.
 pub async fn waits_for_event(address: SocketAddr) -> bool {
     let exchanged = async {
         let stream = TcpStream::connect(address).await.ok()?;
@@ -162,7 +159,7 @@ pub async fn waits_for_event(address: SocketAddr) -> bool {
     answer.ok().flatten().unwrap_or(false)
 }
 
-/// Whether the server at this address speaks HTTP: it answers `GET /`, whatever the status.
+/// Whether the server at this address speaks HTTP, i.e. responds to `GET /` with any status.
 pub async fn speaks_http(address: SocketAddr) -> bool {
     let exchanged = async {
         let stream = TcpStream::connect(address).await.ok()?;
@@ -189,13 +186,13 @@ pub fn is_postgres(component: &Component, address: SocketAddr) -> bool {
     component.kind == Kind::Service && (address.port() == 5432 || is_named)
 }
 
-/// Asks PostgreSQL whether it accepts sessions, as `pg_isready` does. It opens its port first, and refuses
-/// them until it has read its files.
+/// Checks whether PostgreSQL accepts sessions, like `pg_isready`. It opens its port before startup
+/// completes.
 ///
 /// # Errors
-/// It says that it is starting. Any other answer, or none, is left to its callers.
+/// Only if the server reports that it is starting up.
 pub async fn postgres(address: SocketAddr) -> Result<(), CheckError> {
-    // Its length, version 3.0 of the protocol, and one parameter.
+    // A PostgreSQL startup message: length, protocol version 3.0 and one parameter.
     const STARTUP: &[u8] = b"\0\0\0\x17\0\x03\0\0user\0postgres\0\0";
     // The field with the code `cannot_connect_now`.
     const STARTING: &[u8] = b"\0C57P03\0";

@@ -1,9 +1,8 @@
-//! Instances as processes of this machine. Each has its own process group, directory and, where
-//! permitted, cgroup.
+//! Process runtime. Each instance has its own process group, directory and, where permitted,
+//! cgroup.
 //!
-//! Records on disk (see `record`) let a daemon find its instances again after it was killed. A
-//! process is ours only if record, start time and environment agree; no other is ever signalled.
-//! Knows nothing of requests.
+//! On-disk records (see `record`) allow adoption after a daemon crash. A process is signaled only
+//! if its record, start time and environment match.
 
 mod account;
 mod capture;
@@ -58,11 +57,10 @@ pub use file_limit::set_file_limit;
 use record::{InstanceDir, Record};
 use tree::Tree;
 
-/// How often the output of an instance is read while it writes: followers see lines practically at
-/// once.
+/// Output poll interval while an instance is writing, short enough for near-real-time following.
 const POLL_BUSY: Duration = Duration::from_millis(10);
 
-/// The same for an instance that has been silent: five system calls a second.
+/// Output poll interval for idle instances.
 const POLL_QUIET: Duration = Duration::from_millis(200);
 
 /// How long the last output of an instance may take to be copied. A full backlog takes 0.1 s.
@@ -72,11 +70,11 @@ const LAST_OUTPUT_TIMEOUT: Duration = Duration::from_secs(2);
 /// an SD card. It is longer only if the disk hangs.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long a killed process may take to end. The kernel needs milliseconds; a process that takes
-/// longer hangs in the kernel.
+/// How long to wait for a killed process to exit. This takes milliseconds unless it is stuck in the
+/// kernel.
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Runs components as processes. Dropping it ends the watching; the processes keep running.
+/// Runs components as processes. Dropping it stops monitoring but leaves them running.
 #[derive(Debug)]
 pub struct ProcessRuntime(Arc<Inner>);
 
@@ -96,15 +94,14 @@ struct Inner {
     events: mpsc::Sender<RuntimeEvent>,
     cgroups: Hierarchies,
     confinement: OnceLock<Confinement>,
-    /// How many processes of this machine the kernel had killed for lack of memory when an instance
-    /// last ended.
+    /// Host-wide OOM kill count at the last instance exit.
     out_of_memory_kills: AtomicU64,
     files: Files,
     running: Mutex<BTreeMap<InstanceId, Arc<Running>>>,
     detached: CancellationToken,
 }
 
-/// An instance whose end has not been handled yet.
+/// An instance whose exit has not been handled yet.
 #[derive(Debug)]
 struct Running {
     record: Record,
@@ -115,12 +112,11 @@ struct Running {
     /// Cancelled once the process is in its cgroup, if it has one. It cannot be frozen there
     /// before.
     joined: CancellationToken,
-    /// Cancelled once nothing of the instance is left.
+    /// Cancelled once the instance is fully cleaned up.
     gone: CancellationToken,
 }
 
-/// The first process of an instance, which leads its process group. `None` once it was waited for:
-/// from then on its id may be that of another process.
+/// An instance's process group leader. `None` once reaped, since the PID may be reused.
 #[derive(Debug)]
 struct Leader(Mutex<Option<Pid>>);
 
@@ -131,7 +127,7 @@ impl Leader {
 
     /// Signals the process group, if it still exists.
     fn signal(&self, signal: Signal) {
-        // Locked, so that nobody waits for the process in between.
+        // Hold the lock so that the process is not reaped concurrently.
         let pid = self.0.lock();
         if let Some(pid) = *pid {
             _ = rustix::process::kill_process_group(pid, signal);
@@ -146,8 +142,8 @@ impl Leader {
         }
     }
 
-    /// How the process ended, which it has. `None` for an adopted one: it is not our child, so
-    /// another process is told.
+    /// Reaps the exited process and returns its status. `None` for an adopted process, which is not
+    /// our child.
     fn wait(&self, handle: BorrowedFd<'_>) -> Option<WaitIdStatus> {
         let mut pid = self.0.lock();
         *pid = None;
@@ -237,7 +233,7 @@ impl Inner {
         self.confinement.get().copied().unwrap_or_default()
     }
 
-    /// The user of a program; `None` for that of the daemon.
+    /// Resolves the user to run as; `None` means the daemon's user.
     fn login(&self, component: &Component) -> Result<Option<Login>, RuntimeError> {
         let wanted = command::command_of(component)?;
         account::choose(&component.name, wanted, self.confinement().has_users, true)
@@ -255,7 +251,7 @@ impl Inner {
             .map(|running| running.record.address.port())
             .collect();
         let (listener, address) = command::listen(component, &used_ports)?;
-        // Others bind the port themselves.
+        // Only jobs inherit the listener; other kinds bind the port themselves.
         let listener = (component.kind == Kind::Job).then_some(listener);
         let home = InstanceDir::of(&self.instances, &spec.id);
         let io = |error: io::Error| failed(format!("cannot prepare {}: {error}", home.0.display()));
@@ -344,14 +340,14 @@ impl Inner {
         let io = |error: io::Error| failed(format!("cannot prepare {}: {error}", home.0.display()));
         let (out, err) = capture::create(home).map_err(io)?;
         for file in [&out, &err].into_iter().filter(|_| login.is_some()) {
-            // Programs open /dev/stdout again.
+            // Allow the process to reopen `/dev/stdout`.
             std::os::unix::fs::fchown(file, login.map(|login| login.account.uid), None)
                 .map_err(io)?;
         }
         let newest = u64::try_from(err.as_raw_fd()).unwrap_or(u64::MAX);
         let child = file_limit::spawn(command.stdout(out).stderr(err), newest)
             .map_err(|error| command::explain(&command, &error))?;
-        // Not waited for here: the pid cannot be reused until the watcher has read the exit status.
+        // Do not reap here: the PID must not be reused before the watcher reads the exit status.
         let raw = i32::try_from(child.id()).unwrap_or_default();
         drop(child);
         let Some(pid) = Pid::from_raw(raw) else {
@@ -368,7 +364,7 @@ impl Inner {
         started
     }
 
-    /// A command with the user, variables, files and folder of an instance.
+    /// Builds a command with an instance's user, environment, files and working directory.
     fn beside(
         &self,
         spec: &InstanceSpec,
@@ -380,7 +376,7 @@ impl Inner {
         if let Workload::Command(workload) = &mut beside.workload {
             workload.argv = argv(login.as_ref());
         }
-        // Unlike a job or a function, it waits for no event.
+        // Run it as a worker, because unlike a job or function it does not wait for an event.
         beside.kind = Kind::Worker;
         let spec = InstanceSpec {
             component: Arc::new(beside),
@@ -431,8 +427,8 @@ impl Inner {
         })
     }
 
-    /// Starts to watch an instance: from now on its end is reported and its output is logged.
-    /// `adopted` is `None` for a new instance; for an adopted one it says whether it is frozen.
+    /// Starts watching an instance, reporting its exit and logging its output. `adopted` is `None`
+    /// for a new instance, or else whether the adopted one is frozen.
     fn watch(
         self: &Arc<Self>,
         record: Record,
@@ -521,22 +517,22 @@ impl Inner {
             while capture.lock().drain(true) {}
             ended.home.clear();
         });
-        // If the disk hangs, the end is reported without the last lines, and the rest follows later.
+        // During a disk stall, report the exit without waiting for the remaining output.
         let _ = tokio::time::timeout(LAST_OUTPUT_TIMEOUT, clear).await;
         let id = running.record.id.clone();
         self.running.lock().remove(&id);
         running.gone.cancel();
-        // Fails if the daemon is stopping and nobody listens any more.
+        // Fails if the receiver was dropped during shutdown.
         let exit = RuntimeEvent::Exited(id, exit.unwrap_or_default());
         let _ = self.events.send(exit).await;
     }
 
-    /// Ends what is left after the first process has ended. Blocks for some milliseconds.
+    /// Cleans up after the leader has exited. Blocks for a few milliseconds.
     fn end(&self, running: &Running, handle: &AsyncFd<OwnedFd>) -> Exit {
-        // Frozen processes cannot die.
+        // Thaw, because frozen processes cannot be killed.
         _ = running.group.set_frozen(false);
         let id = &running.record.id;
-        // The process group is still ours, because its first process has not been waited for.
+        // The process group ID is still valid because the leader has not been reaped.
         for pid in self.tree_of(running).kill() {
             tracing::error!(
                 instance = %id, pid = pid.as_raw_nonzero().get(),
@@ -707,8 +703,8 @@ impl Inner {
         }
     }
 
-    /// Removes what is left of an instance whose first process is gone. `read` says whether to log
-    /// the rest of its output first.
+    /// Cleans up an instance whose main process has exited. If `read` is set, its remaining output
+    /// is logged first.
     fn clear(&self, id: &InstanceId, home: &InstanceDir, group: &Group, read: bool) {
         if read && let Ok(mut capture) = Capture::open(home, id, Arc::clone(&self.logs)) {
             while capture.drain(true) {}
@@ -795,7 +791,8 @@ impl Runtime for ProcessRuntime {
     ) -> BoxFuture<'a, Result<Started, RuntimeError>> {
         Box::pin(async move {
             progress(Progress::Creating);
-            // If the caller goes away, it takes the instance for gone as soon as `stop` finds none.
+            // Kill the process on cancellation: the caller assumes it is gone once `stop` finds
+            // nothing.
             let is_abandoned = CancellationToken::new();
             let _abandon = is_abandoned.clone().drop_guard();
             let (inner, wanted) = (Arc::clone(&self.0), spec.clone());
@@ -816,8 +813,7 @@ impl Runtime for ProcessRuntime {
             let started = started.ok_or_else(|| failed("the start panicked".to_owned()))??;
             let component = &spec.component;
             let is_limited = component.memory_limit.is_some() || component.cpu.is_some();
-            // The supervisor starts the job, which is only limited if it is a child of a member of
-            // the cgroup.
+            // Wait for the supervisor to join the cgroup, so that the job inherits its limits.
             if is_limited
                 && supervisor::is_needed(component)
                 && let Some(running) = self.0.get(&spec.id)
@@ -886,7 +882,7 @@ impl Runtime for ProcessRuntime {
             let measure = move || {
                 let mut members = running.group.members();
                 if members.is_empty() {
-                    // Without control groups a search for all others would take long.
+                    // Without cgroups, measure only descendants; a full scan would be slow.
                     members = tree::with_descendants(running.record.pid);
                 }
                 tree::usage(&members)
@@ -936,7 +932,7 @@ impl Runtime for ProcessRuntime {
     }
 
     fn queued<'a>(&'a self, _: &'a InstanceId, port: u16) -> BoxFuture<'a, Option<u32>> {
-        // The port belongs to this instance alone, in the network that we share.
+        // The instance shares the daemon's network namespace, and is the only user of this port.
         Box::pin(async move { listening::queued(None, port) })
     }
 
@@ -967,7 +963,7 @@ mod tests {
         };
         let (mut one, mut other) = (spawn("db-00000001"), spawn("db-00000002"));
         kill(&"db-00000001".parse().expect("an id"), &owner);
-        // `kill` may have waited for the child itself.
+        // `kill` may already have reaped the child.
         assert!(!matches!(one.try_wait(), Ok(None)), "it was killed");
         assert!(matches!(other.try_wait(), Ok(None)), "it is another one");
         other.kill().expect("it runs");
@@ -988,7 +984,7 @@ mod tests {
         let ((_ended, ended), (mut other, pid)) = (spawn("0"), spawn("60"));
         let flags = rustix::process::PidfdFlags::empty();
         let handle = rustix::process::pidfd_open(ended, flags).expect("a handle");
-        // As if the system had given the id to the other one right after the end.
+        // Simulate PID reuse right after the exit.
         let leader = Leader(Mutex::new(Some(pid)));
         assert!(leader.wait(handle.as_fd()).is_some());
         leader.signal(Signal::KILL);

@@ -1,22 +1,20 @@
-//! Some room on the disk of the data directory that is kept for its worst day: a file without
-//! content, which is removed when the disk is full and a daemon or an instance has to start. Without
-//! it one program that fills the disk would keep everything else from starting.
+//! Ballast file in the data directory, deleted when the disk is full and a daemon or instance must
+//! start. Otherwise one process filling the disk would block all starts.
 //!
-//! A daemon that runs does not touch it, or changes of the registry would use it up before the next
-//! start.
+//! It is released only for starts, so that registry writes do not consume it first.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 
-/// What the registry needs for its first write, and some 30 programs for their directories.
+/// Ballast size in bytes: enough for the first registry write and about 30 instance directories.
 const SIZE: u64 = 1 << 20;
 
 /// The disk counts as full if fewer bytes are free: an instance takes up to 32 KiB.
 const FULL: u64 = 64 << 10;
 
-/// The reserve is only taken if this many bytes are free.
+/// Minimum free bytes required to allocate the ballast.
 const PLENTY: u64 = 4 * SIZE;
 
 #[derive(Debug, Clone)]
@@ -27,7 +25,7 @@ impl Reserve {
         Self(data_dir.join("reserve"))
     }
 
-    /// Gives the room back if the disk is full. To be called before something starts.
+    /// Deletes the ballast if the disk is full. Call before a start.
     pub(crate) fn give_up_if_full(&self) {
         if self.free().is_some_and(|free| free < FULL) && fs::remove_file(&self.0).is_ok() {
             tracing::warn!(
@@ -37,7 +35,7 @@ impl Reserve {
         }
     }
 
-    /// Takes the room again if there is plenty.
+    /// Allocates the ballast if enough space is free.
     pub(crate) fn take(&self) {
         if self.0.exists() || self.free().is_none_or(|free| free < PLENTY) {
             return;
@@ -45,7 +43,7 @@ impl Reserve {
         let taken = File::create(&self.0)
             .and_then(|file| Ok(fallocate(file, FallocateFlags::empty(), 0, SIZE)?));
         if let Err(error) = taken {
-            // A file system that cannot set room aside, such as ZFS, has a reserve of its own.
+            // File systems without preallocation, such as ZFS, have their own reserve.
             tracing::debug!(%error, "no room is kept for a full disk");
         }
     }

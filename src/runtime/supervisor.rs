@@ -1,8 +1,6 @@
-//! How runtimes start a job or a function: its command is a child of the supervisor, which brings it
-//! its events and reports how it ended (`src/supervisor.rs`). Other instances begin as a supervisor too if
-//! they call other components.
-//!
-//! Starts no instance itself.
+//! Locates and configures the supervisor (`src/supervisor.rs`), which runs a job or function as its
+//! child, delivers events and reports the exit status. Other instances also launch through it if
+//! they use the service mesh.
 
 use std::io;
 use std::net::SocketAddr;
@@ -19,10 +17,10 @@ use crate::model::component::Kind;
 
 pub(super) use crate::supervisor::VARIABLE;
 
-/// The name of the program, which is installed beside maelstromd.
+/// The name of the supervisor binary, installed next to `maelstromd`.
 const PROGRAM: &str = "maelstrom-supervisor";
 
-/// The program of the process that opens this path. It needs no folder that a user may enter.
+/// Path of the current executable, usable regardless of directory permissions.
 pub(super) const ITSELF: &str = "/proc/self/exe";
 
 /// Whether instances of this component have a supervisor.
@@ -30,13 +28,13 @@ pub(super) fn is_needed(component: &Component) -> bool {
     matches!(component.kind, Kind::Job | Kind::Function)
 }
 
-/// The supervisor for programs of this machine: the small one if it is installed, else maelstromd
-/// itself, which also works after its file was replaced by an upgrade.
+/// Returns the supervisor for local processes: the standalone binary if installed, else maelstromd
+/// itself, which works even after an upgrade replaced its file.
 pub(super) fn of_this_machine() -> PathBuf {
     installed().unwrap_or_else(|| ITSELF.into())
 }
 
-/// The small supervisor, which also runs in containers: in packages it is linked statically.
+/// Locates the standalone supervisor. Packages link it statically so that it runs in containers.
 pub(super) fn installed() -> Option<PathBuf> {
     let program = std::env::current_exe().ok()?;
     let here = program.parent()?;
@@ -50,8 +48,8 @@ pub(super) fn installed() -> Option<PathBuf> {
 /// The smallest `/tmp` of a function, as on AWS.
 const TMP_MIN: u64 = 512 << 20;
 
-/// The size of the `/tmp` that each instance of this function gets if it is a program. `None` for other
-/// components, which share what they write with the rest of their machine.
+/// Size of a function's private `/tmp` under the process runtime. `None` for other kinds, which
+/// share the host's.
 pub(super) fn tmp_size(component: &Component) -> Option<u64> {
     let size = TMP_MIN.max(component.memory_reserve);
     (component.kind == Kind::Function).then_some(size)
@@ -85,21 +83,21 @@ pub(super) fn may_mount() -> Result<(), &'static io::Error> {
     found.as_ref().copied()
 }
 
-/// Where the supervisor of one instance listens and leaves its exit code.
+/// Per-instance addresses and paths for the supervisor.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Place<'a> {
     pub(super) listen: SocketAddr,
-    /// Whether its standard input is a socket that listens there already.
+    /// Whether stdin is a socket already listening on `listen`.
     pub(super) is_listening: bool,
     pub(super) exit_file: Option<&'a Path>,
-    /// The size of its own `/tmp`, if it does not have that of its machine or image.
+    /// Size of the private `/tmp`, if any.
     pub(super) own_tmp: Option<u64>,
-    /// The folder with the programs of a function's extensions.
+    /// Directory containing a function's Lambda extensions.
     pub(super) extensions: Option<&'a str>,
 }
 
-/// The part of the settings with which an instance calls other components. `folder`: where its keeper
-/// finds the daemon; `None` for a command beside an instance. `hosts`: the hosts file of a program.
+/// Builds the supervisor's service mesh configuration. `folder` contains the daemon socket for the
+/// socket holder (`None` for auxiliary commands); `hosts` is the process's hosts file.
 pub(super) fn calls(names: &Names, folder: Option<&Path>, hosts: Option<&Path>) -> Value {
     let has_names = !names.callees.is_empty();
     let invoke_api = names.invoke_api.map(|at| SocketAddr::from((at, CALL_PORT)));
@@ -134,7 +132,7 @@ pub(super) fn config(component: &Component, place: Place<'_>, calls: Option<&Val
         config["node_user"] = rustix::process::geteuid().as_raw().into();
     }
     if *kind == Kind::Function {
-        // AWS counts in these, although it calls them MB.
+        // AWS's "MB" means MiB.
         let memory = component.memory_limit.unwrap_or(component.memory_reserve) >> 20;
         config["function"] = json!({
             "name": name,

@@ -1,5 +1,4 @@
-//! Finds the containers of this owner and adopts them; removes what is left of containers that
-//! ended.
+//! Adopts this node's running containers and removes exited ones.
 
 use std::sync::Arc;
 
@@ -43,7 +42,7 @@ pub(super) async fn adopt(shared: &Arc<Shared>) -> Result<Vec<Found>, CallError>
         }
         let inspected = match shared.client.inspect(&container).await {
             Ok(inspected) => inspected,
-            // Removed after the list was made.
+            // The container was removed after it was listed.
             Err(error) if error.is_missing() => continue,
             // One container that Docker cannot inspect must not keep the node from serving the
             // others.
@@ -78,9 +77,8 @@ pub(super) async fn adopt(shared: &Arc<Shared>) -> Result<Vec<Found>, CallError>
     Ok(all)
 }
 
-/// Logs which containers of other clusters run on this engine. A node that has lost its data directory
-/// begins a new cluster, and knows nothing of its old containers, which may use the same volumes as
-/// the new ones.
+/// Warns about containers of other clusters on this engine. A node that lost its data directory
+/// forms a new cluster, and its orphaned containers may share volumes with new ones.
 pub(super) async fn name_foreign(shared: &Shared) {
     let own = shared.owner.cluster.to_string();
     let Ok(listed) = list_labelled(shared, vec![LABEL_CLUSTER.to_owned()]).await else {
@@ -115,8 +113,8 @@ pub(super) async fn of_other_nodes(shared: &Shared) -> Result<Vec<String>, CallE
     Ok(others.map(|id| create::container_name(&id)).collect())
 }
 
-/// Adds a running container to the table if it is not there yet. Returns whether it is frozen, or
-/// `None` if it is being started or is ending.
+/// Adds a running container to the table if absent. Returns whether it is frozen, or `None` if it
+/// is starting or terminating.
 async fn take_over(
     shared: &Arc<Shared>,
     id: &InstanceId,
@@ -149,7 +147,7 @@ async fn take_over(
     shared.capture(&instance, false, at);
     let mut ended = instance.set_started();
     if state.running == Some(false) {
-        // It ended between the list and the inspection.
+        // The container exited between the list and inspect calls.
         ended |= instance.set_ended(state.exit_code.and_then(|code| i32::try_from(code).ok()));
     }
     if ended {
@@ -172,7 +170,7 @@ async fn find_frozen(shared: &Shared, instance: &Instance, container: &str, paus
     *frozen != Frozen::No
 }
 
-/// Logs the last output of a container that ended while no daemon ran, then removes it.
+/// Logs the final output of a container that exited while the daemon was down, then removes it.
 fn clear(shared: &Arc<Shared>, id: InstanceId, container: String) {
     let shared = Arc::clone(shared);
     crate::base::telemetry::spawn("docker-clear", async move {

@@ -1,8 +1,7 @@
-//! Copies the output of a container into the log book, from its first line and without gap or
-//! duplicate, across restarts of Docker and of the daemon.
+//! Copies container output to the log store without gaps or duplicates, across Docker and daemon
+//! restarts.
 //!
-//! Every line comes with the time at which Docker read it. The log book stores that time, and so
-//! tells where to continue.
+//! Docker's per-line timestamps are stored and serve as the resume cursor.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,28 +18,27 @@ use crate::base::id::InstanceId;
 use crate::base::time::{Backoff, Wall};
 use crate::runtime::logs::{Line, Stream};
 
-/// Lines written to the log book at once. Docker delivers the lines that are there, so this bounds
-/// memory (16 KiB a line) and delays no line.
+/// Maximum lines per log store write. Bounds memory (16 KiB per line); batches never wait to fill.
 const BATCH: usize = 64;
 
-/// Lines of the log book that are searched for the position at which to continue. If more of them
-/// were written in one millisecond, some would be copied twice.
+/// Stored lines scanned for the resume position. More lines than this within one millisecond would
+/// cause duplicates.
 const LOOK_BACK: usize = 1000;
 
-/// The first and the longest pause before the output is read again. The first one also bounds how
-/// late the end of a container is noticed here.
+/// Backoff for reopening the log stream. The initial delay also bounds how late an exit is noticed
+/// here.
 const RETRY: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(5));
 
-/// How long a stream may stay open after the end of its container. Docker closes it within 10 ms,
-/// but with some log drivers it never did. What is missing is then read again, as from a file.
+/// How long a log stream may stay open after its container exits. Docker normally closes it within
+/// 10 ms, but never does with some log drivers. Any missing output is then read without following.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How much later than its time a line may come: Docker reads stdout and stderr separately, and a busy
-/// machine may store a line of one of them after later lines of the other.
+/// Reordering window. Docker reads stdout and stderr separately and may store their lines out of
+/// order under load.
 const DISORDER: Duration = Duration::from_secs(2);
 
-/// Where to continue in one of the two streams: all its lines before `at`, and the first `seen` at `at`,
-/// are in the log book.
+/// Resume cursor for one stream: all lines before `at`, and the first `seen` lines at `at`, are
+/// stored.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 struct Position {
     at: Wall,
@@ -88,7 +86,7 @@ impl Position {
     }
 }
 
-/// Drops the lines before the positions from an output that is read again.
+/// Filters out already stored lines when output is reread.
 #[derive(Debug)]
 struct Skip {
     until: Positions,
@@ -106,8 +104,8 @@ impl Skip {
     }
 }
 
-/// Copies the output of a container until it ends. `new` says that the log book cannot have any of
-/// it yet; `at` is the approximate time for messages of the runtime.
+/// Copies a container's output until it exits. `new` means none is stored yet; `at` is the
+/// approximate timestamp for runtime messages.
 pub(super) async fn follow(shared: &Shared, instance: &Instance, new: bool, at: Wall) {
     let Some(container) = instance.container() else {
         return;
@@ -119,8 +117,7 @@ pub(super) async fn follow(shared: &Shared, instance: &Instance, new: bool, at: 
     };
     let mut retry = Retry::new(RETRY);
     loop {
-        // Checked before reading, so that the last pass certainly reads everything that was written
-        // before the end.
+        // Check for exit before reading, so that the final pass sees all output.
         let last = instance.is_ended();
         let before = position;
         let end = tokio::select! {
@@ -148,13 +145,13 @@ pub(super) async fn follow(shared: &Shared, instance: &Instance, new: bool, at: 
     instance.captured.cancel();
 }
 
-/// Waits until Docker should have closed the stream of a container that has ended.
+/// Resolves once the log stream of an exited container should have been closed.
 async fn is_overdue(instance: &Instance) {
     instance.ended.cancelled().await;
     tokio::time::sleep(CLOSE_TIMEOUT).await;
 }
 
-/// Copies the rest of the output of a container that has ended.
+/// Copies the remaining output of an exited container.
 pub(super) async fn copy_rest(shared: &Shared, id: &InstanceId, container: &str) {
     let mut position = Positions::of_log_book(shared, id).await;
     // An error is ignored: the container is removed next, so there is no later attempt.
@@ -173,7 +170,7 @@ enum End {
     Closed,
     /// The container no longer exists.
     Gone,
-    /// The log driver stores nothing that can be read.
+    /// The log driver does not support reading.
     Impossible(String),
 }
 
@@ -210,7 +207,7 @@ async fn read(
                     let call = shared.client.explain("logs", &error);
                     end = Some(match call.status {
                         Some(404) => End::Gone,
-                        // Docker answers 409 while it removes a container, and 5xx when a driver
+                        // Docker returns 409 while removing a container, and 5xx if the log driver
                         // cannot be read.
                         Some(409) => End::Closed,
                         Some(_) => End::Impossible(call.message),
@@ -232,7 +229,7 @@ async fn read(
             });
         }
         let (logs, component) = (Arc::clone(&shared.logs), component.clone());
-        // Docker keeps what is not read while the disk hangs.
+        // Docker buffers unread output during a disk stall.
         on_disk(move || logs.append(&component, lines)).await;
         if let Some(end) = end {
             return end;
@@ -241,7 +238,7 @@ async fn read(
     End::Closed
 }
 
-/// Splits the time off a line. A line without one (some drivers store none) gets the time `last`.
+/// Parses a line's timestamp prefix, falling back to `last` because some drivers store none.
 fn parse(output: &LogOutput, last: Wall) -> (Wall, Stream, std::borrow::Cow<'_, str>) {
     let (stream, bytes) = match output {
         LogOutput::StdErr { message } => (Stream::Stderr, message),

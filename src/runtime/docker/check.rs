@@ -1,6 +1,5 @@
-//! Runs a health check in a container: that of the image, or of the component. Docker itself has its
-//! first result only after its interval, half a minute by default, and the instance would get requests
-//! before that.
+//! Runs an image's or component's health check in a container. Docker's own first result arrives
+//! only after its interval (30 s by default), too late for readiness.
 
 use std::time::Duration;
 
@@ -13,7 +12,7 @@ use super::retry::Retry;
 use crate::base::time::Backoff;
 use crate::runtime::CheckError;
 
-/// The first and the longest pause between checks whether the command has ended.
+/// Backoff for polling the command's exit status.
 const POLL: Backoff = Backoff::new(Duration::from_millis(5), Duration::from_millis(200));
 
 /// Runs the health check once, for at most `limit`. The error says how it failed.

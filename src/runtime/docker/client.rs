@@ -1,7 +1,6 @@
-//! The connection to the Docker engine: its socket, the API version, a deadline for every call, and
-//! errors that tell the user what to do.
+//! Docker API client with version negotiation, per-call timeouts and actionable errors.
 //!
-//! Must not know of instances or components.
+//! Must not depend on instances or components.
 
 use std::collections::BTreeMap;
 use std::error::Error as StdError;
@@ -33,8 +32,8 @@ const API: ClientVersion = ClientVersion {
     minor_version: 41,
 };
 
-/// The deadline of calls that Docker answers from memory (ping, inspect, list). They take 1-20 ms;
-/// an engine that was busy with a hundred starts needed 2 s.
+/// Timeout for calls that Docker serves from memory (ping, inspect, list). They take 1-20 ms, or 2
+/// s on an engine busy with a hundred starts.
 pub(super) const QUICK: Duration = Duration::from_secs(10);
 
 /// The deadline of calls that work on the disk or in the kernel (create, start, kill, pause,
@@ -42,23 +41,22 @@ pub(super) const QUICK: Duration = Duration::from_secs(10);
 /// overloaded spinning disks.
 pub(super) const SLOW: Duration = Duration::from_secs(60);
 
-/// How often Docker is asked whether it still answers.
+/// Interval between liveness pings.
 const HEARTBEAT: Duration = Duration::from_secs(1);
 
-/// How long an answer may take. It takes milliseconds; an engine that was busy with a hundred starts
-/// needed 2 s.
+/// Ping timeout. Pings normally take milliseconds, but took 2 s during a hundred concurrent starts.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// bollard's own timeout in seconds for the head of a response: longer than all of ours, so that
 /// ours apply.
 const BOLLARD_TIMEOUT_S: u64 = 300;
 
-/// A call failed. If Docker was unavailable or did not answer in time, the outcome is unknown;
-/// otherwise Docker refused and nothing changed.
+/// A failed Docker API call. If Docker was unavailable or timed out, the outcome is unknown;
+/// otherwise the call was rejected and nothing changed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
 pub(super) struct CallError {
-    /// The HTTP status, if Docker answered.
+    /// The HTTP status, if Docker responded.
     pub(super) status: Option<u16>,
     pub(super) message: String,
     /// Whether Docker cannot be reached at all.
@@ -77,7 +75,7 @@ impl CallError {
         self.status == Some(409)
     }
 
-    /// Converts it to the error of a phase.
+    /// Converts this into a runtime error for the given phase.
     pub(super) fn at(self, phase: Phase) -> RuntimeError {
         RuntimeError {
             phase,
@@ -99,7 +97,7 @@ pub(super) struct Client {
     host: String,
     local: bool,
     docker: ArcSwap<Docker>,
-    /// Whether Docker does not answer. Then every call fails at once, also one in progress.
+    /// Whether Docker is unreachable. If so, all calls fail fast, including in-flight ones.
     is_lost: watch::Sender<bool>,
 }
 
@@ -136,14 +134,14 @@ impl Client {
         Ok(())
     }
 
-    /// Ends all calls, because Docker does not answer. Until it was reached by [`Self::reconnect`],
-    /// new ones fail too. Returns their error.
+    /// Marks Docker unreachable, failing in-flight and new calls until [`Self::reconnect`]
+    /// succeeds. Returns their error.
     pub(super) fn set_lost(&self) -> CallError {
         self.is_lost.send_replace(true);
         self.lost_error()
     }
 
-    /// Returns the error of all calls once Docker is lost.
+    /// Resolves once the connection to Docker is lost, with the error that all calls then return.
     pub(super) async fn lost(&self) -> CallError {
         // The sender lives as long as `self`.
         _ = self.is_lost.subscribe().wait_for(|is_lost| *is_lost).await;
@@ -154,9 +152,8 @@ impl Client {
         self.explain("connect", &Error::RequestTimeoutError)
     }
 
-    /// Returns when Docker has missed two questions in a row. A process that hangs keeps its
-    /// connections open, so that nothing else tells. One miss may be due to this process, if the whole
-    /// machine stood still.
+    /// Resolves after two consecutive ping timeouts, the only sign of a hung engine since its
+    /// connections stay open. A single timeout may be due to a host stall.
     pub(super) async fn hangs(&self) -> String {
         let is_silent = async || {
             let docker = self.docker();
@@ -177,7 +174,7 @@ impl Client {
         self.local
     }
 
-    /// The API itself, for streams. The caller sets their deadline.
+    /// Returns the raw client for streaming calls. The caller enforces timeouts.
     pub(super) fn docker(&self) -> Arc<Docker> {
         self.docker.load_full()
     }
@@ -204,7 +201,7 @@ impl Client {
         }
     }
 
-    /// What a container uses.
+    /// Returns a container's resource usage.
     pub(super) async fn usage(&self, container: &str) -> Option<Usage> {
         let options = StatsOptionsBuilder::new()
             .stream(false)
@@ -217,8 +214,7 @@ impl Client {
             .ok()??
             .ok()?;
         let memory = stats.memory_stats.unwrap_or_default();
-        // The system can take back file contents that nobody has read lately. The name is that of
-        // control groups 2 or 1.
+        // Exclude reclaimable page cache. The key differs between cgroup v2 and v1.
         let files = memory.stats.unwrap_or_default();
         let names = ["inactive_file", "total_inactive_file"];
         let files = names.iter().find_map(|name| files.get(*name)).copied();
@@ -229,7 +225,7 @@ impl Client {
         })
     }
 
-    /// What Docker knows of a container, by id or name.
+    /// Inspects a container by ID or name.
     pub(super) async fn inspect(
         &self,
         container: &str,
@@ -246,8 +242,8 @@ impl Client {
     }
 }
 
-/// The error of a call that took too long. Docker is there but stuck, which may concern this call
-/// alone.
+/// The error for a timed-out call. Docker still counts as available, since only this call may be
+/// stuck.
 fn timeout_error(what: &str, deadline: Duration) -> CallError {
     CallError {
         status: None,
@@ -313,8 +309,8 @@ fn open(host: &str, version: &ClientVersion) -> Result<Docker, CallError> {
         .map_err(|error| explain(host, "connect", &error))
 }
 
-/// Docker reads the registry login as URL-safe base64, and bollard 0.21 writes the standard
-/// alphabet. Docker took a password whose encoding differs for no login at all.
+/// Re-encodes the registry credentials as URL-safe base64, which Docker expects. bollard 0.21 uses
+/// the standard alphabet, so Docker ignored credentials whose encodings differ.
 fn url_safe_auth(mut request: BollardRequest) -> BollardRequest {
     if let Some(value) = request.headers_mut().get_mut("X-Registry-Auth")
         && let Ok(text) = value.to_str()
@@ -368,7 +364,7 @@ fn io_kind(error: &Error) -> Option<io::ErrorKind> {
         .map(io::Error::kind)
 }
 
-/// An engine for tests.
+/// Mock Docker engine for tests.
 #[cfg(test)]
 pub(super) mod engine {
     use std::sync::Arc;

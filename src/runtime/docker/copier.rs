@@ -1,9 +1,8 @@
-//! Copies volumes out of a Docker engine and into one, as a tar archive. Docker reads and writes the
-//! files itself, as for `docker cp`, so the daemon needs no access to them. For that, a helper container
-//! mounts the volumes. It never runs, and so its image is empty.
+//! Exports and imports Docker volumes as tar archives. As with `docker cp`, Docker does the file
+//! IO, so the daemon needs no access. The volumes are mounted in a helper container that has an
+//! empty image and never runs.
 //!
-//! As long as the helper of an import exists, its volumes are incomplete, and [`Copier::clear`] removes
-//! them. Knows nothing of other nodes.
+//! While an import's helper exists, its volumes are incomplete and [`Copier::clear`] removes them.
 
 use std::fs::{self, File};
 use std::io;
@@ -26,14 +25,14 @@ use crate::model::blob::VOLUMES;
 use crate::model::component::{Image, PullPolicy};
 use crate::runtime::{OnProgress, RuntimeError};
 
-/// The image of helpers.
+/// Empty image for helper containers.
 const EMPTY: &str = "maelstrom-empty:1";
 
-/// The labels of helpers. Their value is the ID of the node.
+/// Labels of helper containers. The value is the node ID.
 const EXPORT: &str = "maelstrom.export";
 const IMPORT: &str = "maelstrom.import";
 
-/// The longest import: some terabytes on a slow network. The caller notices one that stands still.
+/// Import timeout, sized for terabytes over a slow network. The caller detects stalls.
 const IMPORT_TIMEOUT: Duration = Duration::from_secs(7 * 24 * 3600);
 
 /// Why volumes could not be exported or imported.
@@ -68,10 +67,10 @@ pub struct Imported {
 }
 
 impl Copier {
-    /// Whether the engine has a volume of this name.
+    /// Whether the volume exists.
     ///
     /// # Errors
-    /// Docker does not answer, or the volume is no plain folder of its machine.
+    /// Docker is unreachable, or the volume is not a plain local directory.
     pub async fn has(&self, name: &str) -> Result<bool, CopyError> {
         let call = self.0.client.call("inspect volume", SLOW, async |docker| {
             docker.inspect_volume(name).await
@@ -84,10 +83,10 @@ impl Copier {
         }
     }
 
-    /// Makes sure that the engine has an image, and pulls it if necessary.
+    /// Pulls an image unless the engine already has it.
     ///
     /// # Errors
-    /// An instance could not start, for lack of the image.
+    /// The image is unavailable, so an instance could not start.
     pub async fn fetch(&self, image: &Image) -> Result<(), CopyError> {
         let client = &self.0.client;
         match self.0.images.facts(client, image).await {
@@ -104,17 +103,17 @@ impl Copier {
         }
     }
 
-    /// The archive of these volumes. Call [`Self::clear`] afterwards.
+    /// Exports these volumes as an archive. Call [`Self::clear`] afterwards.
     ///
     /// # Errors
-    /// Docker does not create the helper, or a folder of a volume cannot be read.
+    /// The helper container cannot be created, or a directory in a volume is unreadable.
     pub async fn export(
         &self,
         names: &[String],
     ) -> Result<impl Stream<Item = Result<Bytes, CopyError>> + use<>, CopyError> {
         let helper = self.create_helper(EXPORT, names).await?;
         let folders = self.folders(&helper).await?;
-        // Only root may look into them.
+        // Skip directories that require root to read.
         let walk = move || {
             folders
                 .iter()
@@ -153,34 +152,35 @@ impl Copier {
         Ok(Imported { helper })
     }
 
-    /// Makes imported volumes durable and complete.
+    /// Flushes and commits imported volumes.
     ///
     /// # Errors
-    /// The disk has not taken them.
+    /// The data could not be persisted.
     pub async fn keep(&self, Imported { helper }: Imported) -> Result<(), CopyError> {
         flush(self.folders(&helper).await?).await?;
         self.remove_helper(&helper).await?;
-        // A helper that came back after a power failure would take the volumes with it.
+        // Sync the removal: a helper reappearing after power loss would cause the volumes to be
+        // deleted.
         on_disk(rustix::fs::sync).await;
         Ok(())
     }
 
-    /// The folders on the engine's machine that a helper mounts.
+    /// Returns the host directories that a helper mounts.
     async fn folders(&self, helper: &str) -> Result<Vec<String>, CopyError> {
         let mounts = self.0.client.inspect(helper).await?.mounts;
         let mounts = mounts.into_iter().flatten();
         Ok(mounts.filter_map(|mount| mount.source).collect())
     }
 
-    /// Removes the helpers of this node, and the volumes of an import that was not kept.
+    /// Removes this node's helper containers and the volumes of any uncommitted import.
     ///
     /// # Errors
-    /// Docker does not remove them.
+    /// Docker fails to remove them.
     pub async fn clear(&self) -> Result<(), CopyError> {
         for label in [EXPORT, IMPORT] {
             let filter = vec![format!("{label}={}", self.0.owner.node)];
             for helper in events::list_labelled(&self.0, filter).await? {
-                // This fails if `keep` was faster.
+                // This fails if `keep` won the race.
                 self.remove_helper(&helper.id.unwrap_or_default()).await?;
                 let mounts = helper.mounts.into_iter().flatten();
                 let names = mounts.filter_map(|mount| mount.name);
@@ -192,7 +192,7 @@ impl Copier {
         Ok(())
     }
 
-    /// Also creates the volumes that are missing.
+    /// Creates a helper container, along with any missing volumes.
     async fn create_helper(&self, label: &str, names: &[String]) -> Result<String, CallError> {
         self.create_image().await?;
         let mount = |name: &String| Mount {
@@ -248,8 +248,8 @@ impl Copier {
     }
 }
 
-/// Looks at every entry below a folder. Docker leaves those that it cannot read out of its archive, and
-/// reports no error.
+/// Checks that every entry under `root` is accessible. Docker silently omits unreadable entries
+/// from its archive.
 fn walk(root: PathBuf) -> Result<(), CopyError> {
     let mut folders = vec![root];
     while let Some(folder) = folders.pop() {
@@ -264,11 +264,11 @@ fn walk(root: PathBuf) -> Result<(), CopyError> {
     Ok(())
 }
 
-/// Writes the file systems of these folders to their disks.
+/// Syncs the file systems containing these directories.
 async fn flush(folders: Vec<String>) -> Result<(), CopyError> {
     let flush = |folder: &String| match File::open(folder) {
         Ok(folder) => rustix::fs::syncfs(folder).map_err(io::Error::from),
-        // Only root may open it. All file systems can be flushed by everybody, but without a result.
+        // Opening requires root. Fall back to a global `sync`, which reports no errors.
         Err(_) => {
             rustix::fs::sync();
             Ok(())
@@ -286,7 +286,7 @@ mod tests {
     #[test]
     fn a_path_that_is_too_long_for_the_archive_is_found() {
         let root = tempfile::tempdir().expect("a folder");
-        // Each step moves what there is into a new folder, so no call needs the whole path.
+        // Each step nests the tree in a new directory, so no system call needs the full path.
         let (top, new) = (root.path().join("top"), root.path().join("new"));
         fs::create_dir(&top).expect("a folder");
         for depth in 0..22 {

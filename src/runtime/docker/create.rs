@@ -1,5 +1,5 @@
-//! Converts an instance to the request that creates its container, and Docker's answer to an
-//! address. Pure: makes no calls.
+//! Pure conversions from an instance spec to a container create request, and from Docker's response
+//! to an address.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::Path;
@@ -35,34 +35,33 @@ pub const LABEL_VERSION: &str = "maelstrom.version";
 /// without its definition.
 pub const LABEL_PORT: &str = "maelstrom.port";
 
-/// The reported address of a container that ended before it had one: port 1 of the loopback
-/// interface (tcpmux), which nobody uses, so that connections are refused at once. The event of its
-/// end is on its way.
+/// Placeholder address for a container that exited before getting one. Loopback port 1 (tcpmux) is
+/// unused, so connections fail fast until the exit event arrives.
 const NOWHERE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 1);
 
-/// Where settings files that have a name and no path are mounted. Below `/run`, where no image
-/// keeps anything.
+/// The mount point for settings files without an explicit path. It is under `/run`, where images
+/// store nothing.
 const FILES: &str = "/run/maelstrom/cfg";
 
-/// Where an image has the extensions of its function.
+/// Directory of Lambda extensions in an image.
 const EXTENSIONS: &str = "/opt/extensions";
 
 /// Where the supervisor of a job or a function is mounted.
 pub(super) const SUPERVISOR: &str = "/run/maelstrom/supervisor";
 
-/// Where the keeper of an instance finds the socket of the daemon.
+/// Mount point of the daemon's socket directory, used by the socket holder.
 const CALLS: &str = "/run/maelstrom/calls";
 
 /// The smallest memory reservation that Docker accepts. A smaller one is left out, as it would
 /// reserve next to nothing.
 const SMALLEST_RESERVATION: u64 = 6 * 1024 * 1024;
 
-/// The most processes and threads of a container unless its definition says so: twice Podman's default, and an eighth
-/// of what a small machine has.
+/// Default PID limit per container: twice Podman's default, and an eighth of a small machine's
+/// limit.
 const PROCESSES_MAX: i64 = 4096;
 
-/// Bounds for Docker's log files, which otherwise grow without limit. The log book has our copy, so
-/// two files of this size are enough for `docker logs`.
+/// Rotation limits for Docker's otherwise unbounded log files. The log store has its own copy, so
+/// these only serve `docker logs`.
 const LOG_FILE: [(&str, &str); 2] = [("max-size", "10m"), ("max-file", "2")];
 
 pub(super) fn container_name(id: &InstanceId) -> String {
@@ -77,7 +76,7 @@ pub(super) fn owner_filter(owner: &Owner) -> Vec<String> {
     ]
 }
 
-/// The port on which the instance is told to listen. `exposed` is the one that its image exposes.
+/// The listen port assigned to the instance. `exposed` is the port exposed by its image.
 pub(super) fn port(component: &Component, exposed: Option<u16>) -> u16 {
     component
         .named_port()
@@ -86,10 +85,10 @@ pub(super) fn port(component: &Component, exposed: Option<u16>) -> u16 {
         .unwrap_or(PORT)
 }
 
-/// The network mode that gives a container the machine's own network.
+/// The network mode for host networking.
 pub(super) const HOST: &str = "host";
 
-/// The port of the machine on which a container listens, if it uses the machine's network.
+/// The host port on which a container listens, if it uses host networking.
 pub(super) fn host_port(inspected: &ContainerInspectResponse, port: u16) -> Option<u16> {
     (network_mode(inspected) == HOST).then_some(port)
 }
@@ -134,8 +133,7 @@ pub(super) fn body(
             .map(|milli| i64::from(milli.get()) * 1_000_000),
         network_mode: component.network.clone(),
         log_config: log_config(component, default_driver),
-        // Activation decides what runs. A restart by Docker would be an instance that nobody asked
-        // for.
+        // The activation owns restarts; one by Docker would create an unmanaged instance.
         restart_policy: Some(RestartPolicy {
             name: Some(RestartPolicyNameEnum::NO),
             maximum_retry_count: None,
@@ -158,11 +156,11 @@ pub(super) fn body(
         },
         user: container.user.clone(),
         working_dir: container.cwd.clone(),
-        // Docker refuses one in the network of the machine.
+        // Docker rejects a hostname with host networking.
         hostname: (container.hostname.clone()).filter(|_| !component.uses_host_network()),
         env: Some(env(spec, owner, port)),
         labels: Some(labels(spec, owner, port).collect()),
-        // Otherwise that of the image.
+        // Defaults to the image's stop signal.
         stop_signal: Some(component.stop.signal.clone()).filter(|signal| signal != STOP_SIGNAL),
         host_config: Some(host_config),
         networking_config: names(component).filter(|_| !spec.is_temporary()),
@@ -170,8 +168,8 @@ pub(super) fn body(
     })
 }
 
-/// What the definition passes on to Docker. What it does not set is not sent, except for the limit of processes
-/// and the dropped capabilities.
+/// Maps container options to a `HostConfig`. Unset options are omitted, except for the PID limit
+/// and dropped capabilities.
 fn options(container: &Container) -> HostConfig {
     fn given<T>(items: impl IntoIterator<Item = T>) -> Option<Vec<T>> {
         Some(Vec::from_iter(items)).filter(|all| !all.is_empty())
@@ -225,8 +223,8 @@ fn dropped_capabilities(container: &Container) -> Vec<String> {
     dropped
 }
 
-/// On a network that the user has made, containers find each other by the names of their components, as
-/// in docker compose. Docker's own networks have no names.
+/// Adds the component name as a DNS alias on user-defined networks, as Compose does. Built-in
+/// networks do not support aliases.
 fn names(component: &Component) -> Option<NetworkingConfig> {
     let network = component.network.as_deref();
     let network = network.filter(|name| ![HOST, "bridge", "default"].contains(name))?;
@@ -239,8 +237,7 @@ fn names(component: &Component) -> Option<NetworkingConfig> {
     })
 }
 
-/// Gives a container the names that it may call. Returns the settings for its supervisor, if it has any
-/// names.
+/// Adds service mesh names to a container. Returns the supervisor's mesh configuration, if any.
 pub(super) fn add_names(
     body: &mut ContainerCreateBody,
     spec: &InstanceSpec,
@@ -258,13 +255,13 @@ pub(super) fn add_names(
         .extra_hosts
         .get_or_insert_default()
         .extend(hosts);
-    // The folder and not the socket, because each daemon makes a new socket.
+    // Mount the directory, because each daemon recreates the socket.
     let mounts = host_config.mounts.get_or_insert_default();
     mounts.push(read_only(folder, CALLS));
     Some(supervisor::calls(names, Some(Path::new(CALLS)), None))
 }
 
-/// Puts the supervisor in front of the command. `program` is its file on this machine, and `calls` is from
+/// Wraps the command in the supervisor. `program` is the binary's host path, and `calls` comes from
 /// [`add_names`].
 pub(super) fn add_supervisor(
     body: &mut ContainerCreateBody,
@@ -303,7 +300,7 @@ pub(super) fn add_supervisor(
             supervisor::exec_config(calls, None)
         }
         calls => {
-            // It passes signals on and reaps children itself.
+            // The supervisor already forwards signals and reaps children.
             host_config.init = None;
             supervisor::config(component, place, calls.as_ref())
         }
@@ -416,7 +413,7 @@ fn labels<'a>(
     )
 }
 
-/// Docker takes the options of a tmpfs, and creates a missing path, only in its older forms of a mount.
+/// Adds a mount. tmpfs options and creation of missing paths require Docker's legacy mount syntax.
 fn mount(volume: &Volume, host_config: &mut HostConfig) {
     let Volume {
         source,
@@ -437,7 +434,7 @@ fn mount(volume: &Volume, host_config: &mut HostConfig) {
         VolumeKind::Bind => (MountType::BIND, Some(source.clone())),
         VolumeKind::Volume => (MountType::VOLUME, Some(source.clone())),
         VolumeKind::Tmpfs => (MountType::TMPFS, None),
-        // Their path is known when they have been fetched.
+        // Mounted later, once the files have been fetched.
         VolumeKind::Files => return,
     };
     host_config.mounts.get_or_insert_default().push(Mount {
@@ -470,8 +467,8 @@ fn log_config(component: &Component, default_driver: &str) -> Option<HostConfigL
     })
 }
 
-/// The address on which a container listens. One that has ended has no address any more and gets
-/// one that refuses connections.
+/// The container's listen address. An exited container has none, so an address that refuses
+/// connections is returned.
 pub(super) fn address(inspected: &ContainerInspectResponse, port: u16) -> SocketAddr {
     let mode = network_mode(inspected);
     if mode == HOST {

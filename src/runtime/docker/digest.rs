@@ -1,7 +1,5 @@
-//! Resolves the tag of an image to the digest in its registry, or else to the one under which this
-//! node fetched it. An image that was built here has only its ID.
-//!
-//! Knows nothing of containers.
+//! Resolves an image tag to its registry digest, falling back to the locally pulled digest. Locally
+//! built images use their ID.
 
 use std::time::Duration;
 
@@ -16,8 +14,8 @@ use crate::model::failure::Phase;
 use crate::model::image::ImageRef;
 use crate::runtime::{ImageDigest, RuntimeError};
 
-/// The timeout of a request to a registry. An answer takes a tenth of a second across the world. A
-/// user who puts a component waits for it, even where no registry can be reached.
+/// Registry request timeout. Responses take about 100 ms; kept short because a component put blocks
+/// on it even when offline.
 const REGISTRY: Duration = Duration::from_secs(3);
 
 /// The digest, or the reason why it is unknown.
@@ -36,7 +34,7 @@ pub(super) async fn digest(client: &Client, image: &Image) -> Result<ImageDigest
     if login.is_some_and(|login| login.is_of_node)
         && (answer.as_ref()).is_err_and(|error| is_denied(&error.message))
     {
-        // As in a pull.
+        // Retry anonymously, as pulls do.
         answer = ask(None).await;
     }
     let why = match answer {
@@ -44,7 +42,7 @@ pub(super) async fn digest(client: &Client, image: &Image) -> Result<ImageDigest
             Some(digest) => return Ok(of_registry(digest)),
             None => format!("registry {} has no digest for it", reference.registry),
         },
-        // Docker needs more time if the registry does not answer.
+        // An unresponsive registry shows up as a timeout of our Docker call.
         Err(error) if error.status.is_none() || is_unreachable(&error.message) => {
             format!("registry {} cannot be reached", reference.registry)
         }
@@ -78,7 +76,7 @@ fn of_registry(digest: String) -> ImageDigest {
     }
 }
 
-/// The digest under which an image was fetched from the repository that its name gives.
+/// The image's digest in the repository that `name` refers to.
 fn fetched(name: &str, digests: &[String]) -> Option<String> {
     let wanted = repository(name);
     let found = digests.iter().filter(|text| repository(text) == wanted);

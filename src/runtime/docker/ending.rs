@@ -1,6 +1,5 @@
-//! The end of a container. Whether or not it was asked for, it is reported once, after the
-//! container's output was logged. Then the container is removed, with as many attempts as that
-//! takes.
+//! Container termination. Every exit is reported exactly once, after the output is logged. The
+//! container is then removed, with retries.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,27 +22,25 @@ use crate::model::component::STOP_SIGNAL;
 use crate::model::failure::Phase;
 use crate::runtime::{RuntimeError, RuntimeEvent};
 
-/// How long the report of an end, and the removal of the container, wait for the last output. That
-/// takes some 10 ms, and longer if the machine or its disk is busy.
+/// How long the exit event and container removal wait for the final output. This takes about 10 ms,
+/// or longer under CPU or disk load.
 const OUTPUT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How often, and after which pause, Docker is asked whether the kernel ran out of memory. It may
-/// learn that a little after the end, especially with version 2 of control groups. A restart of the
-/// instance waits for the answer.
+/// Attempts and interval for polling the OOM-killed flag, which can lag the exit, especially on
+/// cgroup v2. Delays the instance's restart.
 const OOM_CHECKS: (u32, Duration) = (4, Duration::from_millis(50));
 
-/// How long to wait for the end of a killed process. It takes milliseconds, unless the process
-/// hangs in the kernel.
+/// How long to wait for a killed process to exit. This takes milliseconds unless it is stuck in the
+/// kernel.
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The first and the longest pause between attempts to remove a container. A busy device or network
-/// is free again within seconds. A container that cannot be removed within an hour needs a person;
-/// the next start of the daemon tries again.
+/// Backoff for container removal. Busy devices and networks clear within seconds. After an hour,
+/// removal is left to an operator or the next daemon start.
 const RETRY: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(60));
 const TRIES: usize = 64;
 
-/// Reports the end of an instance and removes it. Only for the caller to whom
-/// [`Instance::set_ended`] or [`Instance::set_started`] returned true.
+/// Reports an instance's exit and removes it. Call only if [`Instance::set_ended`] or
+/// [`Instance::set_started`] returned true.
 pub(super) fn report(shared: &Arc<Shared>, instance: Arc<Instance>) {
     let shared = Arc::clone(shared);
     crate::base::telemetry::spawn("docker-end", async move {
@@ -53,7 +50,7 @@ pub(super) fn report(shared: &Arc<Shared>, instance: Arc<Instance>) {
         {
             find_out_of_memory(&shared, &instance).await;
         }
-        // The end is reported after this time even if output is still missing.
+        // On timeout, report the exit without the remaining output.
         drop(tokio::time::timeout(OUTPUT_TIMEOUT, instance.captured.cancelled()).await);
         shared.files.remove(&instance.id);
         let exit = instance.exit();
@@ -104,7 +101,7 @@ pub(super) async fn stop(
         return Err(RuntimeError::new(Phase::Start, reason));
     };
     instance.set_stopping();
-    // From here on nobody freezes it: `freeze` checks `is_stopping` under this lock.
+    // The instance can no longer be frozen, because `freeze` checks `is_stopping` under this lock.
     let mut frozen = instance.frozen.lock().await;
     if let Err(error) = thaw(shared, container, &mut frozen).await
         && error.unavailable
@@ -120,7 +117,7 @@ pub(super) async fn stop(
     remove_or_retry(shared, container)
         .await
         .map_err(|error| error.at(Phase::Ready))?;
-    // The end is certain now, whether or not Docker reported it.
+    // The container has exited, whether or not Docker reported it.
     if instance.set_ended(None) {
         report(shared, instance.clone());
     }
@@ -168,7 +165,7 @@ pub(super) async fn find_own(shared: &Shared, name: &str) -> Result<Option<Strin
     Ok(found.id.filter(|_| ours))
 }
 
-/// Asks a container to stop, and kills it if it has not ended after `grace`.
+/// Stops a container gracefully, and kills it if it has not exited after `grace`.
 async fn end(
     shared: &Arc<Shared>,
     instance: Option<&Arc<Instance>>,
@@ -180,14 +177,14 @@ async fn end(
         return Ok(());
     }
     if kill(shared, container, "SIGKILL").await? {
-        // If it still runs after that, the removal says why.
+        // If the container is still running after this, the removal reports the error.
         drop(tokio::time::timeout(KILL_TIMEOUT, wait(shared, instance, container)).await);
     }
     Ok(())
 }
 
-/// Signals a container and waits for its end, for at most `grace`. Returns whether it has ended: false
-/// at once if nobody in it notices the signal.
+/// Signals a container and waits up to `grace`. Returns whether it exited; false immediately if no
+/// process would react to the signal.
 async fn ask(
     shared: &Arc<Shared>,
     instance: Option<&Arc<Instance>>,
@@ -196,7 +193,7 @@ async fn ask(
     grace: Duration,
 ) -> Result<bool, CallError> {
     let found = shared.client.inspect(container).await.unwrap_or_default();
-    // That of the image, if the component has the default.
+    // Prefer the image's stop signal if the component uses the default.
     let own = found.config.and_then(|config| config.stop_signal);
     let signal = own
         .filter(|_| signal == STOP_SIGNAL)
@@ -242,8 +239,8 @@ async fn kill(shared: &Shared, container: &str, signal: &str) -> Result<bool, Ca
     }
 }
 
-/// Waits until a container has ended, according to Docker's events or its own wait call, whichever
-/// comes first. The caller sets the deadline.
+/// Waits for a container to exit, as reported by the event stream or the wait API, whichever is
+/// first. The caller sets the deadline.
 async fn wait(shared: &Arc<Shared>, instance: Option<&Arc<Instance>>, container: &str) {
     let reported = async {
         match instance {
@@ -260,7 +257,7 @@ async fn wait(shared: &Arc<Shared>, instance: Option<&Arc<Instance>>, container:
             Some(Ok(end)) => Some(end.status_code),
             Some(Err(Error::DockerContainerWaitError { code, .. })) => Some(code),
             Some(Err(error)) if shared.client.explain("wait", &error).is_missing() => None,
-            // The connection to Docker is lost; the events will report the end.
+            // The connection to Docker is lost; the event stream will report the exit.
             Some(Err(_)) | None => std::future::pending().await,
         }
     };

@@ -1,5 +1,5 @@
-//! Listens to Docker: which of our containers ended, and whether Docker itself can be reached.
-//! Events that were missed in the meantime are found by listing the containers.
+//! Watches Docker for container exits and engine availability. Periodic reconciliation catches
+//! missed events.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -19,16 +19,14 @@ use crate::base::id::InstanceId;
 use crate::base::time::Backoff;
 use crate::runtime::{Owner, RuntimeEvent};
 
-/// How often the containers are listed. Docker drops an event if its reader is slow, and events
-/// between two subscriptions are lost. A list of our own containers costs Docker about 1 ms per ten
-/// of them; at this rate, nothing that was missed stays unnoticed for long.
+/// Reconciliation interval. Docker drops events for slow readers and between subscriptions. Listing
+/// costs about 1 ms per ten containers.
 const RECONCILE: Duration = Duration::from_secs(30);
 
-/// The delay of the first list after a subscription, which is in place within milliseconds.
+/// Delay before the first reconciliation, to let the subscription take effect.
 const FIRST_RECONCILE: Duration = Duration::from_millis(100);
 
-/// The first and the longest pause between attempts to reach Docker. A restart of Docker takes 1-10
-/// s.
+/// Reconnect backoff. Docker takes 1-10 s to restart.
 const RETRY: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
 
 /// Runs until the daemon stops.
@@ -56,7 +54,7 @@ pub(super) async fn run(shared: Arc<Shared>) {
     }
 }
 
-/// Reports that Docker does not answer. False if the daemon stops.
+/// Reports that Docker is unreachable. Returns false on daemon shutdown.
 async fn report_lost(shared: &Shared, reason: &str, error: CallError) -> bool {
     tracing::warn!(reason, "lost the connection to Docker");
     // When Docker starts, it kills the containers it finds (unless it is set to live-restore), and
@@ -68,7 +66,7 @@ async fn report_lost(shared: &Shared, reason: &str, error: CallError) -> bool {
     shared.events.send(lost).await.is_ok()
 }
 
-/// Retries until Docker answers. False if the daemon stops first.
+/// Retries until Docker responds. Returns false if the daemon shuts down first.
 async fn reconnect(shared: &Shared, retry: &mut Retry) -> bool {
     loop {
         tokio::select! {
@@ -119,10 +117,10 @@ async fn listen(shared: &Arc<Shared>, lost: &mut bool, retry: &mut Retry) -> Str
                     // Fails if the stream has ended in the meantime; then nobody needs the result.
                     drop(done.send(result).await);
                 });
-                // Set again when the result arrives.
+                // The timer is re-armed when the result arrives.
                 reconciling = Box::pin(tokio::time::sleep(Duration::MAX));
             }
-            // Events are read meanwhile, because Docker drops them if nobody does.
+            // Keep reading events in the meantime, because Docker drops unread ones.
             Ok(room) = shared.events.reserve(), if *lost && is_back => {
                 tracing::info!("connected to Docker again");
                 room.send(RuntimeEvent::Back);
@@ -180,8 +178,8 @@ fn ended(shared: &Arc<Shared>, instance: Arc<Instance>, code: Option<i32>) {
     }
 }
 
-/// Thaws an instance that someone else signals (`docker stop`, `docker rm -f`, or Docker itself as
-/// it stops). Docker does not know that it is frozen and would wait for it.
+/// Thaws an instance that was signalled externally (`docker stop`, `docker rm -f`, or Docker's own
+/// shutdown). Docker is unaware of the freeze and would hang waiting for it.
 async fn thaw_to_end(instance: Arc<Instance>) {
     let mut frozen = instance.frozen.lock().await;
     if let Frozen::File(freezer) = &*frozen {
@@ -194,8 +192,8 @@ async fn thaw_to_end(instance: Arc<Instance>) {
     }
 }
 
-/// Someone, possibly this daemon, paused or unpaused the instance. Docker is asked for the current
-/// state, because events may come late.
+/// Handles a pause or unpause event, possibly caused by this daemon. Queries Docker for the current
+/// state, because events may be stale.
 fn paused(shared: &Arc<Shared>, instance: Arc<Instance>) {
     let shared = Arc::clone(shared);
     crate::base::telemetry::spawn("docker-paused", async move {
@@ -268,8 +266,8 @@ pub(super) fn is_running(container: &ContainerSummary) -> bool {
     )
 }
 
-/// Compares the table with Docker's list: reports ends that were missed, and removes containers
-/// that are not in the table.
+/// Reconciles the table with Docker's container list: reports missed exits and removes untracked
+/// containers.
 pub(super) async fn reconcile(shared: &Arc<Shared>) -> Result<(), CallError> {
     // The table is read first, so that it has no container that started after the list was made.
     let running = shared.table.running();
@@ -379,7 +377,7 @@ mod tests {
                     return (200, "{}".to_owned());
                 }
                 match streams.fetch_add(1, Ordering::Relaxed) {
-                    // It ends at once, and the next ping fails: Docker is lost.
+                    // The stream closes immediately and the next ping fails, causing a disconnect.
                     0 => (200, String::new()),
                     1 => {
                         listed.notified().await;
@@ -399,7 +397,7 @@ mod tests {
             node: NodeId(1),
             cluster: ClusterId(2),
         };
-        // The report that it is lost fills the queue.
+        // The disconnect event fills the queue.
         let (events, _reports) = mpsc::channel(1);
         let runtime = DockerRuntime::connect(engine.host(), dir.path(), owner, logs, events).await;
         let _runtime = runtime.expect("it answers");

@@ -22,7 +22,8 @@ use crate::model::session::Exec;
 use crate::runtime::exec::{Pipes, arguments, static_supervisor};
 use crate::runtime::{ExecError, RuntimeError};
 
-/// The name of the supervisor in the root folder of a container. Every other folder may be a mount.
+/// File name of the supervisor in the container's root directory; any other directory may be a
+/// mount.
 const PROGRAM: &str = ".maelstrom-exec";
 
 pub(super) async fn start(
@@ -39,7 +40,7 @@ pub(super) async fn start(
         cmd: Some(arguments(copied.await?, exec)),
         attach_stdin: Some(true),
         attach_stdout: Some(true),
-        // Only Docker and the loader write there: why the supervisor does not run.
+        // Carries only startup errors from Docker or the loader.
         attach_stderr: Some(true),
         ..ExecConfig::default()
     };
@@ -78,7 +79,7 @@ async fn copy_supervisor(shared: &Shared, container: &str) -> Result<String, Exe
     }
 }
 
-/// A tar archive with this program, which everybody may run.
+/// Builds a tar archive containing `program` as a world-executable file.
 fn archive(program: &[u8]) -> io::Result<Vec<u8>> {
     let (mut archive, mut header) = (tar::Builder::new(Vec::new()), tar::Header::new_ustar());
     header.set_mode(0o755);

@@ -1,7 +1,4 @@
-//! What an image declares about its instances: the port that it exposes, its health check and its
-//! command.
-//!
-//! Knows nothing of running containers.
+//! Image metadata: exposed ports, health check and command.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,14 +10,14 @@ use parking_lot::Mutex;
 use super::client::{CallError, Client, QUICK, SLOW};
 use crate::model::component::Image;
 
-/// How many images are cached: those of a node with very many components. An image that is named by
-/// its digest never changes.
+/// Image cache capacity, sized for nodes with many components. Only immutable digest references are
+/// cached.
 const CACHE_MAX: usize = 1024;
 
 /// Docker's default timeout of a health check.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What an image declares about its instances.
+/// Runtime configuration declared by an image.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct ImageMetadata {
     /// The TCP ports of `EXPOSE`.
@@ -31,7 +28,7 @@ pub(super) struct ImageMetadata {
     pub(super) volumes: Vec<String>,
     pub(super) entrypoint: Vec<String>,
     pub(super) command: Vec<String>,
-    /// The processor that it is made for, in Docker's words, such as `arm64`.
+    /// CPU architecture (OCI name), such as `arm64`.
     pub(super) processor: Option<String>,
 }
 
@@ -58,7 +55,7 @@ impl Images {
     ) -> Result<ImageMetadata, CallError> {
         let name = image.resolved_reference();
         let known = |cache: &BTreeMap<String, ImageMetadata>| cache.get(&name).cloned();
-        // The image behind a tag can change or disappear, so Docker is asked each time.
+        // Tags are mutable, so images referenced by tag are inspected every time.
         let is_fixed = name.contains('@');
         if is_fixed && let Some(facts) = known(&self.0.lock()) {
             return Ok(facts);

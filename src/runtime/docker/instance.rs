@@ -1,7 +1,5 @@
-//! The state of each of our containers, and the most important rule: the end of a container is
-//! reported exactly once.
-//!
-//! Makes no calls; others act on what is decided here.
+//! Per-container state, which ensures that each exit is reported exactly once. Makes no Docker
+//! calls.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
@@ -14,38 +12,38 @@ use super::super::Exit;
 use super::super::freezer::Freezer;
 use crate::base::id::InstanceId;
 
-/// How an instance was frozen. It must be thawed in the same way.
+/// The mechanism that froze an instance, which must also be used to thaw it.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) enum Frozen {
     #[default]
     No,
-    /// By us, through the cgroup's file. Docker does not know.
+    /// Frozen directly through the cgroup, bypassing Docker.
     File(Freezer),
-    /// By Docker's pause, which we or someone else asked for.
+    /// Paused through Docker, by this daemon or externally.
     Paused,
 }
 
-/// One of our containers.
+/// A container managed by this node.
 #[derive(Debug)]
 pub(super) struct Instance {
     pub(super) id: InstanceId,
-    /// The id that Docker gave the container; not set until it is created. Like the other values
-    /// that are set once, by the task that created or found the container.
+    /// Docker's container ID, once created. Like the other `OnceLock` fields, set by the task that
+    /// creates or adopts the container.
     pub(super) container: OnceLock<String>,
     /// Process id on this machine; 0 if unknown.
     pub(super) pid: OnceLock<i64>,
-    /// The port of the machine on which it listens, if it has no network of its own.
+    /// The listening port, with host networking.
     host_port: OnceLock<u16>,
     /// The command and the timeout of its image's health check.
     pub(super) check: OnceLock<(Vec<String>, Duration)>,
-    /// The processor that its image is made for, and that of this machine, if they differ.
+    /// Image and host CPU architectures, if they differ.
     pub(super) processors: OnceLock<(String, String)>,
-    /// The path of the supervisor of sessions in it, from the first session on.
+    /// In-container path of the exec supervisor, set by the first session.
     pub(super) supervisor: tokio::sync::OnceCell<String>,
     state: Mutex<State>,
-    /// Cancelled once the process has ended.
+    /// Cancelled once the process has exited.
     pub(super) ended: CancellationToken,
-    /// Cancelled once all output is in the log book.
+    /// Cancelled once all output is in the log store.
     pub(super) captured: CancellationToken,
     /// Locked during a freeze, thaw or stop.
     pub(super) frozen: tokio::sync::Mutex<Frozen>,
@@ -53,12 +51,12 @@ pub(super) struct Instance {
 
 #[derive(Debug, Default)]
 struct State {
-    /// `start` has succeeded, or the instance was adopted: its end must be reported.
+    /// Whether the instance was started or adopted, so its exit must be reported.
     started: bool,
     ended: bool,
     code: Option<i32>,
     out_of_memory: bool,
-    /// One caller was told to report the end.
+    /// Whether a caller has claimed the exit report.
     reported: bool,
     /// `stop` is in progress and will remove the container.
     stopping: bool,
@@ -85,7 +83,7 @@ impl Instance {
         self.container.get().map(String::as_str)
     }
 
-    /// Whether it uses the machine's own network.
+    /// Whether the container uses host networking.
     pub(super) fn is_on_host(&self) -> bool {
         self.host_port.get().is_some()
     }
@@ -94,8 +92,8 @@ impl Instance {
         self.pid.get().copied().unwrap_or(0)
     }
 
-    /// Notes that the instance runs and its end must be reported. Returns true if it has already
-    /// ended and the caller must report that.
+    /// Marks the instance as started. Returns true if it has already exited and the caller must
+    /// report that.
     #[must_use]
     pub(super) fn set_started(&self) -> bool {
         let mut state = self.state.lock();
@@ -107,8 +105,7 @@ impl Instance {
         self.state.lock().started
     }
 
-    /// Notes that the process has ended. Returns true to exactly one of all callers, which must
-    /// report the end.
+    /// Marks the process as exited. Returns true to exactly one caller, which must report the exit.
     #[must_use]
     pub(super) fn set_ended(&self, code: Option<i32>) -> bool {
         let mut state = self.state.lock();
@@ -126,12 +123,12 @@ impl Instance {
         self.ended.is_cancelled()
     }
 
-    /// Notes that the kernel killed a process of the container because it ran out of memory.
+    /// Records an OOM kill in the container.
     pub(super) fn set_out_of_memory(&self) {
         self.state.lock().out_of_memory = true;
     }
 
-    /// Notes that someone stops the instance and will remove it.
+    /// Marks the instance as stopping. The caller removes the container.
     pub(super) fn set_stopping(&self) {
         self.state.lock().stopping = true;
     }
@@ -140,9 +137,8 @@ impl Instance {
         self.state.lock().stopping
     }
 
-    /// How the instance ended. If the kernel killed its main process for lack of memory, the exit
-    /// code is that of SIGKILL. With any other code, the kernel killed another process of the
-    /// container, and memory is not why the instance ended.
+    /// Returns the exit status. An OOM kill counts only with the SIGKILL exit code; any other code
+    /// means that the victim was not the main process.
     pub(super) fn exit(&self) -> Exit {
         let state = self.state.lock();
         let killed = matches!(state.code, Some(137) | None);
@@ -163,7 +159,7 @@ impl State {
     }
 }
 
-/// All our containers that are being started, run, or are being reported.
+/// Tracked containers: starting, running, or with a pending exit report.
 #[derive(Debug, Default)]
 pub(super) struct Table(Mutex<BTreeMap<InstanceId, Arc<Instance>>>);
 
@@ -179,8 +175,7 @@ impl Table {
         Some(instance)
     }
 
-    /// Reserves a port of the machine for an instance. False if another instance that has not ended
-    /// has it.
+    /// Reserves a host port for an instance. False if another live instance holds it.
     pub(super) fn claim_port(&self, instance: &Instance, port: u16) -> bool {
         let table = self.0.lock();
         let others = table
@@ -215,7 +210,7 @@ impl Table {
         }
     }
 
-    /// All started instances that have not ended.
+    /// All started instances that have not exited.
     pub(super) fn running(&self) -> Vec<Arc<Instance>> {
         self.0
             .lock()

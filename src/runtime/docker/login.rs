@@ -1,7 +1,5 @@
-//! The login for a registry: that of the component, or else the one that `docker login` has stored on
-//! this node for the user of the daemon, also by a credential helper.
-//!
-//! Knows nothing of pulls.
+//! Resolves registry credentials from the component, falling back to the daemon user's
+//! `docker login` configuration or credential helper.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -21,7 +19,8 @@ use crate::model::component::Image;
 /// The name under which `docker login` stores the login for Docker Hub.
 const HUB: &str = "https://index.docker.io/v1/";
 
-/// How long a credential helper may take. One that asks a cloud for a new password takes a second.
+/// Timeout for a credential helper. Fetching a new password from a cloud provider takes about a
+/// second.
 const HELPER: Duration = Duration::from_secs(5);
 
 /// Bounds the threads that a hung credential helper can hold: the library cannot cancel a lookup.
@@ -30,11 +29,11 @@ const LOOKUPS_MAX: usize = 32;
 /// Per registry, so that one hung helper does not block the logins of other registries.
 static LOOKUPS: Mutex<BTreeMap<String, Arc<Semaphore>>> = Mutex::new(BTreeMap::new());
 
-/// A login, and whose it is.
+/// Registry credentials and their origin.
 #[derive(Clone)]
 pub(super) struct Login {
     pub(super) credentials: DockerCredentials,
-    /// Stored on this node, and not in the component.
+    /// Whether the credentials come from the node rather than the component.
     pub(super) is_of_node: bool,
 }
 
@@ -69,7 +68,7 @@ fn token(token: &str) -> DockerCredentials {
     }
 }
 
-/// Where the `docker` command keeps its settings. systemd gives services of root no `HOME`.
+/// The Docker CLI's configuration directory. systemd does not set `HOME` for root services.
 fn config_dir() -> Option<PathBuf> {
     let own = std::env::var_os("DOCKER_CONFIG").filter(|dir| !dir.is_empty());
     own.map(PathBuf::from)

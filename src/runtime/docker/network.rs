@@ -1,7 +1,7 @@
-//! The network of containers whose definition names none: a bridge on which they cannot reach each other.
-//! On Docker's default bridge, any container reaches any port of the others.
+//! Default container network: a bridge with inter-container communication disabled, unlike Docker's
+//! default bridge.
 //!
-//! All nodes and clusters on an engine share the network, and it is never removed.
+//! Shared by all nodes and clusters on an engine, and never removed.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -17,11 +17,11 @@ const NAME: &str = "maelstrom";
 /// The option of the bridge driver that lets containers of one network reach each other.
 const ICC: &str = "com.docker.network.bridge.enable_icc";
 
-/// The option that names the interface, and its name. Engines before 25 make two networks with one name if two
-/// nodes ask at once, and then know neither. They refuse a second one with the same interface.
+/// Fixed bridge interface name, which makes duplicate creation fail. Before Docker 25, concurrent
+/// requests could create two networks with one name, leaving both unusable.
 const INTERFACE: (&str, &str) = ("com.docker.network.bridge.name", "br-maelstrom");
 
-/// How often, and after which pauses, a node looks for the network that another one is making.
+/// Attempts and backoff when polling for a network that another node is creating.
 const LOOKS: (u32, Backoff) = (
     6,
     Backoff::new(Duration::from_millis(200), Duration::from_secs(2)),
@@ -29,17 +29,17 @@ const LOOKS: (u32, Backoff) = (
 
 #[derive(Debug, Default)]
 pub(super) struct PrivateNetwork {
-    /// Held while the network is made.
+    /// Serializes network creation.
     making: Mutex<()>,
     has_warned: AtomicBool,
 }
 
 impl PrivateNetwork {
-    /// The name of the network, which is made if it is missing: `docker network prune` removes it while
-    /// all components sleep. `None` if this engine cannot make it.
+    /// Returns the network's name, creating it if missing (`docker network prune` removes it when
+    /// all components are scaled to zero). `None` if it cannot be created.
     ///
     /// # Errors
-    /// The engine does not answer.
+    /// The engine is unreachable.
     pub(super) async fn name(&self, client: &Client) -> Result<Option<String>, CallError> {
         let find = || {
             client.call("inspect network", QUICK, async |docker| {
@@ -53,7 +53,7 @@ impl PrivateNetwork {
             if found.is_err() {
                 let made = make(client).await;
                 found = find().await;
-                // Another node on this engine may be making it.
+                // Another node on this engine may be creating the network concurrently.
                 let is_taken = made
                     .as_ref()
                     .is_err_and(|error| error.message.contains("conflicts with network"));

@@ -1,6 +1,5 @@
-//! Images that were built or loaded on this machine. Docker does not find them by their digest, because
-//! no registry has given them one. Each that a component uses is kept under a tag of ours, so that a new
-//! build under the same name does not replace it, and a rollback finds it.
+//! Locally built or loaded images, which have no registry digest. Those in use get a retention tag,
+//! so that they survive rebuilds under the same name and remain available for rollback.
 
 use bollard::models::ImageInspect;
 use bollard::query_parameters::TagImageOptionsBuilder;
@@ -9,7 +8,7 @@ use super::client::{Client, QUICK};
 use crate::model::component::Image;
 use crate::model::image::ImageRef;
 
-/// The image under the tag that this node keeps it by. `None` if this node does not have that very image.
+/// Resolves a pinned image to its retention tag. `None` if this node lacks that exact image.
 pub(super) async fn find(client: &Client, image: &Image) -> Option<Image> {
     let digest = image.pinned.as_deref()?;
     let kept = kept(image, digest)?.to_string();
@@ -32,8 +31,8 @@ async fn inspect(client: &Client, name: &str) -> Option<ImageInspect> {
     call.await.ok()
 }
 
-/// Gives the image that Docker knows as `found` the tag of ours for `digest`. Without one,
-/// `docker image prune` would remove it as soon as its component sleeps.
+/// Adds the retention tag for `digest` to the image `found`. Otherwise `docker image prune` would
+/// remove it once its component scales to zero.
 pub(super) async fn keep(client: &Client, image: &Image, digest: &str, found: &str) {
     let Some(kept) = kept(image, digest) else {
         return;

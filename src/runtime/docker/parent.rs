@@ -1,6 +1,7 @@
-//! The control group that has all containers of a node, and limits their memory together.
+//! Parent cgroup that limits the total memory of a node's containers.
 //!
-//! Docker creates it with the first container, and has no call to limit it. So this writes to the files of the kernel.
+//! Docker creates it with the first container but has no API to limit it, so this module writes to
+//! cgroupfs.
 
 use std::path::Path;
 use std::{fs, io};
@@ -10,12 +11,13 @@ use crate::runtime::freezer::write;
 
 const HIERARCHIES: &str = "/sys/fs/cgroup";
 
-/// Its name at the top of each hierarchy.
+/// The parent cgroup, by its name at the root of each hierarchy.
 #[derive(Debug)]
 pub(super) struct Parent(String);
 
 impl Parent {
-    /// `has_systemd`: whether the engine lets systemd make its groups. To systemd a `-` would mean a further level.
+    /// `has_systemd` selects the systemd cgroup driver. The name avoids `-`, which systemd treats
+    /// as nesting.
     pub(super) fn new(node: NodeId, has_systemd: bool) -> Self {
         Self(if has_systemd {
             format!("maelstrom_{node}.slice")
@@ -24,12 +26,12 @@ impl Parent {
         })
     }
 
-    /// As Docker takes it.
+    /// Returns the value for Docker's `CgroupParent`.
     pub(super) fn name(&self) -> &str {
         &self.0
     }
 
-    /// Sets the limit in bytes, in version 1 or 2.
+    /// Sets the memory limit in bytes (cgroup v1 or v2).
     pub(super) fn limit(&self, bytes: u64) -> io::Result<()> {
         let (name, bytes) = (self.0.trim_start_matches('/'), bytes.to_string());
         let set = |file: String| write(&Path::new(HIERARCHIES).join(file), &bytes);
@@ -37,7 +39,7 @@ impl Parent {
             .or_else(|_| set(format!("{name}/memory.max")))
     }
 
-    /// Removes it if it has no container. That of systemd is left to systemd.
+    /// Removes the cgroup if it is empty and not managed by systemd.
     pub(super) fn remove(&self) {
         let Some(name) = self.0.strip_prefix('/') else {
             return;

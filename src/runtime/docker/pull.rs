@@ -1,7 +1,5 @@
-//! Pulls images. Callers that want the same image share one pull. Progress is summed over the
-//! layers, and errors of registries are explained to the user.
-//!
-//! Knows nothing of containers.
+//! Image pulls. Concurrent pulls of an image are coalesced, progress is summed over layers, and
+//! registry errors get actionable messages.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock, Weak};
@@ -23,12 +21,11 @@ use crate::model::component::{Image, PullPolicy};
 use crate::model::failure::Phase;
 use crate::model::image::ImageRef;
 
-/// A pull is given up if Docker reports nothing for this long. Docker reports several times a
-/// second while data arrives, and is silent for up to half a minute while it connects or unpacks a
-/// large layer on a slow disk.
+/// Inactivity timeout for pulls. Docker reports progress several times a second, but can be silent
+/// for 30 s while connecting or unpacking a large layer.
 const SILENCE: Duration = Duration::from_secs(120);
 
-/// An image and its login: a pull with another login must not answer for this one.
+/// Image reference and credentials. Pulls with different credentials must not be coalesced.
 type Key = (String, Option<(String, String)>);
 
 #[derive(Debug, Clone, Default)]
@@ -124,7 +121,7 @@ async fn fetch(
     let login = login::find(image, &Reference::of(&image.reference)).await;
     let result = fetch_with(client, image, login.as_ref(), state).await;
     match result {
-        // The image may be public, and the login that the node has may have expired.
+        // Retry anonymously: the image may be public and the node's credentials expired.
         Err(error)
             if is_denied(&error.reason) && login.as_ref().is_some_and(|login| login.is_of_node) =>
         {
@@ -223,8 +220,8 @@ fn explain(
     }
 }
 
-/// Turns Docker's error into one that says what to do. Registries and Docker releases differ in
-/// wording; an unknown text is passed on unchanged.
+/// Converts Docker's error into an actionable message. Wording varies across registries and Docker
+/// releases, so unrecognized errors pass through unchanged.
 fn advice(image: &str, registry: &str, login: Option<&Login>, text: &str) -> String {
     let low = text.to_lowercase();
     let has = |words: &[&str]| words.iter().any(|word| low.contains(word));
@@ -267,7 +264,7 @@ fn advice(image: &str, registry: &str, login: Option<&Login>, text: &str) -> Str
     format!("cannot pull image {image} from registry {registry}: {text}")
 }
 
-/// Whether a registry refuses a login, or wants one.
+/// Whether the error is a registry authentication or authorization failure.
 pub(super) fn is_denied(text: &str) -> bool {
     let low = text.to_lowercase();
     [
@@ -281,13 +278,12 @@ pub(super) fn is_denied(text: &str) -> bool {
     .any(|sign| low.contains(sign))
 }
 
-/// Whether the registry is only away, which says nothing of the definition. One that has no address is
-/// more likely misspelt.
+/// Whether the error is a transient registry outage. An unknown host is more likely a typo.
 fn is_away(text: &str) -> bool {
     is_unreachable(text) && !text.contains("no such host")
 }
 
-/// Whether an error of Docker says that the registry cannot be reached.
+/// Whether a Docker error indicates an unreachable registry.
 pub(super) fn is_unreachable(text: &str) -> bool {
     let low = text.to_lowercase();
     [

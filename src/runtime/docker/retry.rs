@@ -1,8 +1,8 @@
-//! Waits between attempts to reach Docker.
+//! Retry backoff for Docker calls.
 
 use crate::base::time::Backoff;
 
-/// The failures of one task in a row, and how long it waits after them.
+/// Backoff state tracking consecutive failures.
 #[derive(Debug)]
 pub(super) struct Retry {
     backoff: Backoff,
@@ -17,7 +17,7 @@ impl Retry {
         }
     }
 
-    /// Starts again with the first pause.
+    /// Resets the backoff to its initial delay.
     pub(super) fn reset(&mut self) {
         self.failures = 0;
     }

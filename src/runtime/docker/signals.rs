@@ -1,8 +1,7 @@
-//! Who in a container notices the signal that asks it to stop. The kernel drops a signal to process 1
-//! that has no handler for it, where any other process would end. Many programs have no handler, and a
-//! shell that waits for a server passes no signal on.
+//! Finds the processes in a container that would handle its stop signal, using the local `/proc`.
 //!
-//! Knows only processes of this machine, not the Docker API.
+//! The kernel drops signals to PID 1 unless it has a handler. Many programs have none, and wrapper
+//! shells do not forward signals.
 
 use std::fs;
 use std::time::Duration;
@@ -13,14 +12,13 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::runtime::process::tree;
 
-/// How many processes are looked at: a program that keeps forking must not hold up its own end.
+/// Maximum processes to scan, so that a fork loop cannot delay termination.
 const PROCESSES_MAX: usize = 1000;
 
-/// The pause between checks whether the processes that got the signal have ended.
+/// Poll interval while waiting for signaled processes to exit.
 const POLL: Duration = Duration::from_millis(20);
 
-/// The numbers of the system calls that wait for a signal: `rt_sigtimedwait`, on this processor and for
-/// programs of 32 bits.
+/// Syscall numbers of `rt_sigtimedwait`, native and 32-bit.
 const WAITS: [&str; 3] = [
     if cfg!(target_arch = "x86_64") {
         "128"
@@ -31,18 +29,18 @@ const WAITS: [&str; 3] = [
     "421",
 ];
 
-/// Who notices a signal.
+/// The processes that would handle a signal.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Listeners {
-    /// Process 1, or this machine cannot tell, because the engine runs elsewhere.
+    /// PID 1. Also assumed for a remote engine.
     First,
-    /// Not process 1, but these that it has started.
+    /// These descendants of PID 1, but not PID 1 itself.
     Others(Vec<i32>),
     Nobody,
 }
 
-/// Finds out who in a container notices a signal. `first` is its process 1, by the id that it has on
-/// this machine.
+/// Finds the processes in a container that would handle `signal`. `first` is the host PID of its
+/// PID 1.
 pub(super) async fn listeners(first: i64, signal: &str) -> Listeners {
     let signal = signal.to_owned();
     let found = tokio::task::spawn_blocking(move || find_listeners(first, &signal));
@@ -61,7 +59,7 @@ fn find_listeners(first: i64, signal: &str) -> Listeners {
     for _ in 0..PROCESSES_MAX {
         let Some(pid) = next.pop() else { break };
         match Process::read(pid, signal) {
-            // This process has to end its children itself.
+            // This process is responsible for stopping its children.
             Some(process) if process.notices => found.push(pid),
             Some(_) => next.extend(tree::children(pid)),
             None => {}
@@ -74,8 +72,8 @@ fn find_listeners(first: i64, signal: &str) -> Listeners {
     }
 }
 
-/// Sends a signal to these processes and waits until they have ended. If this node may not send signals
-/// to them, they run on, and the caller has to limit the time.
+/// Signals `pids` and waits for them to exit. The caller must apply a timeout, since signaling may
+/// be denied.
 pub(super) async fn end(pids: &[i32], signal: &str) {
     for pid in pids.iter().filter_map(|pid| Pid::from_raw(*pid)) {
         if let Some(signal) = tree::signal(signal)
@@ -90,17 +88,17 @@ pub(super) async fn end(pids: &[i32], signal: &str) {
     }
 }
 
-/// A process and a signal.
+/// A process's disposition toward one signal.
 struct Process {
-    /// Whether it is the first one of a namespace within ours.
+    /// Whether it is PID 1 of a nested PID namespace.
     is_first: bool,
     notices: bool,
 }
 
 impl Process {
-    /// `None` if it is gone.
+    /// Returns `None` if the process no longer exists.
     fn read(pid: i32, signal: Signal) -> Option<Self> {
-        // A signal for which a process waits does not show as blocked during that time.
+        // A signal does not appear as blocked while the process is waiting for it.
         let waited = waits_for_signals(pid);
         let status = Status::from_file(format!("/proc/{pid}/status")).ok()?;
         let waits = waited || waits_for_signals(pid);
@@ -111,8 +109,8 @@ impl Process {
     }
 }
 
-/// Whether a process waits for signals at this moment, as small init processes do. What we may not read
-/// may do so.
+/// Whether a process is blocked in `rt_sigtimedwait`, as minimal inits are. Assumes so if
+/// unreadable.
 fn waits_for_signals(pid: i32) -> bool {
     let call = fs::read_to_string(format!("/proc/{pid}/syscall"));
     let waits = |call: String| {
@@ -122,8 +120,8 @@ fn waits_for_signals(pid: i32) -> bool {
     call.map_or(true, waits)
 }
 
-/// Whether a process is the first one of a namespace within ours. So the id of a process on another
-/// machine is never taken for one here.
+/// Whether a process is PID 1 of a nested namespace. Guards against mistaking a remote engine's PID
+/// for a local one.
 fn is_first(status: &Status) -> bool {
     matches!(status.nspid.as_deref(), Some([_, .., 1]))
 }

@@ -33,7 +33,7 @@ pub(super) async fn start(
 ) {
     let Some(instance) = shared.table.insert(&spec.id) else {
         let reason = format!("instance {} exists already", spec.id);
-        // It does not matter if nobody waits: nothing was done.
+        // Nothing to clean up if the receiver was dropped.
         drop(reply.send(Err(RuntimeError::new(Phase::Start, reason))));
         return;
     };
@@ -55,10 +55,11 @@ pub(super) async fn start(
         }
         Err(error) => Some((reply, error)),
     };
-    // Reports nothing: the instance was never started.
+    // No exit event is emitted, because the instance never started.
     let _: bool = instance.set_ended(None);
     let name = create::container_name(&spec.id);
-    // By name if Docker has not returned an id: the call that creates it may still be in progress.
+    // Fall back to the name if Docker has not returned an ID, since the create call may still be in
+    // flight.
     let container = match instance.container() {
         Some(container) => Some(container.to_owned()),
         None => find_own(&shared, &name).await.ok().flatten(),
@@ -68,7 +69,7 @@ pub(super) async fn start(
         None => true,
     };
     if let Some((reply, error)) = undelivered {
-        // It does not matter if the caller is gone: so is the instance.
+        // The receiver may have been dropped; cleanup proceeds regardless.
         drop(reply.send(Err(error)));
     }
     if let Some(container) = container
@@ -99,7 +100,7 @@ fn place(
     Ok(placed)
 }
 
-/// The program that is mounted into the container of a job, or of a component that calls others.
+/// Locates the supervisor binary to mount into job containers and service mesh clients.
 fn find_supervisor(shared: &Shared, spec: &InstanceSpec) -> Result<PathBuf, RuntimeError> {
     let reason = if !shared.client.is_local() {
         "Docker runs on another machine"
@@ -112,10 +113,9 @@ fn find_supervisor(shared: &Shared, spec: &InstanceSpec) -> Result<PathBuf, Runt
     Err(RuntimeError::new(Phase::Start, reason))
 }
 
-/// Reserves a port of the machine. Requests go to whatever listens on the port, so a second program
-/// there would get those of the first.
+/// Reserves a host port. Otherwise requests could be routed to another process listening there.
 fn claim_port(shared: &Shared, instance: &Instance, port: u16) -> Result<(), RuntimeError> {
-    // Other programs on the port can only be seen from the machine itself.
+    // Port conflicts can only be detected when Docker runs on this host.
     let is_taken = || {
         let bound = TcpListener::bind((Ipv4Addr::UNSPECIFIED, port));
         shared.client.is_local()
@@ -169,7 +169,7 @@ async fn find_or_fetch(
     Ok(own.unwrap_or_else(|| image.clone()))
 }
 
-/// Mounts what the instance gets from the blob store.
+/// Fetches and mounts the instance's `files` volumes from the blob store.
 async fn add_files(
     shared: &Shared,
     spec: &InstanceSpec,
@@ -250,22 +250,22 @@ async fn run(
         });
     }
     let is_supervised = supervisor::is_needed(&spec.component) && !spec.is_temporary();
-    // The port of the image may need privileges that its user does not have.
+    // The image's port may be privileged, and its user unable to bind it.
     let usual = if is_supervised {
-        // Port 8080 may be that of a callee.
+        // Port 8080 may be in use for a service mesh callee.
         (!spec.component.uses.is_empty()).then_some(CALL_PORT + 1)
     } else if spec.component.port_variable {
         facts.port()
     } else {
-        // It is not told a port, and a server opens one of those that its image exposes.
+        // Without `PORT`, expect the server on one of the image's exposed ports.
         facts.ports.iter().min().copied()
     };
     let port = create::port(&spec.component, usual);
     if let Some(check) = facts.check.clone().filter(|_| !is_supervised) {
-        // Set once, here.
+        // This is the only writer, so `set` cannot fail.
         _ = instance.check.set(check);
     }
-    // It may run nevertheless, with an emulator.
+    // Not an error: the image may run under emulation.
     if let Some(processor) = &facts.processor
         && ![processor.as_str(), ""].contains(&shared.processor)
     {
@@ -301,7 +301,7 @@ async fn run(
     } else if image.container.read_only
         && let Ok(program) = find_supervisor(shared, spec)
     {
-        // For `maelctl exec`, which cannot copy it there.
+        // Mount the supervisor for `maelctl exec`, which cannot copy it into a read-only container.
         create::mount_supervisor(&mut body, &program);
     }
     progress(Progress::Creating);
@@ -351,7 +351,7 @@ async fn start_container(
 }
 
 impl Shared {
-    /// Copies the output of an instance into the log book from now on, as long as the daemon runs.
+    /// Spawns a task that copies an instance's output to the log store until daemon shutdown.
     pub(super) fn capture(self: &Arc<Self>, instance: &Arc<Instance>, new: bool, at: Wall) {
         let (shared, instance) = (Arc::clone(self), Arc::clone(instance));
         crate::base::telemetry::spawn("docker-logs", async move {

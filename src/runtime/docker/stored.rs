@@ -1,4 +1,4 @@
-//! Gives an engine an image from the blob store, as `docker load` does. So no registry is needed.
+//! Loads images from the blob store into Docker, like `docker load`, without a registry.
 
 use std::io;
 use std::path::PathBuf;

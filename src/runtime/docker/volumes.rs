@@ -1,7 +1,5 @@
-//! The volumes on a Docker engine, and those that images declare for themselves (`VOLUME`). Docker gives
-//! each container new ones; here they belong to the component.
-//!
-//! Knows nothing of the node on which a volume should be.
+//! Docker volumes, including image-declared ones (`VOLUME`). Docker creates the latter per
+//! container; here they belong to the component.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,13 +15,13 @@ use crate::base::id::{ClusterId, ComponentName};
 use crate::model::Component;
 use crate::runtime::VolumeWriter;
 
-/// The length of the name that Docker gives a volume without one: 64 hexadecimal digits.
+/// Length of an anonymous volume's name, in hex digits.
 const ANONYMOUS: usize = 64;
 
-/// The longest path in the name of a volume. A longer one is cut.
+/// The maximum length of the path part of a volume name. Longer paths are truncated.
 const PATH_MAX: usize = 100;
 
-/// The names of all volumes that were given one.
+/// Lists all named volumes.
 pub(super) async fn list(client: &Client) -> Result<BTreeSet<String>, CallError> {
     let names = all(client).await?.into_iter();
     Ok(names.filter(|name| !is_anonymous(name)).collect())
@@ -38,7 +36,7 @@ async fn all(client: &Client) -> Result<Vec<String>, CallError> {
     Ok(volumes.map(|volume| volume.name).collect())
 }
 
-/// All volumes, and whether a container has each of them.
+/// Lists all volumes and whether each is in use by a container.
 pub(super) async fn uses(client: &Client) -> Result<BTreeMap<String, bool>, CallError> {
     let names = all(client).await?;
     let options = ListContainersOptionsBuilder::new().all(true).build();
@@ -105,7 +103,7 @@ pub(super) async fn writers(
     Ok(writers)
 }
 
-/// Removes a volume that no container has. A missing one is not an error.
+/// Removes an unused volume. Idempotent.
 pub(super) async fn remove(client: &Client, name: &str) -> Result<(), CallError> {
     let options: Option<RemoveVolumeOptions> = None;
     let call = client.call("remove volume", SLOW, async |docker| {
@@ -117,8 +115,7 @@ pub(super) async fn remove(client: &Client, name: &str) -> Result<(), CallError>
     }
 }
 
-/// The volumes that an image declares, if the component should keep them and does not know them: the
-/// name for each path.
+/// Returns image-declared volumes that should persist but are not yet recorded, as names by path.
 pub(super) fn undeclared(
     cluster: ClusterId,
     component: &Component,
@@ -133,12 +130,13 @@ pub(super) fn undeclared(
         .collect()
 }
 
-/// What lies below `/tmp` is not meant to last.
+/// Whether a path should persist. Paths under `/tmp` are ephemeral.
 fn is_kept(path: &str) -> bool {
     path.starts_with('/') && path != "/tmp" && !path.starts_with("/tmp/")
 }
 
-/// Such as `maelstrom-3f2a90-db.var.lib.data`. Several clusters may use one engine.
+/// Builds a name such as `maelstrom-3f2a90-db.var.lib.data`. Includes the cluster ID, since
+/// clusters may share an engine.
 fn volume_name(cluster: ClusterId, component: &ComponentName, path: &str) -> String {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || c == '_' || c == '-';
     let plain = |c: char| if is_plain(c) { c } else { '.' };
@@ -154,7 +152,7 @@ fn volume_name(cluster: ClusterId, component: &ComponentName, path: &str) -> Str
     format!("maelstrom-{cluster}-{component}{short}{mark}")
 }
 
-/// Whether Docker has made up this name.
+/// Whether `name` is a Docker-generated volume name.
 fn is_anonymous(name: &str) -> bool {
     name.len() == ANONYMOUS && name.bytes().all(|b| b.is_ascii_hexdigit())
 }

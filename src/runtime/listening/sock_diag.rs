@@ -1,6 +1,5 @@
-//! Asks the kernel for all listening sockets of the network that this process is in, over netlink. It
-//! answers within 100 µs; to read the same from `/proc` takes milliseconds, because the kernel then
-//! walks over the table of all connections.
+//! Lists listening sockets in our network namespace via netlink `sock_diag`. Takes about 100 µs,
+//! versus milliseconds for `/proc`, which scans all connections.
 
 use std::io;
 use std::net::SocketAddr;
@@ -17,16 +16,16 @@ use rustix::net::{
 
 use super::Listener;
 
-/// The kernel sends at most this much at once.
+/// The maximum size of one netlink read.
 const BUFFER: usize = 32 * 1024;
 
 /// The index of the loopback interface in every network namespace.
 const LOOPBACK: u32 = 1;
 
-/// The listening sockets.
+/// Lists the listening sockets.
 ///
 /// # Errors
-/// If the kernel does not offer this: some sandboxes do not.
+/// The kernel does not support `sock_diag`, as in some sandboxes.
 pub(super) fn listeners() -> io::Result<Vec<Listener>> {
     let mut found = ask(AF_INET, SocketId::new_v4())?;
     found.extend(ask(AF_INET6, SocketId::new_v6())?);

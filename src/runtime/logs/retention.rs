@@ -1,8 +1,7 @@
-//! Removes old lines: those beyond the age and the size that the operator has set, and those for which the
-//! disk has no room.
+//! Log retention by age, size and disk pressure.
 //!
-//! Age is measured in *running time*: the time for which daemons have run with this data directory, by
-//! their monotonic clocks. So a wall clock that jumps, or is wrong after a boot, removes nothing.
+//! Age is measured in cumulative daemon uptime for this data directory, using monotonic clocks, so
+//! a wrong or jumping wall clock never deletes logs.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::fs::{self, OpenOptions};
@@ -16,22 +15,22 @@ use super::{LogBook, LogKind};
 use crate::base::id::ComponentName;
 use crate::base::time::Wall;
 
-/// The file with the running time in milliseconds.
+/// File storing the cumulative uptime in milliseconds.
 const RUNNING_TIME: &str = "running-time.ms";
 
-/// A log with few lines is sealed this often within its age, so a line stays at most a seventh too long.
+/// Minimum rotations per retention period, so lines outlive it by at most one seventh.
 const PARTS: u32 = 7;
 
-/// Logs leave this share of the disk free, in percent. At the same mark Kubernetes removes images.
+/// Free disk percentage to maintain; matches Kubernetes' image GC threshold.
 const FREE_PERCENT: u64 = 15;
 
-/// On a large disk, this many free bytes are enough: logs cannot free much more.
+/// Cap on the free-space target in bytes, since pruning logs cannot free much more.
 const FREE_ENOUGH: u64 = 2 << 30;
 
 /// All logs together take at most this share of the disk, in percent, as the journal of systemd does.
 const LOGS_PERCENT: u64 = 10;
 
-/// How much each log keeps.
+/// Per-log retention limits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Retention {
     pub age: Duration,
@@ -49,13 +48,13 @@ impl Default for Retention {
 }
 
 impl Retention {
-    /// The longest time between two sweeps that keeps to the age.
+    /// Maximum sweep interval that still enforces the age limit.
     pub fn period(&self) -> Duration {
         (self.age / PARTS).max(Duration::from_millis(1))
     }
 }
 
-/// The size of a disk and its free part, in bytes.
+/// Total and free disk space in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Room {
     pub total: u64,
@@ -63,14 +62,14 @@ pub struct Room {
 }
 
 impl Room {
-    /// How many more bytes should be free.
+    /// Returns the shortfall from the free-space target, in bytes.
     pub fn lack(&self) -> u64 {
         let wanted = (self.total / 100 * FREE_PERCENT).min(FREE_ENOUGH);
         wanted.saturating_sub(self.free)
     }
 }
 
-/// What was removed before its time, because the disk has no room.
+/// Summary of logs pruned early due to disk pressure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Pruned {
     pub bytes: u64,
@@ -78,14 +77,14 @@ pub struct Pruned {
     pub complete_since: Wall,
 }
 
-/// The running time that the last sweep has stored. Without it, lines stay longer.
+/// Reads the uptime stored by the last sweep. If it is missing, logs are retained longer.
 pub(super) fn stored_running_time(dir: &Path) -> Duration {
     let text = fs::read_to_string(dir.join(RUNNING_TIME)).unwrap_or_default();
     Duration::from_millis(text.trim().parse().unwrap_or(0))
 }
 
 impl LogBook {
-    /// The disk of the logs, if it tells its size.
+    /// Returns the size and free space of the log file system, if available.
     pub fn room(&self) -> Option<Room> {
         let disk = rustix::fs::statvfs(&self.shared.dir).ok()?;
         let total = disk.f_blocks.saturating_mul(disk.f_frsize);
@@ -108,7 +107,7 @@ impl LogBook {
         let before = *shared.running.lock();
         let running = before.saturating_add(passed);
         *shared.running.lock() = running;
-        // In place, which works on a full disk too.
+        // Overwrite in place, which also works on a full disk.
         let mut options = OpenOptions::new();
         options.write(true).create(true).truncate(false).mode(0o600);
         let text = format!("{:020}\n", running.as_millis());
@@ -116,14 +115,15 @@ impl LogBook {
             .and_then(|file| file.write_all_at(text.as_bytes(), 0));
 
         let part = |time: Duration| time.as_millis() / retention.period().as_millis();
-        // A file gets the running time of the sweep before it, which is up to one period too early.
+        // A segment is stamped with the uptime of the preceding sweep, which is up to one period
+        // too early.
         let is_old = |sealed: &Sealed| before.saturating_sub(sealed.sealed_at) >= retention.age;
         let (mut logs, mut current) = (Vec::new(), 0);
         for name in segments::list(&shared.dir)? {
             let log = self.log(&name);
             let segments = &mut log.stored().segments;
             if part(before) != part(running) {
-                // On a full disk the lines stay where they are.
+                // If the disk is full, the lines stay in the active segment.
                 _ = segments.seal(running);
             }
             let (sealed, bytes) = (
@@ -149,8 +149,8 @@ impl LogBook {
     }
 }
 
-/// Frees `wanted` bytes. The largest log gives its oldest file, again and again, so a component that floods
-/// its log does not take the lines of the others. Each log keeps its newest file.
+/// Frees `wanted` bytes by repeatedly deleting the oldest segment of the largest log, so a noisy
+/// component cannot evict others' logs. Each log keeps its newest segment.
 fn prune(mut logs: Vec<(u64, VecDeque<Sealed>)>, wanted: u64) -> Option<Pruned> {
     let mut pruned = Pruned {
         bytes: 0,

@@ -1,6 +1,4 @@
-//! Finds lines in the logs of this node, the newest first, and follows new ones.
-//!
-//! Knows nothing of other nodes.
+//! Searches local logs, newest first, and follows new lines.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
@@ -21,31 +19,31 @@ use crate::base::time::Wall;
 /// terminal over ssh prints about 10,000 lines a second, so 1024 lines cover a stall of 100 ms.
 pub(super) const FOLLOW_LAG: usize = 1024;
 
-/// What a line takes beside its text, in bytes.
+/// Per-line overhead in bytes.
 const OVERHEAD: u64 = 200;
 
 /// Selects lines. All conditions that are set must be met.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Selection {
     pub kind: LogKind,
-    /// Empty stands for all.
+    /// Logs to search; empty means all.
     pub names: BTreeSet<ComponentName>,
     pub instance: Option<InstanceId>,
     pub stream: Option<Stream>,
-    /// Both times belong to the range.
+    /// Start of the time range. Both bounds are inclusive.
     pub since: Option<Wall>,
     pub until: Option<Wall>,
     /// A regular expression. It selects a stack trace as a whole.
     pub grep: Option<String>,
-    /// Unless this is empty, a line must be in one of them.
+    /// If non-empty, lines must fall within one of these spans.
     pub spans: Vec<Span>,
     /// The maximum number of lines; the newest ones are taken.
     pub tail: usize,
-    /// Their maximum size in bytes.
+    /// Maximum total size of the result in bytes.
     pub bytes: Option<u64>,
 }
 
-/// What one instance, or any, wrote in a range of time.
+/// A time range, optionally restricted to one instance.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Span {
     pub instance: Option<InstanceId>,
@@ -53,13 +51,13 @@ pub struct Span {
     pub until: Wall,
 }
 
-/// A selection that is ready for use.
+/// A compiled log query.
 #[derive(Debug, Clone)]
 pub struct Search {
     selection: Selection,
-    /// A text that a file must contain if it has a selected line. It is found at gigabytes a second.
+    /// Substring prefilter for quickly skipping segments with no match.
     needle: Option<Finder<'static>>,
-    /// `None` if `grep` is plain text, and so the needle.
+    /// `None` if `grep` is a literal, in which case a substring search suffices.
     regex: Option<Regex>,
 }
 
@@ -68,12 +66,12 @@ pub struct Search {
 pub struct Found {
     /// Oldest first.
     pub lines: Vec<Line>,
-    /// A log whose oldest lines were removed although the range asks for them, and the time from which it
-    /// is complete. Of several logs, the one that begins last.
+    /// If retention truncated the requested range: the earliest available time and the log. With
+    /// several, the one that starts latest.
     pub begins: Option<(Wall, ComponentName)>,
-    /// Older lines were left out, because of `bytes`.
+    /// Whether older lines were omitted to stay within the `bytes` limit.
     pub is_too_large: bool,
-    /// The search was stopped before its end.
+    /// Whether the search was cancelled early.
     pub is_stopped: bool,
     /// A file that cannot be read.
     pub damaged: Option<String>,
@@ -81,7 +79,7 @@ pub struct Found {
     seen: BTreeMap<ComponentName, u64>,
 }
 
-/// What a follower receives.
+/// An item in a live log stream.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Followed {
     Line(Arc<Line>),
@@ -89,17 +87,17 @@ pub enum Followed {
     Gap(u64),
 }
 
-/// New lines. The buffer is bounded: a reader that is too slow gets [`Followed::Gap`].
+/// A subscription to new lines. The buffer is bounded, so a lagging reader gets [`Followed::Gap`].
 #[derive(Debug)]
 pub struct Follow {
     lines: broadcast::Receiver<(u64, Arc<Line>)>,
     search: Search,
     seen: BTreeMap<ComponentName, u64>,
-    /// The line before, if it was selected.
+    /// The previous line, if it matched.
     previous: Option<Arc<Line>>,
 }
 
-/// The end of a [`Follow`] that writers have.
+/// Sending half of a [`Follow`].
 #[derive(Debug)]
 pub(super) struct Follower {
     selection: Selection,
@@ -107,7 +105,7 @@ pub(super) struct Follower {
 }
 
 impl Follower {
-    /// Hands on the lines of the write with this number. False if nobody follows any more.
+    /// Sends the matching lines of write number `write`. Returns false if the receiver was dropped.
     pub(super) fn send(&self, log: &LogName, write: u64, lines: &[Line]) -> bool {
         if self.selection.takes_log(log) {
             for line in lines.iter().filter(|line| self.selection.takes(&raw(line))) {
@@ -119,7 +117,7 @@ impl Follower {
 }
 
 impl Follow {
-    /// Waits for the next line. `None` once the log book is gone. Cancel safe.
+    /// Waits for the next line. `None` once the log store is dropped. Cancel safe.
     pub async fn next(&mut self) -> Option<Followed> {
         loop {
             let (write, line) = match self.lines.recv().await {
@@ -169,7 +167,7 @@ impl Selection {
 
 impl Search {
     /// # Errors
-    /// `grep` is no regular expression.
+    /// `grep` is not a valid regular expression.
     pub fn new(selection: Selection) -> Result<Self, regex_lite::Error> {
         let is_plain = |grep: &&str| !grep.contains(|sign| r"\.+*?()|[]{}^$".contains(sign));
         let grep = selection.grep.as_deref();
@@ -254,7 +252,8 @@ impl Search {
 }
 
 impl LogBook {
-    /// The newest lines that are selected. `go_on` is asked before each compressed file.
+    /// Returns the newest matching lines. Calls `go_on` before each sealed segment to allow
+    /// cancellation.
     pub fn search(&self, search: &Search, mut go_on: impl FnMut() -> bool) -> Found {
         let (selection, mut found) = (&search.selection, Found::default());
         let kind = selection.kind;
@@ -265,7 +264,7 @@ impl LogBook {
                 .map(|name| LogName { kind, name })
                 .collect()
         };
-        // The first lines of a log may still wait for the disk.
+        // Include new logs that have not been flushed yet.
         logs.extend(self.logs.lock().logs.keys().cloned());
         logs.retain(|log| selection.takes_log(log));
         logs.sort();
@@ -275,7 +274,7 @@ impl LogBook {
             let oldest = found.lines.first().filter(|_| is_full);
             let floor = oldest.map_or(Wall(0), |oldest| oldest.at);
             let lines = self.search_log(&log, search, floor, &mut go_on, &mut found);
-            // The lines of a single log keep their order, whatever the clock did.
+            // Lines of a single log keep their order even if the clock jumped.
             let is_mixed = !found.lines.is_empty() && !lines.is_empty();
             found.lines.extend(lines.into_iter().rev());
             if is_mixed {
@@ -299,7 +298,7 @@ impl LogBook {
         found: &mut Found,
     ) -> Vec<Line> {
         let (selection, open) = (&search.selection, self.log(log));
-        // Writers wait only for this look. Sealed files do not change.
+        // Block writers only for this snapshot. Sealed segments are immutable.
         let stored = open.stored();
         let (current, sealed) = (stored.segments.current(), stored.segments.sealed());
         let is_cut = stored.segments.has_lost_its_beginning(&sealed);
@@ -319,7 +318,7 @@ impl LogBook {
             }
             match file.read() {
                 Ok(text) => search.scan(&text, floor, &mut lines),
-                // It has just become too old.
+                // Deleted concurrently by retention.
                 Err(error) if error.kind() == ErrorKind::NotFound => {}
                 Err(error) => found.damaged = Some(format!("{}: {error}", file.path.display())),
             }
@@ -374,7 +373,7 @@ fn raw(line: &Line) -> RawLine<'_> {
     }
 }
 
-/// Whether a line belongs to the one before it, as the lines of a stack trace do.
+/// Whether a line is a continuation of the previous one, as in a stack trace.
 fn continues(before: &RawLine<'_>, line: &RawLine<'_>) -> bool {
     (line.text.starts_with([' ', '\t', '}']) || line.text.starts_with("Caused by"))
         && (before.instance, before.stream) == (line.instance, line.stream)

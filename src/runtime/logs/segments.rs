@@ -1,9 +1,8 @@
-//! The files of one log, and the format of a line in them: `<ms since 1970> <o|e|s> <instance> <text>`.
+//! Log segment files. Line format: `<Unix ms> <o|e|s> <instance> <text>`.
 //!
-//! New lines go to `NAME.log`, which `less` can read, and in which a torn last line damages nothing but
-//! itself. When that file is full, its lines are *sealed*: they become a file in the folder `NAME`, which
-//! `zstdcat` can read and which never changes. The name of that file has its range of times, so a search
-//! opens only the files that it needs. Knows nothing of followers.
+//! Lines are appended to the plain-text `NAME.log`, where a torn write affects only the last line.
+//! When full, it is sealed into an immutable zstd segment in the directory `NAME`. Segment names
+//! contain their time range, so searches can skip them.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
@@ -18,7 +17,7 @@ use crate::base::time::Wall;
 /// sixth. A larger file would compress no better, and a search reads each file as a whole.
 pub(super) const SEGMENT_MAX: u64 = 1 << 20;
 
-/// With lines of logs, level 3 is slower and not smaller.
+/// zstd compression level. On logs, level 3 is slower and no smaller.
 const LEVEL: i32 = 1;
 
 /// A sealed file that claims more bytes than this is damaged.
@@ -32,16 +31,16 @@ pub(super) struct Segments {
     open: Option<File>,
 }
 
-/// A compressed file.
+/// An immutable, compressed log segment.
 #[derive(Debug, Clone)]
 pub(super) struct Sealed {
     pub(super) path: PathBuf,
-    /// Counts from 1.
+    /// Sequence number, starting at 1.
     number: u64,
-    /// The smallest and the largest time. After a jump of the clock they are not those of the first and
-    /// the last line.
+    /// The minimum and maximum timestamps. After a clock jump, they may not belong to the first and
+    /// last lines.
     pub(super) times: (Wall, Wall),
-    /// The running time of the node when it sealed the file.
+    /// Cumulative node uptime when the segment was sealed.
     pub(super) sealed_at: Duration,
     pub(super) bytes: u64,
 }
@@ -55,7 +54,7 @@ pub(super) struct RawLine<'a> {
     pub(super) text: &'a str,
 }
 
-/// The names of all logs in a directory. Files that we cannot have written are left out.
+/// Lists the logs in a directory, ignoring foreign files.
 pub(super) fn list(dir: &Path) -> io::Result<Vec<LogName>> {
     let name =
         |entry: fs::DirEntry| LogName::parse(entry.file_name().to_str()?.strip_suffix(".log")?);
@@ -140,7 +139,7 @@ impl Segments {
         let Some((first, last)) = times.reduce(|a, b| (a.0.min(b.0), a.1.max(b.1))) else {
             return Ok(());
         };
-        // Without a file number 1, readers know that lines were removed.
+        // A missing segment 1 signals to readers that lines were removed.
         let before = u64::from(self.folder.exists());
         let number = 1 + self.sealed().last().map_or(before, |last| last.number);
         let name = format!(
@@ -155,7 +154,7 @@ impl Segments {
             options.write(true).create(true).truncate(true).mode(0o600);
             let mut file = options.open(&unfinished)?;
             file.write_all(&zstd::bulk::compress(whole_lines(&text), LEVEL)?)?;
-            // Otherwise a loss of power could take lines that were on the disk for days.
+            // Sync first, or a power failure could lose previously durable lines.
             file.sync_data()?;
             fs::DirBuilder::new()
                 .recursive(true)
@@ -179,13 +178,13 @@ impl Segments {
         all
     }
 
-    /// Whether the log once had older lines than those in `sealed`.
+    /// Whether older segments than `sealed` were deleted.
     pub(super) fn has_lost_its_beginning(&self, sealed: &[Sealed]) -> bool {
         (sealed.first()).map_or_else(|| self.folder.exists(), |oldest| oldest.number > 1)
     }
 
-    /// Removes the oldest files while they are too old, or leave no room within `max_bytes` for a full
-    /// current file. Returns the others.
+    /// Removes the oldest segments until none is expired and a full active segment fits within
+    /// `max_bytes`. Returns the remaining ones.
     pub(super) fn trim(&self, max_bytes: u64, is_old: impl Fn(&Sealed) -> bool) -> Vec<Sealed> {
         let mut all = self.sealed();
         let mut bytes = SEGMENT_MAX + all.iter().map(|sealed| sealed.bytes).sum::<u64>();
@@ -198,7 +197,7 @@ impl Segments {
         all
     }
 
-    /// Removes what is left of a log without lines. After an error the next sweep tries again.
+    /// Deletes the files of an empty log. The next sweep retries after an error.
     pub(super) fn delete(&mut self) {
         self.open = None;
         _ = fs::remove_dir(&self.folder);
@@ -247,7 +246,7 @@ fn encode(line: &Line, into: &mut Vec<u8>) {
     into.push(b'\n');
 }
 
-/// The lines of a file, without anything that `encode` did not write.
+/// Parses a segment's lines, skipping malformed ones.
 pub(super) fn decode(text: &[u8]) -> impl Iterator<Item = RawLine<'_>> {
     let mut start = 0;
     memchr::memchr_iter(b'\n', text).filter_map(move |end| {

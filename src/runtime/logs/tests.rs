@@ -1,4 +1,4 @@
-//! Tests of what the log book stores, how it is bounded, and how it is followed.
+//! Tests of log storage, retention and tailing.
 
 use std::collections::BTreeSet;
 use std::os::unix::fs::PermissionsExt;
@@ -286,7 +286,7 @@ fn more_logs_than_may_be_open_keep_their_lines() {
 fn lines_go_after_a_week_of_running_time_whatever_the_clock_says() {
     let (dir, component) = bench();
     let open = || LogBook::open(dir.path()).expect("a log book");
-    // One line is of 1970, and one of the far future.
+    // One line is dated 1970 and one in the far future.
     open().append(&component, [line(1, 0, "old"), line(1, 1 << 46, "old")]);
     let a_day_passes = || open().sweep(DAY, None, &BTreeSet::new()).expect("a sweep");
     for _ in 0..7 {
@@ -312,7 +312,7 @@ fn find(logs: &LogBook, selection: Selection) -> Found {
     logs.search(&Search::new(selection).expect("a search"), || true)
 }
 
-/// Writes the longest lines, which zstd can only halve.
+/// Writes maximum-length lines that zstd can only compress by half.
 fn flood(logs: &LogBook, component: &ComponentName, times: std::ops::Range<u64>) {
     for n in times {
         let mut rng = crate::base::rng::Rng::from_seed(n);
@@ -365,7 +365,7 @@ fn a_message_about_an_instance_does_not_wait_for_a_disk_that_hangs_and_lost_ones
     let logs = LogBook::open(dir.path()).expect("a log book");
     logs.append(&component, [line(1, 0, "before")]);
     let log = logs.log(&LogName::output(&component));
-    // As while a write hangs. If a message waited for it, this test would never end.
+    // Simulate a stalled write. A blocking `system` call would deadlock.
     let hanging = log.stored();
     for n in 0..WAITING_MAX + 3 {
         logs.system(Wall(1), &instance(1), format!("message {n}"));

@@ -1,7 +1,7 @@
-//! As which user a program runs, and the users that the daemon makes for components.
+//! Selects the user that a process runs as, and creates dynamic per-component users.
 //!
-//! Such a user has a home folder, whose owner is the record of its ID, and a name in `/run/userdb`, where nss-systemd
-//! finds it without any service. Everything here blocks.
+//! A dynamic user's UID is recorded as the owner of its home directory, and its name in
+//! `/run/userdb` for nss-systemd. All functions block.
 
 use std::fs::{self, File};
 use std::io;
@@ -15,26 +15,26 @@ use crate::base::id::ComponentName;
 use crate::model::component::{Command, User};
 use crate::supervisor::user::{Account, first_closed, may_change};
 
-/// The parent of the home folders. They cannot be in the data directory, which only the daemon may enter.
+/// Parent of the home directories. Outside the data directory, which only the daemon can access.
 const HOMES: &str = "/var/lib/maelstrom-users";
 
 const USER_RECORDS: &str = "/run/userdb";
 
-/// The IDs that systemd's table leaves free.
+/// UID range left unassigned by systemd.
 const IDS: std::ops::Range<u32> = 70_000..80_000;
 
-/// As many as the kernel follows in one path.
+/// The kernel's symlink limit per path lookup.
 const LINKS_MAX: usize = 40;
 
-/// The longest name that `ps`, `who` and systemd take.
+/// The longest user name that `ps`, `who` and systemd accept.
 const NAME_MAX: usize = 31;
 
-/// The bits of a mode.
+/// Permission bits.
 const READ: u32 = 4;
 const WRITE: u32 = 2;
 const ENTER: u32 = 1;
 
-/// The user of a program.
+/// The account and home directory that a process runs with.
 #[derive(Debug, Clone)]
 pub(super) struct Login {
     pub(super) account: Account,
@@ -56,8 +56,8 @@ pub(super) enum AccountError {
     Create(io::Error),
 }
 
-/// The user of a program; `None` for that of the daemon. `has_users` is that of `Confinement`. Without `may_create`, a
-/// user of its own that does not exist yet gets an ID that owns nothing.
+/// Selects the user to run as; `None` means the daemon's. `has_users` comes from `Confinement`.
+/// Without `may_create`, a missing dynamic user gets a placeholder UID.
 ///
 /// # Errors
 /// The user does not exist, or the daemon is not root.
@@ -73,7 +73,7 @@ pub(super) fn choose(
         None => return Ok(None),
         Some(User::Auto) if !has_users => return Ok(None),
         Some(User::Named(user, group)) => Some(named(user, group.as_deref())?),
-        // Without its further groups: `docker` or `maelstrom` would make the program root.
+        // Omit supplementary groups: `docker` and `maelstrom` are root-equivalent.
         Some(User::Auto) => owner().and_then(|owner| find(&owner.to_string())),
         Some(User::Own) => None,
     };
@@ -87,8 +87,8 @@ pub(super) fn choose(
     }
 }
 
-/// The owner of a folder, unless that is root. `None` also if a third user owns a folder or link on the way to it: that
-/// user could lead the path to the folder of anybody.
+/// Returns a directory's owner, unless it is root. Also `None` if a third user owns an ancestor or
+/// symlink and could redirect the path.
 fn sole_owner(folder: &Path) -> Option<u32> {
     let owner = Some(fs::metadata(folder).ok()?.uid()).filter(|owner| *owner != 0)?;
     let mut paths = vec![folder.to_owned()];
@@ -114,7 +114,7 @@ fn sole_owner(folder: &Path) -> Option<u32> {
     None
 }
 
-/// The fields of the entry of a user or group, by name or number. `getent` also knows those of LDAP and of systemd.
+/// Looks up a passwd or group entry by name or ID. Falls back to `getent` for LDAP and systemd.
 fn entry(database: &str, key: &str) -> Option<Vec<String>> {
     let is_it = |line: &&str| line.split(':').step_by(2).take(2).any(|field| field == key);
     let fields = |text: &str| {
@@ -135,7 +135,7 @@ fn entry(database: &str, key: &str) -> Option<Vec<String>> {
     })
 }
 
-/// A number needs no entry.
+/// Looks up a user. A numeric UID needs no passwd entry.
 fn find(user: &str) -> Option<Login> {
     let (name, uid, gid, home) = match entry("passwd", user).as_deref() {
         Some([name, _, uid, gid, _, home, ..]) => (
@@ -151,7 +151,7 @@ fn find(user: &str) -> Option<Login> {
             "/".into(),
         ),
     };
-    // To the kernel, the highest number means "no change".
+    // The kernel treats UID -1 as "no change".
     (uid != u32::MAX).then(|| Login {
         account: Account {
             name,
@@ -188,7 +188,7 @@ fn named(user: &str, group: Option<&str>) -> Result<Login, AccountError> {
     Ok(login)
 }
 
-/// The user of this component alone.
+/// Returns the component's dynamic user.
 fn own(component: &ComponentName, may_create: bool) -> io::Result<Login> {
     let (home, hash) = (
         Path::new(HOMES).join(component.as_str()),
@@ -203,7 +203,7 @@ fn own(component: &ComponentName, may_create: bool) -> io::Result<Login> {
         Some(uid) => uid,
         None if !may_create => IDS.end,
         None => {
-            // Other threads, and other nodes of this machine, make users too.
+            // Lock against other threads and other nodes on this host.
             let homes = File::open(folder(Path::new(HOMES), 0o711)?)?;
             homes.lock()?;
             known().map_or_else(|| make_home(&home, hash), Ok)?
@@ -221,7 +221,8 @@ fn own(component: &ComponentName, may_create: bool) -> io::Result<Login> {
     Ok(Login { account, home })
 }
 
-/// Returns the ID of its user. The same component gets the same one on each node, if that is free.
+/// Allocates a UID and creates its home directory. A component gets the same UID on every node
+/// where it is free.
 fn make_home(home: &Path, hash: u64) -> io::Result<u32> {
     let owners = fs::read_dir(HOMES)?
         .flatten()
@@ -240,7 +241,7 @@ fn make_home(home: &Path, hash: u64) -> io::Result<u32> {
     Ok(uid)
 }
 
-/// Writes the records that give a user and its group their name. They are gone after a reboot.
+/// Writes userdb records for a user and its group. They do not survive a reboot.
 fn publish(Account { name, uid, .. }: &Account, home: &Path) -> io::Result<()> {
     let records = folder(Path::new(USER_RECORDS), 0o755)?;
     let user = json!({
@@ -273,14 +274,14 @@ fn publish(Account { name, uid, .. }: &Account, home: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Creates a folder if it is missing, with this mode whatever the umask is.
+/// Creates a directory if missing and sets `mode` regardless of umask.
 fn folder(path: &Path, mode: u32) -> io::Result<&Path> {
     fs::create_dir_all(path)?;
     fs::set_permissions(path, fs::Permissions::from_mode(mode))?;
     Ok(path)
 }
 
-/// The folder for the files that the instances of other users write.
+/// Returns the parent of the writable directories of instances running as other users.
 pub(super) fn instances() -> io::Result<PathBuf> {
     let path = folder(Path::new(HOMES), 0o711)?.join(".instances");
     folder(&path, 0o711).map(Path::to_owned)
@@ -297,7 +298,7 @@ fn rights(account: &Account, found: &fs::Metadata) -> u32 {
     found.mode() >> shift
 }
 
-/// Whether a folder exists in which this user may not write.
+/// Whether `folder` exists and is not writable by `account`.
 pub(super) fn is_read_only(account: &Account, folder: &Path) -> bool {
     account.uid != 0
         && folder
@@ -305,7 +306,7 @@ pub(super) fn is_read_only(account: &Account, folder: &Path) -> bool {
             .is_ok_and(|found| rights(account, &found) & WRITE == 0)
 }
 
-/// The part of a path that keeps a user from reading what is there, as far as modes tell. An ACL may allow more.
+/// Returns the path component whose mode denies `account` read access. ACLs are ignored.
 pub(super) fn closed_part(account: &Account, path: &Path) -> Option<PathBuf> {
     let is_closed = |part: &Path| {
         let needed = |found: &fs::Metadata| if found.is_dir() { ENTER } else { READ };

@@ -1,10 +1,8 @@
-//! Copies the output of an instance from its files into the log book.
+//! Copies an instance's output files to the log store.
 //!
-//! Standard output and error are files, not pipes: a pipe breaks with the daemon (SIGPIPE), or
-//! fills up and stops the program while nobody reads. The price is that a file grows. So the space
-//! of bytes that were read is returned to the file system at once by punching a hole, which needs
-//! no help of the writer. While the daemon is down, the files grow with the output, and shrink
-//! again when it is back.
+//! stdout and stderr are files because a pipe would raise SIGPIPE when the daemon exits, or fill up
+//! and block the process. Consumed space is reclaimed by hole punching, without the writer's
+//! cooperation. The files grow only while the daemon is down.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -21,11 +19,11 @@ use crate::runtime::logs::{LINE_MAX, Line, LogBook, Stream};
 /// Bytes read at once: less than a millisecond of work.
 const CHUNK: usize = 64 * 1024;
 
-/// Bytes read per stream before the caller gets its turn: about 5 ms of work.
+/// Bytes read per stream before yielding to the caller: about 5 ms of work.
 const DRAIN_MAX: usize = 16 * CHUNK;
 
-/// If more bytes are unread, all but the newest are skipped. It is as much as the log can hold, so
-/// only lines are lost that it would soon drop anyway.
+/// The unread backlog above which all but the newest bytes are skipped. It equals the log's
+/// capacity, so only lines that would soon be evicted anyway are lost.
 const BACKLOG_MAX: u64 = 8 * 1024 * 1024;
 
 /// How many of the newest bytes of such a backlog are kept. Short lines take six times their length
@@ -117,8 +115,8 @@ impl Capture {
         self.outputs.iter().any(is_behind)
     }
 
-    /// Copies the available output. After the end of the instance (`last`), this includes a line
-    /// without line feed. Returns whether there is more.
+    /// Copies the available output, including an unterminated line if the instance has exited
+    /// (`last`). Returns whether more output remains.
     pub(super) fn drain(&mut self, last: bool) -> bool {
         let mut more = false;
         let before = [self.outputs[0].position, self.outputs[1].position];
@@ -168,13 +166,13 @@ impl Output {
         })
     }
 
-    /// Returns whether there is more.
+    /// Returns whether more output remains.
     fn drain(
         &mut self,
         last: bool,
         sink: &mut impl FnMut(Stream, Vec<String>),
     ) -> io::Result<bool> {
-        // First of all: if the output has filled the disk, nothing can be written before.
+        // Do this first: if the backlog has filled the disk, nothing can be written.
         self.skip_backlog(sink)?;
         let mut chunk = vec![0; CHUNK];
         let mut total = 0;
@@ -214,7 +212,7 @@ impl Output {
         Ok(())
     }
 
-    /// Returns the space of bytes that were read to the file system.
+    /// Reclaims the disk space of consumed bytes by punching a hole.
     fn free(&mut self) {
         let end = self.position / BLOCK * BLOCK;
         if end < self.freed + FREE_STEP {

@@ -1,9 +1,7 @@
-//! Control groups of instances: limits, freezing, and a list of members that no process can leave.
-//! Supports version 2 and version 1 in any mix. Without permission there are none, and the caller
-//! works without them.
+//! Per-instance cgroups for resource limits, freezing and process tracking. Supports v1, v2 and
+//! hybrid setups. Without permission, instances run without cgroups.
 //!
-//! Each instance has its own group `maelstrom/<node>/<id>` in each hierarchy that it needs. Knows
-//! nothing else of instances.
+//! Each instance gets `maelstrom/<node>/<id>` in each hierarchy it needs.
 
 use std::fs;
 use std::io;
@@ -17,17 +15,17 @@ use super::tree;
 use crate::base::id::{InstanceId, NodeId};
 use crate::runtime::freezer::{Freezer, write};
 
-/// The period of the processor quota in microseconds: the kernel's default.
+/// CPU quota period in microseconds (the kernel default).
 const CPU_PERIOD: u64 = 100_000;
 
 /// The smallest quota in microseconds that the kernel accepts.
 const CPU_QUOTA_MIN: u64 = 1000;
 
-/// Attempts to remove a group whose last member has just died. The pause grows by a millisecond
-/// each time: 55 ms in total. The kernel releases a dead process within one or two.
+/// Attempts to remove a cgroup whose last process has just exited. The linear backoff (1 ms steps)
+/// totals 55 ms; the kernel needs 1-2 ms to release a dead process.
 const REMOVE_TRIES: u64 = 10;
 
-/// The version of a hierarchy and what it can do.
+/// Version and controllers of a cgroup hierarchy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Kind {
     V2 { memory: bool, cpu: bool },
@@ -52,22 +50,22 @@ impl Kind {
 /// instances keep running.
 #[derive(Debug, Default)]
 pub(super) struct Hierarchies {
-    /// Each with its directory `…/maelstrom/<node>`.
+    /// Each hierarchy with its `…/maelstrom/<node>` directory.
     all: Vec<(Kind, PathBuf)>,
 }
 
 /// Limits of one instance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) struct Limits {
-    /// Bytes.
+    /// Memory limit in bytes.
     pub(super) memory: Option<u64>,
-    /// Thousandths of a core.
+    /// CPU limit in millicores.
     pub(super) cpu: Option<u32>,
-    /// Bytes for all instances of the node together.
+    /// Total memory limit for all instances on the node, in bytes.
     pub(super) memory_of_all: Option<u64>,
 }
 
-/// The groups of one instance, one in each hierarchy.
+/// An instance's cgroups, one per hierarchy.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Group {
     dirs: Vec<(Kind, PathBuf)>,
@@ -99,8 +97,8 @@ impl Hierarchies {
                 continue;
             }
             let dir = base.join(id.as_str());
-            // The parent is missing for the first instance, and after another process of this node,
-            // such as a guard, has removed it.
+            // The parent is missing for the first instance, or if another process of this node,
+            // such as a fencing watchdog, removed it.
             let made = make(&dir).or_else(|_| create_base(base).and_then(|_| make(&dir)));
             if let Err(error) = made.and_then(|()| limit(*kind, &dir, limits)) {
                 tracing::debug!(dir = %dir.display(), error = &error as &dyn std::error::Error, "no cgroup");
@@ -148,27 +146,26 @@ impl Drop for Hierarchies {
 }
 
 impl Group {
-    /// Moves a process into the groups. Children that it starts later join them too.
+    /// Moves a process into the cgroups. Future children inherit them.
     ///
-    /// The first move after a quiet time waits in the kernel until all processors have passed a
-    /// safe point, which took 13 ms in one case.
+    /// The first move after an idle period waits for an RCU grace period (13 ms observed).
     pub(super) fn add(&self, pid: i32) -> io::Result<()> {
         self.dirs
             .iter()
             .try_for_each(|(_, dir)| write(&dir.join("cgroup.procs"), &pid.to_string()))
     }
 
-    /// Moves a process and all that it has started so far. What it starts later is in the group anyway.
+    /// Moves a process and its existing descendants into the cgroups.
     pub(super) fn add_tree(&self, pid: i32) -> io::Result<()> {
         self.add(pid)?;
         for child in tree::children(pid) {
-            // It may have ended meanwhile.
+            // The child may have exited in the meantime.
             _ = self.add_tree(child);
         }
         Ok(())
     }
 
-    /// Whether the memory and the processor limit are enforced; true for a limit that is not set.
+    /// Whether the memory and CPU limits are enforced; true for an unset limit.
     pub(super) fn holds(&self, limits: Limits) -> (bool, bool) {
         let any = |can: fn(Kind) -> bool| self.dirs.iter().any(|(kind, _)| can(*kind));
         (
@@ -177,7 +174,7 @@ impl Group {
         )
     }
 
-    /// All current members.
+    /// The PIDs currently in the cgroup.
     pub(super) fn members(&self) -> Vec<i32> {
         let lists = self
             .dirs
@@ -191,7 +188,7 @@ impl Group {
         pids
     }
 
-    /// Freezes or thaws all members in one step. `None` if no group can.
+    /// Freezes or thaws all processes at once. `None` if no cgroup supports freezing.
     pub(super) fn set_frozen(&self, frozen: bool) -> Option<io::Result<()>> {
         Some(self.freezer()?.set(frozen))
     }
@@ -206,7 +203,7 @@ impl Group {
         Some(Freezer::of(dir, matches!(kind, Kind::V2 { .. })))
     }
 
-    /// Whether the kernel killed a member because the limit was reached.
+    /// Whether a process was OOM-killed for exceeding the memory limit.
     pub(super) fn was_out_of_memory(&self) -> bool {
         self.dirs.iter().any(|(kind, dir)| {
             let file = if *kind == Kind::V1Memory {
@@ -249,7 +246,7 @@ fn limit(kind: Kind, dir: &Path, limits: Limits) -> io::Result<()> {
         } else {
             "memory.max"
         };
-        // Version 1 refuses less than what is in use. The next start tries again.
+        // cgroup v1 rejects a limit below current usage. Retried on the next start.
         _ = write(&dir.with_file_name(file), &bytes.to_string());
     }
     if let Some(bytes) = limits.memory.filter(|_| kind.limits_memory()) {
@@ -260,8 +257,7 @@ fn limit(kind: Kind, dir: &Path, limits: Limits) -> io::Result<()> {
             _ = write(&dir.join("memory.memsw.limit_in_bytes"), &bytes);
         } else {
             write(&dir.join("memory.max"), &bytes)?;
-            // Swap would stretch the limit. And half an instance is of no use, so the kernel kills
-            // all of it.
+            // Disable swap so that the limit holds, and OOM-kill the whole instance at once.
             _ = write(&dir.join("memory.swap.max"), "0");
             _ = write(&dir.join("memory.oom.group"), "1");
         }
@@ -315,9 +311,9 @@ fn mounts(mountinfo: &str, own: &str) -> Vec<Mount> {
     }))
 }
 
-/// Creates `maelstrom/<node>` in our own group, or else at the top. In our own group, limits of the
-/// daemon apply to the instances too. But in version 2, a group that has processes, as ours does,
-/// cannot pass controllers on, and then only the top can provide them.
+/// Picks a location for `maelstrom/<node>`. Prefers our own cgroup, so that the daemon's limits
+/// cover its instances. Falls back to the root, because v2's no-internal-processes rule can prevent
+/// delegating controllers.
 fn usable(mount: &Mount, node: NodeId) -> Option<(Kind, PathBuf)> {
     let has = |name: &str| mount.controllers.iter().any(|one| one == name);
     let v1_kind = [
@@ -343,7 +339,7 @@ fn usable(mount: &Mount, node: NodeId) -> Option<(Kind, PathBuf)> {
         let Ok(passed) = create_base(&base) else {
             continue;
         };
-        // This was only a test; the first instance creates the directories again.
+        // The directories were only created as a probe; the first instance recreates them.
         remove_base(&base);
         if let Some(kind) = v1_kind.filter(|_| !mount.is_v2) {
             return Some((kind, base));
@@ -364,7 +360,7 @@ fn usable(mount: &Mount, node: NodeId) -> Option<(Kind, PathBuf)> {
         {
             return Some(found);
         }
-        // If the kernel uses its controllers in version 1, the top does not offer more either.
+        // Controllers bound to v1 are unavailable at the v2 root too.
         if offered.is_empty() && parent == mount.point {
             return Some(second_best.unwrap_or(found));
         }

@@ -1,7 +1,5 @@
-//! Turns a component into a command that can be started: the program, its directory, environment
-//! and port. Refuses what cannot work before anything is started, and tells the user why.
-//!
-//! Starts no instance itself.
+//! Builds a component's command: executable, working directory, environment and port. Validates up
+//! front and returns user-facing errors.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -30,7 +28,7 @@ use crate::supervisor::user::{Account, PREFIX};
 /// (tokens, credentials of SQS) or break programs (`LD_*`, `RUST_*`).
 const INHERITED: [&str; 4] = ["PATH", "LANG", "TZ", "TMPDIR"];
 
-/// Where package managers put the programs of an application, from its folder.
+/// Directories, relative to an application, where package managers install executables.
 const PROGRAM_DIRS: [&str; 5] = [
     "venv/bin",
     ".venv/bin",
@@ -56,9 +54,8 @@ pub(super) fn command_of(component: &Component) -> Result<&CommandSpec, RuntimeE
     }
 }
 
-/// A socket that listens where the instance will: at its fixed port if that is free, else at any
-/// free one. A job gets the socket. Others must bind the port themselves: if another program takes
-/// it first, the instance ends at once and is started again.
+/// Binds the instance's fixed port, or a free one if none is configured. Jobs inherit the socket.
+/// Other kinds rebind it; if they lose that race, they exit and are restarted.
 pub(super) fn listen(
     component: &Component,
     used_ports: &BTreeSet<u16>,
@@ -92,16 +89,17 @@ pub(super) fn listen(
     ))
 }
 
-/// What a command is for.
+/// Role of a command within an instance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Role {
-    /// It is the first process of an instance.
+    /// The instance's main process.
     Instance,
-    /// It runs beside an instance, with the names and sockets of that instance.
+    /// An auxiliary command sharing the instance's mesh names and sockets.
     Beside,
 }
 
-/// The command, complete except for its output. `login` is its user, if that is not the daemon's.
+/// Builds the command, except for its output redirection. `login` is the user to run as, if not the
+/// daemon's.
 pub(super) fn build(
     spec: &InstanceSpec,
     owner: &Owner,
@@ -134,7 +132,7 @@ pub(super) fn build(
         .map(|(_, folder)| folder.join(HOSTS));
     let calls = placed.calls.as_ref().map(|(names, folder)| {
         let folder = (role == Role::Instance).then_some(folder.as_path());
-        // Mounts need root, so they come before the change of the user.
+        // Mounts require root, so they precede dropping privileges.
         supervisor::calls(names, folder, hosts.as_deref().filter(|_| login.is_none()))
     });
     let has_supervisor = is_supervised || calls.is_some();
@@ -161,7 +159,7 @@ pub(super) fn build(
     }
     let own_tmp = supervisor::tmp_size(component).filter(|_| supervisor::may_mount().is_ok());
     if own_tmp.is_some() || login.is_some() {
-        // It may name a folder that only the /tmp of the machine has, or only the daemon may use.
+        // `TMPDIR` may be absent from a private `/tmp`, or accessible only to the daemon.
         command.env_remove("TMPDIR");
     }
     if let Some(Login { account, home }) = login {
@@ -170,17 +168,17 @@ pub(super) fn build(
             .env("USER", &account.name)
             .env("LOGNAME", &account.name);
     }
-    // Rails and others refuse to start beside an instance whose file is in the same folder.
+    // Use a per-instance PID file; Rails and others refuse to start if they share one.
     command.env("PIDFILE", home.pid_file());
     command.envs(spec.variables());
-    // After those of the component, because we find our processes by these variables.
+    // Set these after the component's variables, because they identify our processes.
     if is_supervised {
         let place = supervisor::Place {
             listen: address,
             is_listening: component.kind == Kind::Job,
             exit_file: Some(&home.exit_file()),
             own_tmp: own_tmp.filter(|_| login.is_none()),
-            // Those in the folders of this machine do not belong to the function.
+            // Extensions installed on the host do not belong to the function.
             extensions: None,
         };
         let config = supervisor::config(component, place, calls.as_ref());
@@ -232,12 +230,13 @@ fn working_directory(
     Ok(cwd)
 }
 
-/// The program of the supervisor, for a command that [`build`] starts as this user.
+/// The supervisor binary for a command that [`build`] starts as this user.
 pub(super) fn supervisor_for(login: Option<&Login>) -> PathBuf {
     login.map_or_else(supervisor::of_this_machine, |_| supervisor::ITSELF.into())
 }
 
-/// Lets a supervisor with these settings start the command. It gets only the variables by which we find our processes.
+/// Wraps a command in a supervisor with `config`. Only the variables that identify our processes
+/// apply to the supervisor itself.
 fn behind_supervisor(inner: &Command, config: &str) -> Command {
     let mut outer = Command::new(supervisor::of_this_machine());
     outer
@@ -271,8 +270,8 @@ fn search_path(component: &Component) -> OsString {
     own.or_else(|| std::env::var_os("PATH")).unwrap_or_default()
 }
 
-/// Says as whom a program runs, and names the first file of its command that this user cannot read, or else
-/// the folder in which the user cannot write.
+/// Returns diagnostics: the effective user, and the first command file it cannot read or else an
+/// unwritable working directory.
 pub(super) fn notes(component: &Component, wanted: &CommandSpec, account: &Account) -> Vec<String> {
     let cwd = Path::new(wanted.cwd.as_deref().unwrap_or("/"));
     let program = wanted
@@ -298,7 +297,7 @@ pub(super) fn notes(component: &Component, wanted: &CommandSpec, account: &Accou
     [user].into_iter().chain(closed.or(read_only)).collect()
 }
 
-/// Sets the variables that tell the program where its settings files are.
+/// Sets the environment variables that point to the settings files.
 fn add_settings(command: &mut Command, placed: &SettingsFiles) {
     let Some(dir) = &placed.dir else { return };
     command.env(DIRECTORY, dir);
@@ -307,13 +306,13 @@ fn add_settings(command: &mut Command, placed: &SettingsFiles) {
     }
 }
 
-/// Runs a command to its end, or ends it with its children after `limit`. The error says why its exit
-/// code was not 0.
+/// Runs a command to completion, killing its process group after `limit`. Fails unless it exits
+/// with code 0.
 pub(super) async fn run(mut command: Command, limit: Duration) -> Result<(), CheckError> {
     command.stdout(Stdio::null()).stderr(Stdio::null());
     let program = Path::new(command.get_program()).to_owned();
     let mut child = tokio::process::Command::from(command)
-        // The check of an instance that is stopped meanwhile ends with it.
+        // Kill the check if the instance is stopped meanwhile.
         .kill_on_drop(true)
         .spawn()
         .map_err(|error| CheckError::Spawn(program.clone(), error))?;
@@ -361,7 +360,7 @@ fn program(
     let mut files =
         Vec::from_iter(std::env::split_paths(path).map(|directory| directory.join(name)));
     if let Some(user) = user {
-        // The PATH of root may begin with folders in /root.
+        // Root's `PATH` may start with directories under `/root`.
         files.sort_by_cached_key(|file| !file.is_file() || closed_part(user, file).is_some());
     }
     let mut refused = None;

@@ -1,5 +1,5 @@
-//! Starts the supervisor of a session beside a program: as the same user, with the same variables, folder
-//! and limits.
+//! Starts an exec session's supervisor with the user, environment, working directory and limits of
+//! a process instance.
 
 use std::net::SocketAddr;
 use std::os::fd::{AsRawFd as _, OwnedFd};
@@ -30,7 +30,7 @@ pub(super) async fn start(
     })
 }
 
-/// Returns our end of the socket that is its standard input and output. Blocks.
+/// Spawns the command and returns our end of its stdin/stdout socket. Blocks.
 fn spawn(
     inner: &Inner,
     spec: &InstanceSpec,
@@ -52,7 +52,7 @@ fn spawn(
     tree::set_mark(pid, &spec.id);
     // The daemon may be protected from the OOM killer; the command must not be.
     _ = std::fs::write(format!("/proc/{}/oom_score_adj", child.id()), "0");
-    // Not a thread of tokio, for which the end of the daemon would wait.
+    // Use a plain thread, since shutdown would wait for a tokio blocking thread.
     let reap = std::thread::Builder::new().spawn(move || {
         _ = running.group.add_tree(pid.as_raw_pid());
         child.wait()

@@ -1,5 +1,5 @@
-//! Starts programs with the limit of open files that the daemon itself was started with. The daemon
-//! raises its own; programs that use `select`, or close each possible descriptor, need the old one.
+//! Spawns processes with the daemon's original `RLIMIT_NOFILE`. The daemon raises its own limit,
+//! which hurts programs that use `select` or close every possible descriptor.
 
 use std::io;
 use std::process::{Child, Command};
@@ -8,13 +8,13 @@ use std::sync::OnceLock;
 use parking_lot::Mutex;
 use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit, setrlimit};
 
-/// So many files may be opened by other threads while a program starts.
+/// Descriptor headroom for other threads during a spawn.
 const SPARE: u64 = 256;
 
-/// `None` inside: there was no limit.
+/// The original soft limit; `None` if unlimited.
 static OLD: OnceLock<Option<u64>> = OnceLock::new();
 
-/// How many programs are starting with the limit lowered.
+/// The number of processes currently being spawned under the lowered limit.
 static STARTING: Mutex<u32> = Mutex::new(0);
 
 /// Remembers the soft limit that the daemon was started with, before it raises its own.
@@ -22,11 +22,10 @@ pub fn set_file_limit(limit: Option<u64>) {
     _ = OLD.set(limit);
 }
 
-/// Starts the program. `newest`: the number of a file that was opened just now.
+/// Spawns `command`. `newest` is a recently opened descriptor number.
 ///
-/// A program inherits the limit of its parent, so the daemon lowers its own for the moment of the
-/// start. If it has too many files open for that, the program gets the limit right after its start,
-/// when it may have read the other one.
+/// The daemon temporarily lowers its own limit for the child to inherit. If too many files are open
+/// for that, it calls `prlimit` after spawning, which races with the child reading the limit.
 pub(super) fn spawn(command: &mut Command, newest: u64) -> io::Result<Child> {
     let Some(old) = OLD.get() else {
         return command.spawn();
@@ -46,7 +45,7 @@ pub(super) fn spawn(command: &mut Command, newest: u64) -> io::Result<Child> {
     Ok(child)
 }
 
-/// Lowers the limit of the daemon for the first program that starts, and raises it after the last.
+/// Lowers the daemon's limit for the first concurrent spawn, and restores it after the last.
 fn change(by: i32, old: Option<u64>) {
     let mut starting = STARTING.lock();
     let before = *starting;

@@ -1,11 +1,10 @@
-//! The directory `data_dir/instances/<id>/` of each instance, by which a daemon that was killed
-//! finds it again. It has `record` (written here), `log/` with the output, `position` up to which
-//! the output was read, and `scratch/` as a working directory. A program of another user cannot enter it, so `own` leads to a
-//! folder of that user for all that the program writes.
+//! Per-instance directory `data_dir/instances/<id>/`, used for adoption after a daemon crash.
+//! Contains `record`, the output in `log/`, its read `position`, and the working directory
+//! `scratch/`. For a process running as another user, `own` links to a directory writable by that
+//! user.
 //!
-//! Nothing is synced to disk: a record is only useful while its process runs, and a machine that
-//! loses its page cache has lost the process too. A directory without a record is left from an
-//! interrupted start.
+//! Nothing is fsynced: a host that loses its page cache has lost the process too. A missing record
+//! indicates an interrupted start.
 
 use std::fs;
 use std::io::{self, Read as _};
@@ -63,7 +62,7 @@ impl InstanceDir {
         Self(instances.join(id.as_str()))
     }
 
-    /// Creates the directory for the daemon's user alone, and that for the `user` of the program.
+    /// Creates the daemon-private directory and, if `user` is given, a writable one for that user.
     pub(super) fn create(&self, scratch: bool, user: Option<&Account>) -> io::Result<()> {
         let mut builder = fs::DirBuilder::new();
         builder.mode(0o700);
@@ -74,7 +73,7 @@ impl InstanceDir {
             symlink(&own, self.0.join("own"))?;
             builder.create(own)?;
         }
-        // The inner one first: afterwards its user may put a link there.
+        // Create the inner directory first; once chowned, the parent is open to symlink attacks.
         let folders = scratch.then(|| self.scratch()).into_iter();
         for folder in folders.chain(user.map(|_| self.own())) {
             builder.recursive(true).create(&folder)?;
@@ -83,12 +82,12 @@ impl InstanceDir {
         Ok(())
     }
 
-    /// Whether the program runs as another user than the daemon.
+    /// Whether the process runs as a different user from the daemon.
     pub(super) fn has_user(&self) -> bool {
         self.own() != self.0
     }
 
-    /// The folder in which the program writes.
+    /// Returns the directory writable by the process.
     fn own(&self) -> PathBuf {
         fs::read_link(self.0.join("own")).unwrap_or_else(|_| self.0.clone())
     }
@@ -101,7 +100,7 @@ impl InstanceDir {
         self.own().join("scratch")
     }
 
-    /// The file that a program may use to see whether it runs already.
+    /// Returns the path of the application's PID file.
     pub(super) fn pid_file(&self) -> PathBuf {
         self.own().join("program.pid")
     }
@@ -111,9 +110,9 @@ impl InstanceDir {
         self.own().join("exit")
     }
 
-    /// The exit code of a job that has ended. A daemon that did not start it learns it only here.
+    /// Reads a finished job's exit code. For adopted jobs, this is the only source.
     pub(super) fn exit_code(&self) -> Option<i32> {
-        // The program may have put anything there, also a pipe or a link.
+        // The path is untrusted and may be a FIFO or symlink.
         let flags = OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
         let file = rustix::fs::open(self.exit_file(), flags, Mode::empty()).ok()?;
         let text = io::read_to_string(fs::File::from(file).take(16)).ok()?;
@@ -131,7 +130,7 @@ impl InstanceDir {
         serde_json::from_slice(&fs::read(self.0.join("record")).ok()?).ok()
     }
 
-    /// Removes the directory of an instance that has ended.
+    /// Removes the directory of an exited instance.
     pub(super) fn clear(&self) {
         if let Err(error) = self.remove() {
             tracing::warn!(dir = %self.0.display(), %error, "cannot remove the files of an instance");

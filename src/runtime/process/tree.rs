@@ -1,11 +1,8 @@
-//! The processes of an instance according to `/proc`: which there are, whose they are, and how to
-//! kill all of them.
+//! Finds and kills an instance's processes via `/proc`.
 //!
-//! A process belongs to an instance if it is in its cgroup, if its environment carries the
-//! instance's id (children inherit it, whatever session or group they move to), or if it is in the
-//! process group of the first process. A program may overwrite its environment, as php-fpm does;
-//! without cgroups it is recognised by a limit that its processes inherit. Knows nothing of records,
-//! logs or cgroup files.
+//! A process belongs to an instance if it is in its cgroup or process group, or has the instance ID
+//! in its environment, which is inherited across sessions and groups. Without cgroups, processes
+//! that overwrite their environment (php-fpm) are identified by an inherited rlimit marker.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -21,9 +18,8 @@ use crate::base::id::InstanceId;
 use crate::model::instance::Usage;
 use crate::runtime::Owner;
 
-/// Rounds of killing before giving up. The pause grows by a millisecond each time: 210 ms in total.
-/// A tree that keeps forking is gone after two or three rounds; what is left after twenty hangs in
-/// the kernel.
+/// Maximum number of kill rounds. The linear backoff (1 ms steps) totals 210 ms. A tree that keeps
+/// forking is gone after two or three rounds; anything left after twenty is stuck in the kernel.
 const KILL_ROUNDS: u64 = 20;
 
 /// Reads the state of a process; `None` if it does not exist.
@@ -32,7 +28,7 @@ pub(in crate::runtime) fn stat(pid: i32) -> Option<Stat> {
     Stat::from_file(format!("/proc/{pid}/stat")).ok()
 }
 
-/// What these processes use. Memory that several of them share is counted once.
+/// Returns the resource usage of `pids`, counting shared memory once.
 pub(super) fn usage(pids: &[i32]) -> Usage {
     let ticks = pids.iter().filter_map(|pid| stat(*pid));
     let total =
@@ -40,20 +36,20 @@ pub(super) fn usage(pids: &[i32]) -> Usage {
     let ticks: u64 = ticks.map(total).sum();
     let memory = pids.iter().filter_map(|pid| proportional_memory(*pid));
     Usage {
-        // The kernel counts 100 to a second on all systems that we support.
+        // `USER_HZ` is 100 on all supported systems.
         processor: Duration::from_millis(ticks * 10),
         memory: memory.sum(),
     }
 }
 
-/// The memory of a process in bytes; of what it shares with others, its part.
+/// Returns a process's proportional set size (PSS) in bytes.
 fn proportional_memory(pid: i32) -> Option<u64> {
     let rollup = Process::new(pid).ok()?.smaps_rollup().ok()?;
     let total = rollup.memory_map_rollup.0.first()?;
     total.extension.map.get("Pss").copied()
 }
 
-/// A process, its children, their children and so on.
+/// A process and all its descendants.
 pub(in crate::runtime) fn with_descendants(pid: i32) -> Vec<i32> {
     let mut found = vec![pid];
     let mut next = 0;
@@ -73,7 +69,7 @@ pub(in crate::runtime) fn children(pid: i32) -> Vec<i32> {
     children.map(u32::cast_signed).collect()
 }
 
-/// How many processes of this machine the kernel has killed since its boot for lack of memory.
+/// Returns the host-wide OOM kill count since boot.
 pub(super) fn out_of_memory_kills() -> u64 {
     let counters = procfs::vmstat().unwrap_or_default();
     counters.get("oom_kill").map_or(0, |n| n.unsigned_abs())
@@ -123,14 +119,13 @@ pub(super) fn of_owner(owner: &Owner) -> BTreeSet<InstanceId> {
         .collect()
 }
 
-/// The limit that marks the processes of an instance, in microseconds: how long a program with
-/// real-time priority may compute without a pause. It has no effect, because it is far longer than
-/// any machine runs.
+/// Returns the `RLIMIT_RTTIME` value, in microseconds, that marks an instance's processes. Too
+/// large ever to take effect.
 fn mark(id: &InstanceId) -> u64 {
     (1 << 62) | (hash64(id.as_str().as_bytes()) >> 2)
 }
 
-/// Marks a process that has just been started, and so all that it will start.
+/// Marks a newly spawned process. Descendants inherit the marker.
 pub(super) fn set_mark(pid: Pid, id: &InstanceId) {
     let limit = Rlimit {
         current: Some(mark(id)),
@@ -147,22 +142,21 @@ fn has_mark(pid: i32, id: &InstanceId) -> bool {
     matches!(limit, Ok(LimitValue::Value(value)) if value == mark(id))
 }
 
-/// How to recognise the processes of an instance.
+/// Criteria identifying an instance's processes.
 #[derive(Debug)]
 pub(super) struct Tree<'a> {
     pub(super) id: &'a InstanceId,
     pub(super) owner: &'a Owner,
-    /// The process group of the first process. Only valid while that process has not been waited
-    /// for: after that, its id can be reused.
+    /// The leader's process group. Valid only until the leader is reaped, after which the ID may be
+    /// reused.
     pub(super) group: Option<Pid>,
-    /// The start of its first process in clock ticks after boot, or zero. Older processes are not
-    /// looked at, which are nearly all of the machine.
+    /// The leader's start time in clock ticks since boot, or zero. Older processes are skipped.
     pub(super) since: u64,
     pub(super) cgroup: &'a Group,
 }
 
 impl Tree<'_> {
-    /// All living members. Blocks: some 10 µs for each process of the machine.
+    /// All live processes in the tree. Blocks for about 10 µs per process on the host.
     pub(super) fn members(&self) -> Vec<Pid> {
         let own = rustix::process::getpid();
         let in_cgroup = self.cgroup.members();
@@ -192,19 +186,20 @@ impl Tree<'_> {
         let (mut members, mut was_empty) = (Vec::new(), false);
         for round in 1..=KILL_ROUNDS {
             members = self.members();
-            // Twice, because a process has no environment for a moment while it starts a program.
+            // Require two empty scans: a process briefly has no environment during exec.
             if members.is_empty() && was_empty {
                 break;
             }
             was_empty = members.is_empty();
             for pid in &members {
-                // A missing process is what we want; a missing permission shows in the next round.
+                // Ignore errors: a missing process is the goal, and a permission error shows up in
+                // the next round.
                 _ = rustix::process::kill_process(*pid, Signal::KILL);
             }
             std::thread::sleep(Duration::from_millis(round));
             for pid in &members {
-                // Orphans become our children if the daemon is the first process of a container.
-                // For others the call fails.
+                // Reap orphans in case the daemon is PID 1 of a container. Fails harmlessly
+                // otherwise.
                 _ = rustix::process::waitid(
                     WaitId::Pid(*pid),
                     WaitIdOptions::EXITED | WaitIdOptions::NOHANG,
@@ -215,11 +210,10 @@ impl Tree<'_> {
     }
 }
 
-/// A handle on the process with this start time.
+/// Opens a pidfd if the process has the given start time.
 pub(super) fn open(pid: Pid, start: u64) -> Option<std::os::fd::OwnedFd> {
     let handle = rustix::process::pidfd_open(pid, PidfdFlags::NONBLOCK).ok()?;
-    // Checked after the handle was opened: if the start time still matches, the handle is on that
-    // process.
+    // Check after opening the pidfd to rule out PID reuse.
     let stat = stat(pid.as_raw_nonzero().get())?;
     (stat.starttime == start && stat.state != 'Z').then_some(handle)
 }

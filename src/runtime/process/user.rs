@@ -1,14 +1,13 @@
-//! The variables that say for whom a program runs, as cron and a login set them. Programs such as git,
-//! restic and composer refuse to work without them, and systemd gives a service none.
+//! User identity variables, as set by cron or login. git, restic and composer require them, but
+//! systemd does not set them for services.
 
 use std::ffi::OsString;
 use std::sync::LazyLock;
 
-/// What cron sets: `/bin/sh`, whatever shell the user prefers. That of a system user is often
-/// `/usr/sbin/nologin`.
+/// Default shell, as in cron. A system user's own is often `/usr/sbin/nologin`.
 const SHELL: &str = "/bin/sh";
 
-/// `HOME`, `USER`, `LOGNAME` and `SHELL` for the programs of this daemon, which run as its user.
+/// `HOME`, `USER`, `LOGNAME` and `SHELL` for processes that run as the daemon's user.
 pub(super) fn variables() -> &'static [(&'static str, OsString)] {
     static FOUND: LazyLock<Vec<(&str, OsString)>> = LazyLock::new(|| {
         let users = std::fs::read_to_string("/etc/passwd").unwrap_or_default();
@@ -18,8 +17,9 @@ pub(super) fn variables() -> &'static [(&'static str, OsString)] {
     &FOUND
 }
 
-/// `inherited`: the environment of the daemon. Its `HOME` comes first, since an operator may have set it;
-/// its `USER` may be that of whoever called `sudo`, and only counts if `users` does not have the id.
+/// `inherited` reads the daemon's environment. Its `HOME` takes precedence, since an operator may
+/// have set it. Its `USER` may be the `sudo` caller's, so it is only a fallback when `users` lacks
+/// the UID.
 fn of(
     id: u32,
     users: &str,

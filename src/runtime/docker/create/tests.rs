@@ -1,4 +1,4 @@
-//! Tests of how a component is described to Docker.
+//! Tests for building container create requests.
 
 use std::num::NonZeroU32;
 use std::sync::Arc;
