@@ -1,8 +1,7 @@
-//! Event sources: the HTTP listener, the one place where a failure becomes an HTTP status,
-//! schedules, queues, one-off events, and what the sources that create their own events have in
-//! common.
+//! Event sources that generate their own events (schedules, queues, one-off events) and their
+//! shared delivery code.
 //!
-//! Looks up routes and hands requests to the proxy; knows nothing of instances.
+//! Requests are handed to the proxy. HTTP ingress is in `proxy::ingress`.
 
 pub mod cron;
 #[cfg(feature = "daemon")]

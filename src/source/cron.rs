@@ -1,9 +1,7 @@
-//! Schedules: when they fire (`times`), what is known of their runs (`ledger`), which ones are due
-//! (`runs`), which node may fire a run that must not be fired twice (`claim`), and what the node
-//! that works a schedule does when (`worker`).
+//! Cron schedules: fire times (`times`), run history (`history`), due runs (`runs`), at-most-once
+//! claims (`claim`) and the owner's state machine (`worker`).
 //!
-//! Knows nothing of requests, connections or the registry: times, randomness and the state of other
-//! nodes are arguments.
+//! All but `driver` are sans-IO: time, randomness and peer state are inputs.
 
 pub mod claim;
 #[cfg(feature = "daemon")]

@@ -1,5 +1,5 @@
-//! The dead letter of an event at which a function has failed for the last time, in the form that AWS
-//! sends to a failure destination.
+//! Dead letters for events that exhausted their retries, in the format of AWS Lambda's on-failure
+//! destinations.
 
 use serde_json::{Value, json};
 
@@ -10,23 +10,24 @@ use crate::model::failure::Failure;
 use crate::model::source::Request;
 use crate::source::event_sender::Answer;
 
-/// How much of the last answer it has: a stack trace, and less than a function may take.
+/// Maximum bytes of the last response to include: enough for a stack trace, and below a function's
+/// payload limit.
 pub(super) const ANSWER_MAX: usize = 64 * 1024;
 
-/// An event that was given up.
+/// An event that exhausted its retries.
 #[derive(Debug)]
 pub(super) struct GivenUp<'a> {
     pub(super) id: &'a str,
     pub(super) component: &'a ComponentName,
     /// The body of the event.
     pub(super) body: Option<&'a str>,
-    /// What the function answered the last time, see [`last_answer`].
+    /// The function's last response; see [`last_answer`].
     pub(super) answer: Value,
     pub(super) attempts: u32,
 }
 
 impl GivenUp<'_> {
-    /// The request for the component that gets dead letters.
+    /// Builds the request to the dead-letter component.
     pub(super) fn request(self, now: Wall) -> Request {
         let payload = |body| serde_json::from_str(body).unwrap_or_else(|_| Value::from(body));
         let record = json!({
@@ -56,7 +57,7 @@ impl GivenUp<'_> {
     }
 }
 
-/// What a function says in JSON of its error, or else `problem`.
+/// Returns the function's JSON error object, or one built from `problem`.
 pub(super) fn last_answer(result: &Result<Answer, Failure>, problem: &str) -> Value {
     let answer = result.as_ref().ok();
     let answer = answer.and_then(|answer| serde_json::from_slice(&answer.body).ok());

@@ -1,8 +1,7 @@
-//! Finds events that are under way although their sender is gone. The instance of a job outlives the
-//! daemon, so whoever has to send its event again first looks whether it runs, and waits for its
-//! result.
+//! Recovers in-flight events whose sender is gone. Jobs outlive the daemon, so before redelivering,
+//! the sender checks for a running job and awaits its result.
 //!
-//! Knows nothing of nodes; [`Deliveries`] does.
+//! Cluster lookups go through [`Deliveries`].
 
 use std::fmt;
 use std::time::Duration;
@@ -14,40 +13,38 @@ use crate::base::time::Mono;
 use crate::model::failure::Failure;
 use crate::source::event_sender::Answer;
 
-/// How long to look for a job while a node is away that may have it. After the same time
-/// (`NODE_AWAY` in `src/supervisor/job.rs`) a job for whose result nobody asks is told to end, so the
-/// search must not be shorter.
+/// Search timeout while a node that may run the job is unreachable. Must be at least `NODE_AWAY`
+/// (`src/supervisor/job.rs`), after which an orphaned job is terminated.
 pub const SEARCH: Duration = Duration::from_secs(16);
 
-/// The pause before the next question. A job for which this matters runs longer than a daemon needs
-/// for its restart.
+/// Poll interval. The jobs concerned run longer than a daemon restart anyway.
 const PAUSE: Duration = Duration::from_millis(500);
 
-/// Where an event is.
+/// Status of a delivery across the cluster.
 #[derive(Debug, Clone)]
 pub enum Found {
     Running,
-    /// An operator has ended its job, which may still run for a moment.
+    /// An operator stopped the job, which may still be terminating.
     Stopped,
     Ended(Box<Answer>),
-    /// No instance has it.
+    /// No instance holds the event.
     Nowhere,
-    /// No instance that answered has it. A node that does not answer may have it, and may be back soon.
+    /// Not found, but a temporarily unreachable node may have it.
     Unclear,
 }
 
-/// Asks all instances of the cluster for events; implemented by the daemon.
+/// Cluster-wide delivery lookup; implemented by the daemon.
 pub trait Deliveries: fmt::Debug + Send + Sync + 'static {
     fn find<'a>(&'a self, component: &'a ComponentName, id: &'a str) -> BoxFuture<'a, Found>;
 
-    /// Tells the job that has an event to end.
+    /// Terminates the job handling a delivery.
     fn end<'a>(&'a self, component: &'a ComponentName, id: &'a str) -> BoxFuture<'a, ()>;
 }
 
-/// Waits for the result of an event that an instance may have. `None` if none has it.
+/// Waits for the result of an event that may have been delivered. `None` if no instance holds it.
 ///
 /// # Errors
-/// [`Failure::Ended`] if an operator has ended the job.
+/// [`Failure::Ended`] if an operator terminated the job.
 pub(super) async fn result(
     deliveries: &dyn Deliveries,
     component: &ComponentName,
@@ -63,7 +60,7 @@ pub(super) async fn result(
                 return Err(Failure::Ended(component.clone()));
             }
             Found::Nowhere => return Ok(None),
-            // A question may take some seconds as well, if a node does not answer.
+            // Use elapsed time, since a query to an unresponsive node takes seconds.
             Found::Unclear if now().since(seen) >= SEARCH => return Ok(None),
             Found::Unclear => {}
             Found::Running => {
@@ -84,7 +81,7 @@ mod tests {
 
     use super::*;
 
-    /// What is found, one question after the other.
+    /// Stub that returns scripted lookup results.
     #[derive(Debug)]
     struct Story(Mutex<Vec<Found>>);
 

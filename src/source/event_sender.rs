@@ -1,8 +1,7 @@
-//! Sends events that this node creates itself (for a schedule, a queue or a manual call) to their
-//! component. They are handled like requests from outside: they may be queued, cause a cold start,
-//! and be forwarded to a peer.
+//! Sends internally generated events (cron, queue, manual invocation) to their component. Like
+//! external requests, they may be queued, trigger a cold start or be forwarded.
 //!
-//! Does not know what created an event, or what its source does after a failure.
+//! Retries are up to the source.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -28,8 +27,7 @@ use crate::proxy::{
 };
 use crate::source::delivery::{self, Deliveries};
 
-/// How long to wait for a definition that another node knows, and how often to look. It usually
-/// comes within milliseconds.
+/// Timeout for a component definition to replicate to this node, which usually takes milliseconds.
 const DEFINITION_TIMEOUT: Duration = Duration::from_secs(5);
 const DEFINITION_CHECK: Duration = Duration::from_millis(20);
 
@@ -47,10 +45,10 @@ pub struct Event {
     /// sent to one instance at most, whatever its method.
     pub event_headers: HeaderMap,
     pub body: Bytes,
-    /// Until the end of the response; by default the component's `request_timeout`.
+    /// Total timeout, including the response body. Defaults to the component's `request_timeout`.
     pub timeout: Option<Duration>,
-    /// Identifies this delivery, so that the result of a job is not lost with the node that sent its
-    /// event. Must be the same if the event is sent again because nobody knows what became of it.
+    /// Delivery ID for recovering a job's result if the sender is lost. Must be stable across
+    /// redeliveries with an unknown outcome.
     pub delivery: Option<String>,
 }
 
@@ -101,7 +99,7 @@ impl Event {
     }
 }
 
-/// The header that forbids sending an event again once a byte of it was sent.
+/// The header that disables retries once any byte of the event has been sent.
 pub const AT_MOST_ONCE: (HeaderName, HeaderValue) = (
     crate::proxy::DELIVERY,
     HeaderValue::from_static("at-most-once"),
@@ -114,7 +112,7 @@ pub struct Answer {
     pub headers: HeaderMap,
     /// The beginning of the body, up to the requested length.
     pub body: Bytes,
-    /// Whether the body was longer.
+    /// Whether the body was truncated.
     pub is_cut: bool,
     /// The instance that responded, and how long the phases took.
     pub timing: Option<Timing>,
@@ -123,7 +121,7 @@ pub struct Answer {
 }
 
 impl Answer {
-    /// What went wrong, in words; `None` if the event was handled.
+    /// Returns a failure description; `None` on success.
     pub fn problem(&self) -> Option<String> {
         if self.status.is_success() {
             return None;
@@ -135,8 +133,8 @@ impl Answer {
     }
 }
 
-/// How much longer than the limit the end of the response may take. Until the head of the response
-/// the forwarder enforces the limit, because it knows whether an instance got the event.
+/// Extra time beyond the timeout for reading the response body. Until the head arrives, the
+/// forwarder enforces the timeout, since it tracks whether the event was sent.
 const BODY_GRACE: Duration = Duration::from_secs(5);
 
 /// Sends events to components. Shared by all sources.
@@ -196,7 +194,7 @@ impl EventSender {
             .map(drop)
     }
 
-    /// The component, which the node that asks may know a moment before this one.
+    /// Waits for a component's definition, which may reach the calling node first.
     async fn defined(&self, name: &ComponentName) -> Result<Live, Failure> {
         let defined = async {
             loop {
@@ -210,7 +208,7 @@ impl EventSender {
         defined.map_err(|_| Failure::NoComponent(name.clone()))
     }
 
-    /// Which node would handle the next event for this component.
+    /// The node that would handle this component's next event.
     pub fn destination(&self, name: &ComponentName) -> Destination {
         let has_room = self.components.live(name).is_some_and(|(_, endpoints)| {
             Permit::try_acquire(self.forwarder.admission(), &endpoints, &[]).is_some()
@@ -227,8 +225,8 @@ impl EventSender {
         self.forwarder.admission().now()
     }
 
-    /// Since when this node knows what the others do. `None` after a standstill: then it must fire
-    /// nothing.
+    /// Time since which the cluster view is current. `None` after a stall, when nothing may be
+    /// fired.
     pub fn current_since(&self) -> Option<Mono> {
         self.forwarder.admission().current_since()
     }
@@ -258,15 +256,15 @@ impl EventSender {
         }
     }
 
-    /// Ends the job that has an event which nobody wants any more.
+    /// Terminates the job handling an abandoned delivery.
     pub async fn end(&self, component: &ComponentName, delivery: &str) {
         if (self.component(component)).is_some_and(|found| found.kind == Kind::Job) {
             self.deliveries.end(component, delivery).await;
         }
     }
 
-    /// Carries out `work`. If this process is replaced meanwhile, this waits for ever: the new process
-    /// gets the result, and nothing may be recorded here any more.
+    /// Runs `work`, but never completes if this daemon is replaced meanwhile, since only the
+    /// successor may record the result.
     async fn held<T>(&self, work: impl Future<Output = T>) -> T {
         match self.let_go.run_until_cancelled(work).await {
             Some(done) => done,
@@ -274,11 +272,11 @@ impl EventSender {
         }
     }
 
-    /// Runs a job without input, and waits for its end. If `may_have_begun`, a run with this `delivery` that
-    /// is under way counts instead.
+    /// Runs a job without input and waits for it. If `may_have_begun`, joins an in-progress run
+    /// with the same `delivery`.
     ///
     /// # Errors
-    /// A sentence that says how the job has failed, or why it has not run.
+    /// A message explaining why the job failed or did not run.
     pub async fn run_job(
         &self,
         job: &ComponentName,
@@ -306,8 +304,7 @@ impl EventSender {
         answer.problem().map_or(Ok(()), Err)
     }
 
-    /// Sends an event that another process may have sent before. If a job has it, waits for the result
-    /// of that one.
+    /// Redelivers an event, or awaits the result if a job is already handling it.
     ///
     /// # Errors
     /// As [`EventSender::send`].
@@ -337,7 +334,7 @@ impl EventSender {
             Failure::NodeLost { .. } | Failure::Upstream { sent: true, .. }
         );
         if is_lost {
-            // The daemon of the node that has the job may be replaced at this moment.
+            // The daemon on the job's node may be mid-upgrade.
             (self.result(&component, &delivery).await?).map_or(sent, Ok)
         } else {
             sent
@@ -437,7 +434,7 @@ impl EventSender {
         if let Some((component, _)) = &target.live
             && !request.headers().contains_key(header::HOST)
         {
-            // Frameworks refuse a request for a host that they do not know.
+            // Frameworks reject unknown hosts.
             let route = self.components.host(&component.name);
             let host = component.health.host_or(route.as_deref());
             if let Ok(host) = HeaderValue::from_str(host) {

@@ -1,6 +1,6 @@
-//! The source worker for one-off events: waits until the time has come, sends the event until it
-//! succeeds or is given up, and reports the source as finished. Delivery is at least once: after a
-//! crash, the next node sends the event again with the same `idempotency-key`.
+//! The source worker for one-off events: waits until the scheduled time, retries the event until it
+//! succeeds or is abandoned, and reports the source as finished. Delivery is at least once: after a
+//! crash, the next node resends the event with the same `idempotency-key`.
 //!
 //! Recurring sources are in `cron`.
 
@@ -24,26 +24,23 @@ use crate::source::worker::{Partition, SourceWorker};
 /// The longest wait before the clock is read again, as it may be set forward or back.
 const CLOCK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// How often to look whether the node knows again what the others do.
+/// Poll interval while the cluster view is stale.
 const CURRENT_CHECK: Duration = Duration::from_millis(100);
 
 /// How late the first attempt may be to count as new. If it is later, this node has been restarted or has
 /// taken the event over from another node, and a job may have the event already.
 const ON_TIME: Duration = Duration::from_secs(1);
 
-/// The pauses after failures. A component that fails to start is not called all the time, and one
-/// that works again does not wait for long.
+/// Retry backoff: spares a failing component, yet resumes soon after it recovers.
 const RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
 
-/// The same if the number of attempts is limited, because something that is away for a minute must not
-/// use them up.
+/// Slower backoff for limited retries, so that a one-minute outage does not exhaust them.
 const FEW_RETRIES: Backoff = Backoff::new(Duration::from_secs(90), Duration::from_secs(3600));
 
-/// How long somebody may take to repair the component that gets dead letters: as long as a queue keeps
-/// them.
+/// Retry period for dead-letter delivery; matches the maximum SQS retention.
 const DEAD_LETTER_FOR: Duration = Duration::from_secs(14 * 24 * 3600);
 
-/// Works one-off events.
+/// Source worker for one-off events.
 #[derive(Debug)]
 pub struct OneShot {
     event_sender: EventSender,
@@ -64,7 +61,7 @@ impl OneShot {
             };
             let mut left = once.at.since((self.wall)());
             if left == Duration::ZERO && self.event_sender.current_since().is_none() {
-                // This node stood still. Another one may have sent the event.
+                // After a stall, another node may already have sent the event.
                 left = CURRENT_CHECK;
             }
             if left > Duration::ZERO {
@@ -125,8 +122,8 @@ impl OneShot {
         }
     }
 
-    /// Hands an event that was given up to the component that is named for this. If this node ends
-    /// meanwhile, the next one begins with the event itself.
+    /// Delivers a failed event to the dead-letter component. If this node stops meanwhile, the next
+    /// owner retries the original event.
     async fn send_dead_letter(&self, source: &Source, once: &Once, answer: Value, attempts: u32) {
         let failed = self.event_sender.component(&source.component);
         let usual = failed.and_then(|component| component.dead_letter.clone());
@@ -161,7 +158,7 @@ impl OneShot {
         }
     }
 
-    /// One attempt. Unless it `is_new`, the event may be under way.
+    /// Makes one attempt. Unless `is_new`, the event may already be in flight.
     async fn send(&self, source: &Source, once: &Once, is_new: bool) -> Result<(), Problem> {
         let mut event_headers = HeaderMap::new();
         if let Ok(at) = HeaderValue::try_from(once.at.to_string()) {
@@ -199,13 +196,13 @@ impl OneShot {
     }
 }
 
-/// Why an attempt failed.
+/// The cause of a failed attempt.
 struct Problem {
-    /// As a sentence.
+    /// Human-readable reason.
     problem: String,
-    /// What the component answered, for the dead letter.
+    /// The component's response, for the dead letter.
     answer: Value,
-    /// An operator ended it, so the event is not sent again.
+    /// Whether an operator stopped the attempt, which disables retries.
     is_last: bool,
 }
 

@@ -1,7 +1,8 @@
-//! The source `sqs`: messages of queues, each handed to its component like a request.
+//! The `sqs` event source, which delivers queue messages to a component as requests.
 //!
-//! `consumer` decides what to do next; this module does it. `poller` is the task of one poller,
-//! `calls` talks to the service, `event` converts messages to requests and responses to outcomes.
+//! `consumer` is the sans-IO state machine, and this module drives it. `poller` is the task of one
+//! poller, `calls` wraps the SQS API, and `event` converts messages to requests and responses to
+//! outcomes.
 
 #[cfg(feature = "daemon")]
 pub mod advice;

@@ -1,8 +1,5 @@
-//! The interface of sources that create their own events, each of which should happen once in the
-//! cluster. Such a source has partitions. Each partition is assigned to one node
-//! (`placement::assignments`), which runs a worker for it.
-//!
-//! Knows no kind of source.
+//! Interface for sources that generate each event once per cluster. Each of their partitions is
+//! assigned to one node (`placement::assignments`), which runs a worker for it.
 
 use std::fmt;
 use std::future::Future;
@@ -16,19 +13,18 @@ use tokio_util::task::TaskTracker;
 use crate::model::Source;
 use crate::model::event_kind::EventKind;
 
-/// Works the partitions of one kind of source.
+/// Processes the partitions of one kind of source.
 pub trait SourceWorker: fmt::Debug + Send + Sync + 'static {
     /// Whether this worker handles the source.
     fn takes(&self, source: &Source) -> bool;
 
-    /// Works one partition until `partition.stop`. Then it takes nothing new, finishes or gives
-    /// back what must not overlap with the next worker, and returns. Another node takes over once
-    /// this returns, or after `placement::assignments::HANDOVER` if that is sooner. Returning
-    /// before `stop` gives the partition up for a moment.
+    /// Processes a partition until `partition.stop`, then drains or releases any work that must not
+    /// overlap with the next owner. Another node takes over on return, or after
+    /// `placement::assignments::HANDOVER` at the latest. Returning early releases the partition
+    /// temporarily.
     ///
-    /// What may overlap with the next worker (a run of a schedule that is recorded as open) must
-    /// not hold up the partition: spawn it on `partition.background`, for which the node waits
-    /// before it stops.
+    /// Work that may overlap, such as a recorded cron run, must not delay the handover: spawn it on
+    /// `partition.background`, which the node awaits at shutdown.
     fn run(self: Arc<Self>, partition: Partition) -> Pin<Box<dyn Future<Output = ()> + Send>>;
 }
 
@@ -44,12 +40,12 @@ impl Reporter {
         Self(Arc::new(write))
     }
 
-    /// The source does not work: `problem` says what failed and why.
+    /// Reports a source failure.
     pub fn failed(&self, problem: &str) {
         (self.0)(EventKind::Failed, problem);
     }
 
-    /// The source works again after a failure.
+    /// Reports recovery from a failure.
     pub fn recovered(&self, text: &str) {
         (self.0)(EventKind::Ready, text);
     }
@@ -64,7 +60,7 @@ impl fmt::Debug for Reporter {
 /// A partition of a source that was assigned to this node.
 #[derive(Debug)]
 pub struct Partition {
-    /// The definition; may change while the partition is worked.
+    /// The source definition, which may change while the partition is owned.
     pub source: watch::Receiver<Arc<Source>>,
     /// The number of the partition, from 0.
     pub index: u32,
@@ -73,15 +69,13 @@ pub struct Partition {
     /// How many partitions the source should have, as estimated by this worker. Only the value of
     /// partition 0 counts.
     pub wanted_partitions: watch::Sender<u32>,
-    /// Cancelled when the worker must take nothing new, finish and return.
+    /// Cancelled when the worker must stop accepting work, drain and return.
     pub stop: CancellationToken,
-    /// Set by the worker to the definition for which nothing remains to be done. The source is then
-    /// removed, unless it was changed meanwhile: after the worker has returned, and before the
-    /// partition is released.
+    /// Set by the worker to the definition it has completed. Unless changed since, the source is
+    /// removed after the worker returns and before the partition is released.
     pub finished: Arc<OnceLock<Arc<Source>>>,
     /// Reports failures and recoveries to the event log.
     pub reporter: Reporter,
-    /// For work that goes on after the partition was released. A stopping node waits for it as for
-    /// requests.
+    /// Tracks work that outlives the partition. Drained at shutdown, like requests.
     pub background: TaskTracker,
 }

@@ -1,13 +1,13 @@
-//! Which node may fire a planned time that must not be fired twice: the one that gets grants from a
-//! majority of the known nodes.
+//! Quorum claims for at-most-once runs: a node may fire a scheduled time only with grants from a
+//! majority of known nodes.
 //!
-//! A node grants a planned time of a schedule only if it is later than all that it granted before,
-//! and makes the grant durable before it answers; so it grants each time at most once, even across
-//! restarts. Two majorities of the same nodes have a node in common, so at most one claim for a
-//! planned time succeeds. A node that joins, or returns after it had left, grants nothing until a
-//! majority of the others counts it (`placement::lease`), and then only later times: the others may
-//! have granted earlier ones without it. All this does not hold if the clocks of most nodes are set
-//! back by more than a few seconds: earlier grants then seem to come from a wrong clock.
+//! Each node grants strictly increasing times per schedule and persists the grant before
+//! responding, so it never grants a time twice, even across restarts. Since majorities intersect,
+//! at most one claim succeeds. A joining or rejoining node grants nothing until a majority counts
+//! it (`placement::lease`), and then only later times.
+//!
+//! The guarantee fails if most clocks are set back by more than a few seconds, since earlier grants
+//! are then discarded as clock errors.
 
 use std::time::Duration;
 
@@ -16,14 +16,12 @@ use crate::base::id::NodeId;
 use crate::base::mutants::{self, Bug};
 use crate::base::time::Wall;
 
-/// Clocks of different nodes differ by less than this: NTP keeps them within milliseconds. A time
-/// that is further ahead was written by a wrong clock, and is ignored once the clock is right
-/// again.
+/// Maximum assumed clock skew; NTP keeps it within milliseconds. Timestamps further in the future
+/// are treated as clock errors and ignored.
 pub const CLOCK_TOLERANCE: Duration = Duration::from_secs(10);
 
-/// Whether a node grants a planned time when its clock says `now`. `granted`: the latest planned
-/// time of this schedule that it has granted. Times that are too far ahead are never granted, so a
-/// latest grant that is too far ahead was made while a clock was wrong.
+/// Whether to grant `planned` at `now`, given the latest time already `granted`. Times beyond the
+/// skew tolerance are never granted, so such a past grant is ignored as a clock error.
 pub fn may_grant(ledger: &Ledger, granted: Option<Wall>, planned: Wall, now: Wall) -> bool {
     let latest = now.after(CLOCK_TOLERANCE);
     let granted = granted.filter(|granted| *granted <= latest);
@@ -36,21 +34,20 @@ pub fn may_grant(ledger: &Ledger, granted: Option<Wall>, planned: Wall, now: Wal
     granted.is_none_or(|granted| planned > granted)
 }
 
-/// The claim of a node to a planned time, and the votes for it.
+/// Vote tally for a claim on a scheduled time.
 #[derive(Debug)]
 pub(super) struct Ballot {
     granted: usize,
     needed: usize,
-    /// How many nodes have not answered yet.
+    /// Number of outstanding votes.
     missing: usize,
-    /// The other nodes to ask. The claimant votes first: if it has granted the time to another
-    /// node, it must not take the votes that this one needs.
+    /// Peers still to be asked. The claimant votes first, so that it does not take votes from a
+    /// node it has already voted for.
     others: Vec<NodeId>,
 }
 
 impl Ballot {
-    /// `known`: how many nodes the cluster has. `others`: those that can be asked, without the
-    /// claimant.
+    /// `known` is the cluster size; `others` are the reachable peers.
     pub(super) fn new(known: usize, others: Vec<NodeId>) -> Self {
         let mut needed = known / 2 + 1;
         if mutants::is(Bug::HalfIsEnough) {
@@ -67,7 +64,7 @@ impl Ballot {
         }
     }
 
-    /// Counts a vote, and returns which nodes to ask now.
+    /// Records a vote and returns the nodes to request votes from next.
     pub(super) fn count(&mut self, is_granted: bool) -> Vec<NodeId> {
         self.missing -= 1;
         if !is_granted {
@@ -78,7 +75,7 @@ impl Ballot {
         std::mem::take(&mut self.others)
     }
 
-    /// Whether the claim has succeeded; `None` as long as that is open.
+    /// Whether the claim succeeded; `None` while undecided.
     pub(super) fn result(&self) -> Option<bool> {
         let is_won = self.granted >= self.needed;
         (is_won || self.missing == 0).then_some(is_won)

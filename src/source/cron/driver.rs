@@ -1,5 +1,5 @@
-//! The source worker for schedules: carries out what `schedule::Worker` decides, and sends the
-//! requests of the runs. Knows nothing of the registry or of other nodes; [`CronRecords`] does.
+//! Cron source worker: executes the outputs of `cron::Worker` and sends each run's request.
+//! Accesses the registry and peers through [`CronRecords`].
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -30,7 +30,7 @@ use crate::source::dead_letter::{GivenUp, last_answer};
 use crate::source::event_sender::{AT_MOST_ONCE, Answer, Event, EventSender};
 use crate::source::worker::{Partition, Reporter, SourceWorker};
 
-/// How many bytes of a response are read; the end of them is recorded.
+/// Maximum response bytes to read. Only the tail is recorded.
 const RESPONSE_MAX: usize = 64 * 1024;
 
 const SOURCE: HeaderName = HeaderName::from_static("maelstrom-cron-source");
@@ -40,12 +40,12 @@ const CAUSE: HeaderName = HeaderName::from_static("maelstrom-cause");
 
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
-/// Access to the records of runs and to other nodes; implemented by the daemon.
+/// Access to run history and peers; implemented by the daemon.
 pub trait CronRecords: fmt::Debug + Send + Sync + 'static {
-    /// What this node knows now.
+    /// Returns this node's current view of the source and cluster.
     fn facts(&self, source: &Source) -> Facts;
 
-    /// Changes whenever the recorded runs of a schedule do.
+    /// Subscribes to changes of a schedule's run history.
     fn changes(&self, source: &SourceName) -> watch::Receiver<u64>;
 
     /// Stores the dead letter of a run for this component, unless it is stored already.
@@ -56,19 +56,19 @@ pub trait CronRecords: fmt::Debug + Send + Sync + 'static {
         request: Request,
     ) -> BoxFuture<'a, ()>;
 
-    /// Carries out a call, and returns its result within a time limit.
+    /// Executes a call and returns its result within a timeout.
     fn call(self: Arc<Self>, source: Arc<Source>, call: Call) -> BoxFuture<'static, Input>;
 }
 
-/// Works schedules.
+/// Source worker for cron schedules.
 #[derive(Debug)]
 pub struct Schedules {
-    /// This process.
+    /// Identity of this daemon process.
     me: Holder,
     event_sender: EventSender,
     records: Arc<dyn CronRecords>,
-    /// Schedules that other nodes work now, although runs of this node have not ended. If the
-    /// token is cancelled, the task returns them.
+    /// Handed-over schedules that still have local runs in flight. Cancelling the token makes the
+    /// task return the schedule.
     unfinished: Mutex<BTreeMap<SourceName, (CancellationToken, JoinHandle<Schedule>)>>,
 }
 
@@ -123,7 +123,7 @@ impl SourceWorker for Schedules {
     }
 }
 
-/// A schedule that this node works, or of which it still has runs.
+/// A schedule that this node owns or still has runs for.
 #[derive(Debug)]
 struct Schedule {
     source: Arc<Source>,
@@ -132,9 +132,9 @@ struct Schedule {
     records: Arc<dyn CronRecords>,
     record_changes: watch::Receiver<u64>,
     reporter: Reporter,
-    /// Cancelled when the partition must be released; `None` once the worker knows it.
+    /// Cancelled when the partition must be released; `None` once the worker was notified.
     stop: Option<CancellationToken>,
-    /// Calls and requests that are under way.
+    /// In-flight calls and requests.
     tasks: JoinSet<Input>,
     requests: BTreeMap<RunKey, AbortHandle>,
 }
@@ -144,7 +144,7 @@ impl Schedule {
         let source = Arc::clone(&partition.source.borrow());
         let rng = Rng::from_seed(schedules.event_sender.random());
         Self {
-            // The monotonic clock begins with the process.
+            // The monotonic clock starts at process startup.
             worker: Worker::new(schedules.me, Mono(0), rng),
             event_sender: schedules.event_sender.clone(),
             records: Arc::clone(&schedules.records),
@@ -157,7 +157,7 @@ impl Schedule {
         }
     }
 
-    /// Works a partition until it is released.
+    /// Drives the schedule until its partition is released.
     async fn work(&mut self, partition: &mut Partition) {
         let defined = self.define(partition);
         self.handle(defined);
@@ -176,7 +176,7 @@ impl Schedule {
         }
     }
 
-    /// Takes over the current definition.
+    /// Loads the latest source definition.
     fn define(&mut self, partition: &mut Partition) -> Input {
         self.source = Arc::clone(&partition.source.borrow_and_update());
         let (name, Trigger::Cron(cron)) = (&self.source.name, &self.source.trigger) else {
@@ -188,7 +188,7 @@ impl Schedule {
         Input::Define(rules.ok())
     }
 
-    /// Records the ends of runs that go on after the partition was released.
+    /// Records the outcomes of runs that outlive the partition's release.
     async fn finish(&mut self) {
         while !self.worker.is_done() {
             let input = self.next().await;
@@ -196,7 +196,7 @@ impl Schedule {
         }
     }
 
-    /// Waits until something happens. Can be cancelled at any time.
+    /// Waits for the next input. Cancel safe.
     async fn next(&mut self) -> Input {
         let due = self.worker.poll_timeout();
         let wait = due.map(|due| due.since(self.event_sender.now()));
@@ -210,7 +210,7 @@ impl Schedule {
             Some(done) = self.tasks.join_next() => match done {
                 Ok(input) => input,
                 Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
-                // The request of a run that was replaced.
+                // The request belonged to a run that was replaced.
                 Err(_) => Input::Tick,
             },
             Ok(()) = self.record_changes.changed() => Input::Tick,
@@ -218,16 +218,16 @@ impl Schedule {
         }
     }
 
-    /// Passes an input to the worker and carries out what it wants. Returns whether the partition
-    /// is released.
+    /// Feeds an input to the worker and executes its outputs. Returns whether the partition was
+    /// released.
     fn handle(&mut self, input: Input) -> bool {
         if let Input::Ended(key, _) = &input {
             self.requests.remove(key);
         }
         let name = self.source.name.clone();
         let mut facts = self.records.facts(&self.source);
-        // After a standstill another node may have the partition. The node says so before it calls its
-        // knowledge current, so this must be looked at last.
+        // After a stall, another node may own the partition. The stop token is cancelled before the
+        // view is marked current, so check it last.
         if (self.stop.as_ref()).is_some_and(CancellationToken::is_cancelled) {
             facts.current_since = None;
         }
@@ -255,7 +255,7 @@ impl Schedule {
         is_released
     }
 
-    /// Sends the request of a run. `kind`: that of the component.
+    /// Sends a run's request. `kind` is the component's kind.
     fn send(&mut self, run: &Run, kind: Kind) {
         let Trigger::Cron(cron) = &self.source.trigger else {
             return;
@@ -271,7 +271,7 @@ impl Schedule {
                 Ok(answer) => outcome(answer),
                 Err(failure) => unanswered(failure),
             };
-            // If this node is stopping, the run may have failed for that, and begins again elsewhere.
+            // A failure during shutdown may be caused by it; the run is retried on another node.
             let facts = records.facts(&source);
             let is_given_up = (is_last || outcome.is_stopped)
                 && outcome.status == Status::Failed
@@ -287,7 +287,7 @@ impl Schedule {
                     answer: last_answer(&result, outcome.problem.as_deref().unwrap_or_default()),
                     attempts: run.attempt,
                 };
-                // Before the end of the run is stored: after a crash in between nobody would do it.
+                // Store the dead letter before the outcome, or a crash in between would lose it.
                 let request = given_up.request(facts.now.wall);
                 records.store_dead_letter(&id, &to, request).await;
             }
@@ -314,7 +314,7 @@ impl Schedule {
         self.requests.insert(key, request);
     }
 
-    /// Gives up an attempt, and ends its job.
+    /// Cancels an attempt and terminates its job.
     fn cancel(&mut self, key: RunKey) {
         let Some(request) = self.requests.remove(&key) else {
             return;
@@ -334,7 +334,7 @@ fn delivery(source: &Source, (run, attempt): RunKey) -> String {
     format!("{}/{run}/{attempt}", source.name)
 }
 
-/// The same for all attempts of a run.
+/// Returns a run's idempotency key, stable across attempts.
 fn identity(source: &Source, run: &Run) -> String {
     format!("{}/{}", source.name, run.id())
 }

@@ -1,28 +1,28 @@
-//! When to start an instance ahead of a run, so that the run does not wait for a cold start.
+//! Pre-warms an instance ahead of a scheduled run to avoid a cold start.
 
 use std::time::Duration;
 
 use super::runs::earlier;
 use crate::base::time::{Mono, Wall};
 
-/// How long before a run its component is started, as long as no start was measured.
+/// Default lead time until a cold start has been measured.
 const LEAD: Duration = Duration::from_secs(5);
-/// The least: covers the round trip.
+/// Minimum lead time; covers the round trip.
 const LEAD_MIN: Duration = Duration::from_millis(500);
-/// The most: an instance would be idle for the rest.
+/// Maximum lead time; bounds idle time before the run.
 const LEAD_MAX: Duration = Duration::from_secs(60);
 
-/// If it took no longer, an instance was running or frozen, and this was no cold start.
+/// Starts up to this duration are considered warm (running or frozen instance).
 const START_MIN: Duration = Duration::from_millis(20);
 
-/// A component that ran this recently needs no early start.
+/// A component that ran within this time needs no pre-warming.
 const WARM: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
 pub(super) struct EarlyStart {
-    /// How long before the run.
+    /// Current lead time.
     lead: Duration,
-    /// The last run for which the component was started, and when that began.
+    /// The last run for which the component was pre-warmed, and when pre-warming began.
     last: Option<(Wall, Mono)>,
     /// When the last run was sent.
     pub(super) sent: Wall,
@@ -48,7 +48,7 @@ impl EarlyStart {
         self.last = Some((next, now));
     }
 
-    /// The instance is ready.
+    /// Records that the instance is ready and adapts the lead time.
     pub(super) fn end(&mut self, now: Mono) {
         let took = self
             .last

@@ -1,9 +1,8 @@
-//! What the cluster knows of the runs of one schedule: up to which planned time everything is
-//! decided, which runs are open, and how the last ones ended. One row of the registry, written by
-//! the node that fires the schedule.
+//! Run history of one schedule: the decision watermark, open runs and recent outcomes. Stored as
+//! one registry row, written by the schedule's owner.
 //!
-//! Copies that were written at the same time are merged: no decision is undone, and no result is
-//! lost. Has no clock and decides nothing; `runs` does.
+//! Concurrent versions merge without undoing decisions or losing results. Scheduling logic is in
+//! `runs`.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,34 +14,35 @@ use super::claim::CLOCK_TOLERANCE;
 use crate::base::id::NodeId;
 use crate::base::time::Wall;
 
-/// How many ended runs are kept, successful and other ones each: nearly a day of an hourly job, and
-/// small enough to be sent to all nodes with every run.
+/// Finished attempts retained, separately for successes and other outcomes: nearly a day of an
+/// hourly job, yet small enough to replicate on every run.
 pub const KEPT: usize = 20;
 
-/// Bytes of output that are kept of all runs together, newest first: a row stays below 20 KiB.
+/// Total output retained across all runs, in bytes, preferring the newest. Keeps a row below 20
+/// KiB.
 const OUTPUT_TOTAL: usize = 8 * 1024;
 
-/// Bytes of output that are kept of one run.
+/// Output retained per run, in bytes.
 pub const OUTPUT_MAX: usize = 1024;
 
-/// Characters that are kept of the reason why a run failed: some lines of a terminal.
+/// Maximum length of a failure reason, in characters.
 const PROBLEM_MAX: usize = 400;
 
 /// The longest row in bytes. The registry allows 64 KiB for one value, and keeps up to eight
 /// siblings of it.
 const BYTES_MAX: usize = 48 * 1024;
 
-/// The most open runs, including those that wait; further ones are skipped.
+/// Maximum open runs, including pending ones. Further runs are skipped.
 pub const OPEN_MAX: usize = 64;
 
 /// Identifies an attempt of a run: the run, and the number of the attempt.
 pub type RunKey = (RunId, u32);
 
-/// Identifies a run by its planned time, or by the time at which a user requested it.
+/// Identifies a run by its scheduled time, or its request time if manual.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RunId {
     pub planned: Wall,
-    /// Whether a user requested it.
+    /// Whether the run was triggered manually.
     pub is_manual: bool,
 }
 
@@ -53,38 +53,38 @@ impl fmt::Display for RunId {
     }
 }
 
-/// Why a run was started.
+/// The trigger of a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 #[derive(strum::Display)]
 #[strum(serialize_all = "kebab-case")]
 #[cfg_attr(feature = "client", derive(utoipa::ToSchema), schema(as = RunCause))]
 pub enum Cause {
-    /// Its planned time had come.
+    /// The scheduled time arrived.
     Schedule,
-    /// A user requested it.
+    /// Triggered manually.
     Manual,
-    /// Its planned time had passed while no node could fire it.
+    /// The scheduled time was missed because no node could fire it.
     CatchUp,
     /// The previous attempt failed or was lost.
     Retry,
 }
 
-/// How an attempt ended. The order matters: if copies disagree, the greater value wins.
+/// Final status of an attempt. Order matters: the greater value wins a merge.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 #[derive(strum::Display)]
 #[strum(serialize_all = "kebab-case")]
 pub enum Status {
-    /// The node that carried it out is gone; the component may have handled it.
+    /// The executing node was lost; the component may have handled the request.
     Lost,
-    /// It was not started.
+    /// The run was never started.
     Skipped,
-    /// It was given up for a later run.
+    /// Cancelled in favor of a later run.
     Replaced,
-    /// The component did not answer in time, or not with a 2xx status.
+    /// The component timed out or returned a non-2xx status.
     Failed,
-    /// The component answered with a 2xx status.
+    /// The component returned a 2xx status.
     Ok,
 }
 
@@ -92,23 +92,23 @@ pub enum Status {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Holder {
     pub node: NodeId,
-    /// The start time of its process: grows with every start.
+    /// The process start time, which increases with every restart.
     pub incarnation: u64,
 }
 
-/// A run that has not ended.
+/// A pending or in-progress run.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Run {
     planned: Wall,
     #[serde(default, skip_serializing_if = "is_false")]
     is_manual: bool,
-    /// Counts from 1.
+    /// Attempt number, starting at 1.
     pub attempt: u32,
-    /// Why it is started.
+    /// The trigger of this attempt.
     pub cause: Cause,
-    /// It does not start before this time.
+    /// Earliest start time.
     pub due: Wall,
-    /// Which node carries it out, and since when; `None` while the run waits.
+    /// Executing node and start time; `None` while pending.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub held: Option<(Holder, Wall)>,
     /// Whether another node sent its request, and this one only waits for the result.
@@ -148,9 +148,8 @@ impl Run {
         (self.id(), self.attempt)
     }
 
-    /// If two copies of a run differ, the one with the greater rank wins. Of two holders that is the
-    /// later one: it did not see the record of the other, which probably stood still and has sent
-    /// nothing.
+    /// Merge precedence; the greater rank wins. Of two holders the later wins, since the earlier
+    /// one probably stalled before replicating its record or sending.
     fn rank(&self) -> (u32, bool, Option<(Wall, Holder)>, Wall, Cause) {
         (
             self.attempt,
@@ -169,13 +168,13 @@ pub struct Outcome {
     /// The HTTP status of the response.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub http: Option<u16>,
-    /// The instance that answered.
+    /// The instance that responded.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub instance: Option<String>,
-    /// Why it did not succeed, in words.
+    /// Human-readable failure reason.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
-    /// The end of the response body.
+    /// The tail of the response body.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub output: Option<String>,
     /// An operator ended the attempt, so the run is not tried again.
@@ -232,20 +231,20 @@ pub enum RunState {
     Ok,
 }
 
-/// An attempt that has ended.
+/// A finished attempt.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ended {
     planned: Wall,
     #[serde(default, skip_serializing_if = "is_false")]
     is_manual: bool,
-    /// Counts from 1.
+    /// Attempt number, starting at 1.
     pub attempt: u32,
-    /// Why it was started.
+    /// The trigger of this attempt.
     pub cause: Cause,
-    /// Which node carried it out, and since when; `None` if it was never started.
+    /// Executing node and start time; `None` if never started.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub held: Option<(Holder, Wall)>,
-    /// When the end was recorded.
+    /// Time at which the outcome was recorded.
     pub at: Wall,
     #[serde(flatten)]
     pub outcome: Outcome,
@@ -295,10 +294,10 @@ fn is_false(flag: &bool) -> bool {
 /// attempts are sorted by (id, attempt).
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Ledger {
-    /// Planned times up to this one are ignored: the schedule was defined, changed or resumed then.
+    /// Time the schedule was created, changed or resumed. Scheduled times up to it are ignored.
     #[serde(default)]
     pub since: Wall,
-    /// Planned times up to this one are decided: their runs are open, ended or skipped.
+    /// Watermark: all runs scheduled up to this time are open, finished or skipped.
     #[serde(default)]
     pub decided: Wall,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -308,7 +307,7 @@ pub struct Ledger {
 }
 
 impl Ledger {
-    /// The ledger of a schedule that is new at this moment.
+    /// Creates the history of a schedule created at `since`.
     pub fn starting_at(since: Wall) -> Self {
         Self {
             since,
@@ -326,7 +325,7 @@ impl Ledger {
     pub fn encode(&self) -> Vec<u8> {
         let mut kept = self.clone();
         loop {
-            // Strings and numbers can always be serialized.
+            // Serializing strings and integers cannot fail.
             let bytes = serde_json::to_vec(&kept).unwrap_or_default();
             if bytes.len() <= BYTES_MAX || kept.ended.is_empty() {
                 return bytes;
@@ -335,12 +334,12 @@ impl Ledger {
         }
     }
 
-    /// Planned times up to this one need no decision any more.
+    /// Returns the watermark up to which scheduled times need no decision.
     pub fn floor(&self) -> Wall {
         self.since.max(self.decided)
     }
 
-    /// The latest time that appears anywhere in the ledger.
+    /// Returns the latest timestamp in the history.
     pub(super) fn newest(&self) -> Wall {
         let open = self.open.iter().map(|run| run.planned.max(run.due));
         let ended = self.ended.iter().map(|ended| ended.planned.max(ended.at));
@@ -350,11 +349,9 @@ impl Ledger {
             .max(self.floor())
     }
 
-    /// Removes what a clock that was ahead has written: runs and decisions of planned times beyond
-    /// `horizon`, and retry pauses beyond `latest`. If runs `may_repeat`, decisions then end at the
-    /// last run that is known, so that runs missed meanwhile are caught up like any others.
-    /// Otherwise everything counts as decided that a correct clock may have fired, because nobody
-    /// knows any more what was fired.
+    /// Discards state written by a fast clock: runs and decisions beyond `horizon`, and retry
+    /// delays beyond `latest`. If `may_repeat`, the watermark rewinds to the last known run so that
+    /// missed runs are caught up. Otherwise it covers everything a correct clock may have fired.
     pub(super) fn forget_beyond(
         &mut self,
         horizon: Wall,
@@ -370,8 +367,8 @@ impl Ledger {
         for ended in self.ended.iter_mut().filter(|one| one.at > latest_now) {
             ended.at = now;
         }
-        // A run that was started in the future is dropped like its result. Otherwise it would come
-        // back from a copy that has no result yet, and stay open for ever.
+        // Drop future-dated runs along with their results, or a merge with a stale replica would
+        // reopen them forever.
         self.open.retain(|run| {
             let is_from_future = run.held.is_some_and(|(_, since)| since > latest_now);
             let is_kept = run.is_manual || run.held.is_some();
@@ -408,17 +405,17 @@ impl Ledger {
         }
     }
 
-    /// Open runs in the order of their planned times.
+    /// Open runs, ordered by scheduled time.
     pub fn open(&self) -> &[Run] {
         &self.open
     }
 
-    /// Ended attempts in the order of their planned times.
+    /// Finished attempts, ordered by scheduled time.
     pub fn ended(&self) -> &[Ended] {
         &self.ended
     }
 
-    /// The open run with this id.
+    /// The unfinished run with this ID.
     pub fn run(&self, id: RunId) -> Option<&Run> {
         self.open.iter().find(|run| run.id() == id)
     }
@@ -447,7 +444,7 @@ impl Ledger {
             || self.ended.iter().any(replaced)
     }
 
-    /// Whether this attempt of a run, or a later one, has ended, however it did.
+    /// Whether this attempt or a later one has finished, with any outcome.
     pub fn has_ended(&self, run: &Run) -> bool {
         (self.ended.iter()).any(|ended| ended.id() == run.id() && ended.attempt >= run.attempt)
     }
@@ -460,19 +457,19 @@ impl Ledger {
         }
     }
 
-    /// Records the end of an attempt. The run stays open if another attempt of it is.
+    /// Records an attempt's outcome. The run stays open if it has another unfinished attempt.
     pub fn end(&mut self, run: &Run, at: Wall, outcome: Outcome) {
         self.open.retain(|open| open.key() != run.key());
         self.ended.push(Ended::new(run, at, outcome));
         self.prune();
     }
 
-    /// Removes an open run that another copy knows to be done.
+    /// Removes an open run that completed according to another replica.
     pub fn drop_run(&mut self, id: RunId) {
         self.open.retain(|open| open.id() != id);
     }
 
-    /// Merges copies that were written at the same time.
+    /// Merges concurrent versions.
     pub fn merge(copies: impl IntoIterator<Item = Self>) -> Self {
         let mut copies = copies.into_iter();
         let mut all = copies.next().unwrap_or_default();
@@ -500,7 +497,7 @@ impl Ledger {
             }
         }
         let ended: Vec<Ended> = self.ended.into_iter().chain(other.ended).collect();
-        // Before the oldest results are dropped, because they close runs as well.
+        // Collect these before pruning, because the oldest results also close runs.
         let closed: BTreeSet<RunKey> = ended.iter().map(|one| (one.id(), one.attempt)).collect();
         let is_closed = |run: &Run| {
             let mut later = closed.range(run.key()..=(run.id(), u32::MAX));
@@ -516,17 +513,17 @@ impl Ledger {
         all
     }
 
-    /// Whether a run has ended, and so long ago that its result is no longer kept.
+    /// Whether a run finished so long ago that its result was pruned.
     pub fn is_forgotten(&self, id: RunId) -> bool {
         self.run(id).is_none() && self.has_closed(id)
     }
 
-    /// Whether this copy has closed a run and forgotten how it ended.
+    /// Whether this replica has closed a run and pruned its result.
     fn has_closed(&self, id: RunId) -> bool {
         !id.is_manual && self.decided >= id.planned && !self.remembers(id.planned)
     }
 
-    /// Whether a run with this planned time would still be among the ended ones that are kept.
+    /// Whether a run at this scheduled time would still be within the retention window.
     fn remembers(&self, planned: Wall) -> bool {
         [true, false].into_iter().all(|is_ok| {
             let mut kept = self
@@ -538,7 +535,7 @@ impl Ledger {
         })
     }
 
-    /// Sorts the ended attempts and drops what exceeds the limits.
+    /// Sorts the finished attempts and enforces the retention limits.
     fn prune(&mut self) {
         // The better outcome of an attempt comes first, and is the one that is kept.
         self.ended.sort_by(|a, b| {
@@ -599,7 +596,7 @@ mod tests {
         }
     }
 
-    /// Decides, starts and ends a run for every second of a range.
+    /// Schedules, starts and completes one run per second in the range.
     fn ran(ledger: &mut Ledger, seconds: std::ops::Range<u64>, status: Status) {
         for second in seconds {
             let run = Run {
@@ -692,12 +689,12 @@ mod tests {
         ran(&mut fresh, 2..60, Status::Ok);
         assert!(!fresh.is_done(id(1)));
         assert_eq!(Ledger::merge([stale.clone(), fresh]).open(), []);
-        // A copy that never knew of the run does not close it.
+        // A replica that never saw the run does not close it.
         assert_eq!(
             Ledger::merge([stale.clone(), Ledger::starting_at(Wall(0))]).open(),
             stale.open()
         );
-        // Nor does a copy that has decided later times and would still know how this run ended.
+        // Nor does one with a later watermark that would still retain the run's outcome.
         let mut other = Ledger::starting_at(Wall(0));
         ran(&mut other, 2..4, Status::Ok);
         assert_eq!(Ledger::merge([stale.clone(), other]).open(), stale.open());

@@ -1,10 +1,8 @@
-//! What to do now for one schedule: which planned times are due and which were missed, which runs
-//! may start beside those under way, which are tried again and which are lost.
+//! Scheduling policy: due and missed times, overlap, retries and lost runs.
 //!
-//! All state is in the [`Ledger`], so that any node can continue where another stopped. A turn
-//! takes the ledger, a time and what is known of other nodes, and changes the ledger; the runs that
-//! it returns are fired once the change is durable. A planned time is decided exactly once by nodes
-//! that have seen the ledger, whatever their clocks do. Knows nothing of requests.
+//! All state is in the [`Ledger`], so any node can take over. Each tick updates it from the current
+//! time and peer liveness, and returns the runs to fire once the update is durable. Nodes that have
+//! seen the history decide each scheduled time exactly once, regardless of their clocks.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -19,25 +17,24 @@ use crate::model::component::Kind;
 use crate::model::invalid::Refusal;
 use crate::model::source::{Cron, Delivery, Missed, Overlap};
 
-/// A run that starts within this time after its planned time is on time. Longer than another node
-/// needs to take over from one that died (a second or two to detect it, and a vote), and still what
-/// people call "at eight".
+/// Maximum delay for a run to count as on time. Covers a failover: 1-2 s of failure detection plus
+/// a vote.
 const ON_TIME: Duration = Duration::from_secs(5);
 
-/// How long a run that a user requested may wait for a node that fires it.
+/// How long a manual run may wait for a node to fire it.
 pub const MANUAL_WAIT: Duration = Duration::from_secs(60);
 
 /// How often to check whether the nodes that hold runs are still alive.
 const HOLDER_CHECK: Duration = Duration::from_millis(500);
 
-/// The pauses before a retry.
+/// Retry backoff.
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
 
-/// The first step, in milliseconds, when missed times are searched; steps double. A minute has at
-/// most sixty planned times.
+/// Initial window, in milliseconds, of the exponential search for missed times. Contains at most 60
+/// scheduled times.
 const SEARCH_STEP: u64 = 60_000;
 
-/// The rules of one schedule.
+/// Scheduling policy of one cron source.
 #[derive(Debug, Clone)]
 pub struct Runs {
     times: Times,
@@ -49,14 +46,14 @@ pub struct Runs {
     delivery: Delivery,
 }
 
-/// What to do after a turn.
+/// Result of a scheduler tick.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Turn {
-    /// The runs to start now, in this order, once the ledger is durable.
+    /// Runs to start, in order, once the history is durable.
     pub fire: Vec<Run>,
-    /// What to report of the runs that turned out to be lost, if there are any.
+    /// Message describing newly lost runs, if any.
     pub lost: Option<String>,
-    /// When the next turn is due at the latest. Any change of the ledger calls for a turn as well.
+    /// Deadline for the next tick. Any history change also requires one.
     pub next: Option<Wall>,
 }
 
@@ -84,7 +81,7 @@ impl Runs {
         self.delivery == Delivery::AtMostOnce
     }
 
-    /// Whether another attempt follows if this one fails. `kind`: that of the component.
+    /// Whether a failure of this attempt is retried. `kind` is the component's kind.
     pub fn is_tried_again(&self, run: &Run, kind: Kind) -> bool {
         let usual = kind.usual_retries();
         !self.is_at_most_once() && run.attempt <= self.retries.unwrap_or(usual)
@@ -94,13 +91,12 @@ impl Runs {
         &self.times
     }
 
-    /// The delay between the planned time and the start of a run.
+    /// Returns the jitter offset between a run's scheduled time and its start.
     pub fn start_delay(&self) -> Duration {
         self.shift
     }
 
-    /// Up to which planned time everything is decided. Decisions from a clock that was ahead for a
-    /// while do not count: they are more than one period in the future.
+    /// Returns the decision watermark, ignoring one more than a period ahead as a clock error.
     pub fn floor(&self, ledger: &Ledger, now: Wall) -> Wall {
         let floor = ledger.floor();
         if floor <= now.after(CLOCK_TOLERANCE) || floor <= self.horizon(now) {
@@ -110,7 +106,7 @@ impl Runs {
         }
     }
 
-    /// The latest time that may appear in a correct ledger.
+    /// Returns the latest timestamp that a valid history may contain.
     fn horizon(&self, now: Wall) -> Wall {
         let second = self
             .times
@@ -120,7 +116,7 @@ impl Runs {
         second.unwrap_or_default().max(now.after(CLOCK_TOLERANCE))
     }
 
-    /// Removes what a clock that was ahead for a while has written.
+    /// Discards state written while a clock was ahead.
     fn undo_clock_error(&self, ledger: &mut Ledger, now: Wall) {
         if ledger.newest() > now.after(CLOCK_TOLERANCE) {
             ledger.forget_beyond(
@@ -132,7 +128,7 @@ impl Runs {
         }
     }
 
-    /// When the next planned time will be fired if nothing goes wrong.
+    /// Returns the next expected fire time.
     pub fn next_fire(&self, ledger: &Ledger, now: Wall) -> Option<Wall> {
         let from = self.floor(ledger, now).max(earlier(now, self.shift));
         self.times
@@ -140,9 +136,8 @@ impl Runs {
             .map(|planned| planned.after(self.shift))
     }
 
-    /// Does what is due. The ledger must be durable before anything is fired; if it did not change,
-    /// there is nothing to fire.
-    /// `is_lost`: whether the process is gone that has a run under way.
+    /// Advances the schedule to `now`. Persist `ledger` before firing; if it is unchanged, there is
+    /// nothing to fire. `is_lost` reports whether a run's holder is gone.
     pub fn turn(
         &self,
         ledger: &mut Ledger,
@@ -161,8 +156,8 @@ impl Runs {
         }
     }
 
-    /// Records the end of an attempt that this process sent, and plans the next one if it failed or
-    /// was lost. `kind`: that of the component. `random`: jitter for the pause, as a fraction of 2^64.
+    /// Records the outcome of a local attempt and schedules a retry if it failed or was lost.
+    /// `kind` is the component's kind; `random` is the backoff jitter as a fraction of 2^64.
     pub fn end(
         &self,
         ledger: &mut Ledger,
@@ -172,7 +167,7 @@ impl Runs {
         kind: Kind,
         random: u64,
     ) {
-        // Another node may have given this attempt up, and started the next one.
+        // Another node may have abandoned this attempt and started the next one.
         let is_open = ledger
             .run(run.id())
             .is_some_and(|open| open.key() == run.key());
@@ -188,8 +183,8 @@ impl Runs {
         }
     }
 
-    /// Takes over the runs whose sender is gone, but whose job may go on. Returns them: their results
-    /// have to be found.
+    /// Adopts runs whose sender is gone but whose job may still be running. The caller must recover
+    /// their results.
     pub(super) fn take_over(
         &self,
         ledger: &mut Ledger,
@@ -207,7 +202,7 @@ impl Runs {
         taken
     }
 
-    /// Ends runs as lost whose sender is gone. Returns what to report.
+    /// Marks runs whose sender is gone as lost. Returns a message to report.
     fn end_lost_runs(
         &self,
         ledger: &mut Ledger,
@@ -232,8 +227,7 @@ impl Runs {
         })
     }
 
-    /// Tries a lost run again, unless its start deadline has passed. This does not count as one of its
-    /// retries: the component is not to blame.
+    /// Retries a lost run regardless of the retry limit, unless its start deadline has passed.
     fn repeat_lost(&self, ledger: &mut Ledger, run: &Run, now: Wall) {
         let latest = self.shift.saturating_add(self.start_deadline);
         if now > run.id().planned.after(latest) || ledger.is_done(run.id()) {
@@ -241,13 +235,13 @@ impl Runs {
         }
         let pause = match self.overlap {
             Overlap::Allow | Overlap::Replace => Duration::ZERO,
-            // Its job is told to end, and must not run beside the next one.
+            // Wait out the old job's termination grace period to avoid overlap.
             Overlap::Forbid | Overlap::Queue => Kind::Job.end_grace(),
         };
         ledger.set(next_attempt(run, now.after(pause)));
     }
 
-    /// Decides the planned times that have come.
+    /// Opens or skips a run for each due scheduled time.
     fn decide(&self, ledger: &mut Ledger, now: Wall) {
         let (floor, last) = (ledger.floor(), earlier(now, self.shift));
         let due = |from: Wall| {
@@ -317,7 +311,7 @@ impl Runs {
             );
             let is_begun = ledger.run(run.id()).is_some() || ledger.is_done(run.id());
             if is_begun {
-                // It was fired early, by a clock that was ahead.
+                // This run was fired early by a clock that was ahead.
                 continue;
             }
             if ledger.open().len() < OPEN_MAX {
@@ -330,7 +324,7 @@ impl Runs {
         ledger.decided = ledger.decided.max(last);
     }
 
-    /// Starts the runs that wait and may start.
+    /// Starts eligible pending runs.
     fn start_runs(&self, ledger: &mut Ledger, now: Wall, me: Holder) -> Vec<Run> {
         // Another attempt of these runs succeeded on the other side of a network partition. A node
         // that still has an attempt gives it up without recording an end.
@@ -426,7 +420,7 @@ impl Runs {
         fire
     }
 
-    /// Since when no other run blocks a queued one.
+    /// Returns the time at which queued runs became unblocked.
     fn free_since(&self, ledger: &Ledger, now: Wall) -> Wall {
         if self.overlap != Overlap::Queue {
             return Wall(0);
@@ -462,8 +456,8 @@ impl Runs {
     }
 }
 
-/// Whether a user may request one more run. The limit is half of what the ledger keeps, so that no
-/// run is forgotten while it could still be started twice.
+/// Rate-limits manual runs to half the history retention, so that none is pruned while it could
+/// still start twice.
 pub fn may_request_run(ledger: &Ledger, now: Wall) -> bool {
     let since = earlier(now, MANUAL_WAIT);
     let open = ledger.open().iter().map(Run::id);

@@ -1,12 +1,11 @@
-//! What one node does for one schedule, from the moment when it gets the partition until its last
-//! run has ended: which nodes it asks, what it records, and when it sends which request.
+//! Per-schedule worker, active from partition assignment until its last run finishes.
 //!
-//! A state machine without IO: [`Worker::handle`] takes an [`Input`] and the [`Facts`] of the
-//! moment, [`Worker::poll_output`] returns what to do, and [`Worker::poll_timeout`] says when to
-//! call again. [`Runs`] decides which runs are due.
+//! A sans-IO state machine: [`Worker::handle`] takes an [`Input`] and the current [`Facts`],
+//! [`Worker::poll_output`] returns actions, and [`Worker::poll_timeout`] the next deadline.
+//! [`Runs`] decides which runs are due.
 //!
-//! Invariants: a run is sent after it was recorded, and, if it must not start twice, after a
-//! majority has granted it. Whatever this node has recorded as its own is under way here.
+//! Invariants: a run is sent after it is recorded and, if at-most-once, granted by a majority.
+//! Every run recorded as held by this node is in progress here.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -20,38 +19,36 @@ use crate::base::rng::Rng;
 use crate::base::time::{Mono, Now};
 use crate::model::component::Kind;
 
-/// The longest wait before the clock is read again: how late a clock that is set forward is
-/// noticed.
+/// Maximum sleep; bounds how late a forward clock jump is detected.
 const CLOCK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// How long before its time a run is decided and recorded, so that its request is sent in time. A
-/// write to disk takes some milliseconds; a claim that other nodes must grant takes a round trip
-/// and another write.
+/// Lead time for deciding and recording a run, so that its request is sent on schedule. A disk
+/// write takes a few milliseconds; a quorum claim adds a round trip and another write.
 const EARLY: Duration = Duration::from_millis(100);
 
-/// How often to look whether the node knows again what the others do.
+/// Poll interval while the cluster view is stale.
 const CURRENT_CHECK: Duration = Duration::from_millis(100);
 
-/// The wait before a failed write is tried again.
+/// Delay before retrying a failed write.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
-/// After a write that took longer than this, another node may have the partition and have started
-/// the recorded runs: a disk that hangs for two seconds counts as broken.
+/// After a write slower than this, another node may own the partition and have started the recorded
+/// runs, because a disk that stalls for two seconds counts as failed.
 const SLOW_WRITE: Duration = Duration::from_secs(1);
 
-/// How long to wait for runs to end before the partition is released. Most handlers take less;
-/// longer runs go on beside the next worker.
+/// How long to wait for runs to finish before releasing the partition. Most handlers take less;
+/// longer runs continue alongside the next worker.
 const LINGER: Duration = Duration::from_secs(2);
 
-/// A node that is still unknown to membership this long after our start counts as gone: looking for
-/// known nodes takes seconds.
+/// Grace period after startup before a node missing from membership counts as gone. Discovery takes
+/// seconds.
 const GONE_AFTER: Duration = Duration::from_secs(30);
 
-/// Failures of a schedule that follow each other within this time are one entry in the event log:
-/// a schedule that runs every second would push everything else out of it.
+/// Window in which consecutive failures produce one event log entry, so frequent schedules cannot
+/// flood it.
 const REPORT_AGAIN: Duration = Duration::from_secs(60);
 
-/// What the node knows when something happens.
+/// Snapshot of node and cluster state passed with each input.
 #[derive(Debug)]
 pub struct Facts {
     pub now: Now,
@@ -62,30 +59,29 @@ pub struct Facts {
     pub members: BTreeMap<NodeId, Option<u64>>,
     /// The nodes that belong to the cluster, whether or not they can be reached.
     pub known: BTreeSet<NodeId>,
-    /// That of the component.
+    /// The component's kind.
     pub kind: Kind,
     /// Whether this node is stopping.
     pub is_stopping: bool,
-    /// Since when it knows what the others do. `None` after a standstill: they may have fired what
-    /// seems to be due.
+    /// Time since which the cluster view is current. `None` after a stall, when peers may have
+    /// fired runs that appear due.
     pub current_since: Option<Mono>,
 }
 
-/// What has happened.
+/// An input event for the worker.
 #[derive(Debug)]
 pub enum Input {
-    /// The schedule has these rules from now on; `None` if this release cannot read them.
+    /// New scheduling policy; `None` if this release cannot parse it.
     Define(Option<Runs>),
     /// The partition was assigned to this node.
     Start,
     /// The partition must be released; see [`Output::Release`].
     Stop,
-    /// The facts have changed, or [`Worker::poll_timeout`] has come.
+    /// The context changed, or the [`Worker::poll_timeout`] deadline passed.
     Tick,
-    /// The result of [`Call::FetchRuns`]; `None` if there was no answer.
+    /// The result of [`Call::FetchRuns`]; `None` if there was no response.
     Fetched(Option<Ledger>),
-    /// The result of [`Call::Record`]: the new runs are durable, or the old ones have changed
-    /// meanwhile.
+    /// Result of [`Call::Record`]: `true` if durable, `false` on a compare-and-swap conflict.
     Recorded(bool),
     /// [`Call::Record`] failed.
     NotRecorded,
@@ -97,12 +93,12 @@ pub enum Input {
     Ended(RunKey, Outcome),
 }
 
-/// Something that takes a while. Its result is an [`Input`].
+/// An asynchronous operation whose result arrives as an [`Input`].
 #[derive(Debug)]
 pub enum Call {
-    /// Ask a node for its recorded runs of the schedule.
+    /// Fetch a peer's run history.
     FetchRuns(NodeId),
-    /// Replace the recorded runs, unless they have changed.
+    /// Compare-and-swap the run history.
     Record { old: Ledger, new: Ledger },
     /// Grant the run on this node.
     Grant(RunId),
@@ -112,7 +108,7 @@ pub enum Call {
     StartInstance,
 }
 
-/// What to do.
+/// An action for the driver to execute.
 #[derive(Debug)]
 pub enum Output {
     Call(Call),
@@ -120,52 +116,52 @@ pub enum Output {
     Send(Run),
     /// Wait for the result of a run whose request another process has sent.
     Await(Run),
-    /// Give up the request of an attempt: another run or attempt has replaced it.
+    /// Cancel a superseded attempt.
     Cancel(RunKey),
-    /// A run did not succeed. `is_repeated`: neither did the last one, a moment ago.
+    /// Report a failed run. `is_repeated` is set if the previous run also failed recently.
     Report {
         text: String,
         is_repeated: bool,
     },
-    /// Another node may work the partition from now on. Runs may still be under way.
+    /// Release the partition. Runs may still be in progress.
     Release,
 }
 
-/// The partition of the schedule.
+/// Ownership state of the schedule's partition.
 #[derive(Debug)]
 enum Partition {
     Elsewhere,
     Here,
-    /// This node releases it by this time.
+    /// Being released, with this deadline.
     Leaving(Mono),
 }
 
 /// The progress of a run that this node has recorded as its own.
 #[derive(Debug)]
 enum Phase {
-    /// It must be claimed. One run is claimed at a time, in the order of their planned times:
-    /// nobody grants an earlier time after a later one.
+    /// Awaiting a claim. Runs are claimed one at a time in scheduled order, since grants are
+    /// monotonic.
     Unclaimed,
     Claimed(Ballot),
-    /// Its request is sent at this time.
+    /// The run's request is due at this time.
     Due(Mono),
     Sent,
-    /// Its end must be recorded.
+    /// Finished; the outcome is not yet recorded.
     Ended(Outcome),
 }
 
-/// A change of the recorded runs that is being written.
+/// An in-flight run history write.
 #[derive(Debug)]
 struct Write {
-    /// The whole ledger after the change.
+    /// The updated history.
     ledger: Ledger,
-    /// The runs that start after it.
+    /// Runs to start once the write is durable.
     fire: Vec<Run>,
-    /// The runs of others whose results are awaited after it.
+    /// Adopted runs to await once the write is durable.
     taken: Vec<Run>,
-    /// The runs of this process whose end it records.
+    /// Local runs whose outcome this write records.
     ended: Vec<RunKey>,
-    /// What to report of lost runs whose end it records.
+    /// Message describing the lost runs that this write records.
     lost: Option<String>,
 }
 
@@ -179,19 +175,18 @@ pub struct Worker {
     partition: Partition,
     /// [`Facts::current_since`] as it was last seen.
     current_since: Option<Mono>,
-    /// Whether to ask the other nodes for their recorded runs before anything is decided or sent.
-    /// Those of the last worker may not have arrived here yet, nor what another one did while this
-    /// node stood still.
+    /// Whether to fetch peers' histories before deciding or sending. Writes by the previous owner,
+    /// or made during a local stall, may not have replicated yet.
     must_ask: bool,
-    /// How many [`Call::FetchRuns`] are under way.
+    /// Number of outstanding [`Call::FetchRuns`].
     unanswered: usize,
-    /// What the other nodes answered.
+    /// Histories fetched from peers.
     fetched: Vec<Ledger>,
-    /// What this node could not write, although its runs have started.
+    /// History that failed to persist although its runs were started.
     unwritten: Option<Ledger>,
-    /// The runs of this process whose end is not recorded yet.
+    /// This process's runs whose outcome is not recorded yet.
     runs: BTreeMap<RunKey, (Run, Phase)>,
-    /// While a write is under way.
+    /// The in-flight write, if any.
     writing: Option<Write>,
     /// When the last write began.
     wrote_at: Mono,
@@ -200,7 +195,7 @@ pub struct Worker {
     /// Nothing is written before this time.
     write_after: Mono,
     early_start: EarlyStart,
-    /// When to look again whether something is due.
+    /// Time of the next check for due runs.
     check_at: Option<Mono>,
     rng: Rng,
     outputs: VecDeque<Output>,
@@ -296,7 +291,7 @@ impl Worker {
             }
             Input::Vote(id, is_granted) => self.handle_vote(id, is_granted, facts),
             Input::InstanceReady(true) => self.early_start.end(now.mono),
-            // The run itself will report it.
+            // The run itself will report the start failure.
             Input::InstanceReady(false) => {}
             Input::Ended(key, outcome) => self.handle_ended(key, outcome, facts),
         }
@@ -307,8 +302,8 @@ impl Worker {
         self.outputs.push_back(Output::Call(call));
     }
 
-    /// What could not be written, if its runs start all the same. Another node would have taken over
-    /// since the last attempt if its disk worked. One of these runs may be what makes room.
+    /// Returns the unpersisted history if its runs should start anyway. A node with a healthy disk
+    /// would have taken over by now, and one of these runs may free disk space.
     fn unrecorded(&self) -> Option<Ledger> {
         let is_here = matches!(self.partition, Partition::Here);
         let may_repeat = self
@@ -390,7 +385,7 @@ impl Worker {
             let is_repeated = ended.max_by_key(|ended| ended.at).is_some_and(|last| {
                 last.outcome.status != Status::Ok && last.at.after(REPORT_AGAIN) > facts.now.wall
             });
-            // After several attempts, the failure of the last one is news.
+            // Always report the failure of the final retry.
             let rules = self.rules.as_ref();
             let is_last = run.attempt > 1
                 && rules.is_some_and(|rules| !rules.is_tried_again(run, facts.kind));
@@ -416,7 +411,7 @@ impl Worker {
                 self.cancel_superseded(ledger);
                 self.record(ledger, facts);
             }
-            // Runs of a removed schedule go on to their end.
+            // Runs of a removed schedule continue to completion.
             None => {
                 self.fetched.clear();
                 self.unwritten = None;
@@ -427,7 +422,7 @@ impl Worker {
         if facts.current_since.is_none() {
             self.check_at = Some(now.mono.after(CURRENT_CHECK));
         }
-        // Another node may have started a run again while this one stood still.
+        // Another node may have restarted a run during a local stall.
         let may_send =
             facts.current_since.is_some() && !self.is_asking() && self.fetched.is_empty();
         for (run, phase) in self.runs.values_mut() {
@@ -449,7 +444,7 @@ impl Worker {
         }
     }
 
-    /// Asks the other nodes for their recorded runs, after each start and each standstill.
+    /// Fetches peers' run histories after each start or stall.
     fn ask_others(&mut self, facts: &Facts) {
         let before = std::mem::replace(&mut self.current_since, facts.current_since);
         self.must_ask |= before != self.current_since;
@@ -463,7 +458,7 @@ impl Worker {
         }
     }
 
-    /// Whether this node does not know yet what others have recorded.
+    /// Whether a history fetch is required or outstanding.
     fn is_asking(&self) -> bool {
         self.must_ask || self.unanswered > 0
     }
@@ -473,7 +468,7 @@ impl Worker {
             let is_forgotten = self.unwritten.is_none() && ledger.is_forgotten(run.id());
             match phase {
                 Phase::Ended(_) => false,
-                // Others may have taken it for lost, and it goes on.
+                // Keep running even if peers have marked it lost.
                 Phase::Sent => ledger.is_superseded(run),
                 Phase::Unclaimed | Phase::Claimed(_) | Phase::Due(_) => {
                     is_forgotten || ledger.is_superseded(run) || ledger.has_ended(run)
@@ -557,15 +552,15 @@ impl Worker {
         self.check_at = Some(now.mono.after(wait));
     }
 
-    /// Whether this node may decide what is due: it works the partition, and no run waits for its
-    /// claim.
+    /// Whether this node may schedule runs: it owns the partition, is not stopping, and has no
+    /// pending claim.
     fn may_decide(&self, facts: &Facts) -> bool {
         matches!(self.partition, Partition::Here)
             && !facts.is_stopping
             && !self.runs.values().any(|(_, phase)| phase.is_claim())
     }
 
-    /// Whether the process that has a run under way, according to the records, is gone.
+    /// Whether a run's recorded holder is gone.
     fn is_lost(&self, run: &Run, facts: &Facts) -> bool {
         let Some((holder, _)) = run.held else {
             return false;
@@ -603,15 +598,15 @@ impl Phase {
 }
 
 impl Facts {
-    /// The nodes that can be asked.
+    /// Returns the live peers.
     fn reachable(&self) -> Vec<NodeId> {
         let members = self.members.iter().filter(|(_, start)| start.is_some());
         members.map(|(node, _)| *node).collect()
     }
 }
 
-/// A run whose request is sent at its time. That is at most [`EARLY`] from now, even if the clock was
-/// changed meanwhile.
+/// Schedules a run's request for its due time, capped at [`EARLY`] from now in case the clock
+/// changed.
 fn due(run: &Run, now: Now) -> Phase {
     let early = Duration::from_millis(run.due.0.saturating_sub(now.wall.0));
     Phase::Due(now.mono.after(early.min(EARLY)))

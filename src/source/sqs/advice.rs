@@ -1,15 +1,13 @@
-//! Settings of a queue and its source that are valid but probably not intended.
-//!
-//! Pure: turns the attributes of a queue into sentences. Rejects nothing.
+//! Warnings about valid but probably unintended queue and source settings.
 
 use super::inspect::QueueAttributes;
 
-/// With fewer receives than this, a restart or two, which are not the message's fault, already move
-/// it to the dead-letter queue.
+/// Minimum recommended `maxReceiveCount`. Below it, a restart or two can dead-letter a healthy
+/// message.
 const RECEIVES_MIN: u32 = 3;
 
-/// Returns sentences, the most serious first. `buries` says whether messages that the component
-/// rejects go to the dead-letter queue at once.
+/// Returns warnings, most severe first. `buries` is whether rejected messages are dead-lettered
+/// immediately.
 pub fn advice(queue: &str, facts: &QueueAttributes, buries: bool) -> Vec<String> {
     let mut sentences = Vec::new();
     match &facts.redrive {

@@ -1,7 +1,4 @@
-//! Carries out the consumer's effects as calls to the queue service, and converts the responses for
-//! the consumer.
-//!
-//! Does not decide when a call is made.
+//! Executes consumer effects as SQS API calls and converts the responses.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,12 +16,12 @@ use super::inspect::{self, FoundQueue, Redrive};
 use crate::base::time::Wall;
 use crate::source::sqs::consumer::{Attribute, EntryResult, Message, ReceiveError};
 
-/// The parameters of a receive.
+/// The parameters of a `ReceiveMessage` call.
 pub(super) struct Receive {
     pub(super) max: usize,
     pub(super) wait: Duration,
     pub(super) visibility: Duration,
-    /// The attempt id with which a receive from a FIFO queue can be repeated.
+    /// The attempt ID that makes retrying a FIFO receive idempotent.
     pub(super) attempt: Option<String>,
 }
 
@@ -64,8 +61,8 @@ pub(super) async fn receive(
     }
 }
 
-/// `None` without an id or a receipt: such a message could be neither identified nor deleted. SQS
-/// sends none.
+/// Returns `None` if the ID or receipt handle is missing, since the message could be neither
+/// identified nor deleted. SQS always sends both.
 fn message(raw: aws_sdk_sqs::types::Message) -> Option<Message> {
     let system: std::collections::BTreeMap<String, String> = raw
         .attributes
@@ -119,7 +116,7 @@ pub(super) async fn delete(
 ) -> Result<Vec<EntryResult>, SqsError> {
     let entries = receipts.iter().enumerate().filter_map(|(index, receipt)| {
         let entry = DeleteMessageBatchRequestEntry::builder().id(index.to_string());
-        // Both required fields are set.
+        // Cannot fail, because both required fields are set.
         entry.receipt_handle(&**receipt).build().ok()
     });
     let call = client.delete_message_batch().queue_url(&queue.url);
@@ -138,7 +135,7 @@ pub(super) async fn change(
         .enumerate()
         .filter_map(|(index, (receipt, after))| {
             let entry = ChangeMessageVisibilityBatchRequestEntry::builder().id(index.to_string());
-            // Both required fields are set.
+            // Cannot fail, because both required fields are set.
             entry
                 .receipt_handle(&**receipt)
                 .visibility_timeout(seconds(*after))
@@ -180,13 +177,13 @@ pub(super) async fn send_to_dead_letter_queue(
                     .clone()
                     .map(|bytes| aws_sdk_sqs::primitives::Blob::new(bytes.to_vec())),
             );
-        // The required data type is set.
+        // Cannot fail, because the required data type is set.
         if let Ok(value) = value.build() {
             call = call.message_attributes(name, value);
         }
     }
     if queue.name.ends_with(".fifo") {
-        // If it is sent twice because a response was lost, the queue keeps one copy.
+        // Let the queue deduplicate a retry after a lost response.
         call = call
             .set_message_group_id(message.group.as_deref().map(str::to_owned))
             .message_deduplication_id(&message.id);
@@ -232,7 +229,7 @@ fn seconds(time: Duration) -> i32 {
     i32::try_from(time.as_millis().div_ceil(1000)).unwrap_or(i32::MAX)
 }
 
-/// Whether the error is worth reporting: it will probably not be gone with the next call.
+/// Whether the error is likely persistent and thus worth reporting.
 pub(super) fn is_lasting(error: &SqsError) -> bool {
     !matches!(error.cause, Cause::Busy | Cause::Late | Cause::Strange)
 }

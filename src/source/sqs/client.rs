@@ -1,6 +1,6 @@
-//! The configuration of the SQS client: credentials, region, endpoint and timeouts.
+//! SQS client configuration: credentials, region, endpoint and timeouts.
 //!
-//! Knows nothing of messages or retries: the SDK's retries are disabled, the caller decides.
+//! SDK retries are disabled; callers retry.
 
 use std::time::{Duration, SystemTime};
 
@@ -17,25 +17,24 @@ use aws_smithy_http_client::tls::rustls_provider::CryptoMode;
 
 use crate::model::source::WAIT;
 
-/// For a connection with TLS: three round trips around the world and two lost packets (1 s and 2
+/// Connect timeout, including TLS: three worst-case round trips and two retransmissions (1 s and 2
 /// s).
 const CONNECT: Duration = Duration::from_secs(5);
 
-/// For a call that does not wait for messages. SQS responds within tens of milliseconds; if it
-/// takes longer than this, it is down. The shortest visibility timeout (30 s) must leave room for
-/// more than one attempt.
+/// Timeout for calls other than long polls. SQS normally responds in tens of milliseconds, and the
+/// minimum visibility timeout (30 s) must allow for retries.
 const CALL: Duration = Duration::from_secs(8);
 
-/// For a long poll: the wait plus the time of any other call. If the client gives up before the
-/// service has responded, it loses messages until their visibility timeout ends.
+/// Long-poll timeout: the wait time plus the normal call timeout. Timing out early would strand
+/// messages until their visibility timeout expires.
 const POLL: Duration = Duration::from_secs(WAIT.as_secs() + CALL.as_secs());
 
 /// Idle connections kept per host; also applies to the credential chain's requests for instance
 /// metadata. A source with all its partitions on this node has several long polls open at once.
 const IDLE: usize = 64;
 
-/// How long to use credentials that have no expiry time, such as those from a file. If they are
-/// replaced there, nothing has to be restarted.
+/// Cache TTL for credentials without an expiry, so that updated files are picked up without a
+/// restart.
 const KEEP: Duration = Duration::from_secs(60);
 
 #[expect(
@@ -90,9 +89,9 @@ pub struct Location {
 /// waits behind a long poll.
 #[derive(Debug, Clone)]
 pub struct Clients {
-    /// For long polls.
+    /// Client for long polls.
     pub polls: Client,
-    /// For everything else.
+    /// Client for all other calls.
     pub calls: Client,
 }
 

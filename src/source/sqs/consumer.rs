@@ -1,10 +1,10 @@
-//! The logic of one poller for one queue: when to receive and how many messages, which to deliver
-//! to the component, how long to hold them, and when to delete or release them (make them visible
-//! again). [`poller`] joins the consumers of all queues of a source.
+//! The sans-IO state machine of one poller for one queue. It decides when and how many messages to
+//! receive, which to deliver, how long to hold them, and when to delete or release them (make them
+//! visible again). [`poller`] combines the consumers of a source's queues.
 //!
-//! A state machine without IO. Events and the time go in through `handle_*` and `set_*`,
-//! [`Effect`]s come out, and [`Consumer::poll_timeout`] says when to call again. Knows nothing of
-//! HTTP, the SDK or other pollers.
+//! Events and time enter through `handle_*` and `set_*`, [`Effect`]s come out, and
+//! [`Consumer::poll_timeout`] returns the next deadline. Independent of HTTP, the SDK and other
+//! pollers.
 //!
 //! Invariants: it receives no more messages than could start now. A message is deleted only after
 //! it was handled, and released at most once. A FIFO group has at most one delivery in progress,
@@ -42,33 +42,33 @@ use outbox::Outbox;
 use polls::{Need, Polls};
 use waiting::WaitingMessages;
 
-/// The most entries of one delete or visibility call: the limit of SQS.
+/// Maximum entries per batch call (SQS limit).
 const CALL_MAX: usize = 10;
 
-/// How long a delete waits for others to share its call. A tenth of a second is short compared with
-/// a visibility timeout, and above 100 messages per second the calls are full before it ends.
+/// Linger time for batching deletes. Negligible relative to a visibility timeout; above 100
+/// messages per second, batches fill first.
 const LINGER: Duration = Duration::from_millis(100);
 
-/// How often to try to release a message. After that it becomes visible when its visibility timeout
-/// ends, within seconds.
+/// Maximum attempts to release a message. After that, it reappears within seconds, when its
+/// visibility timeout expires.
 const RELEASE_TRIES: u32 = 3;
 
-/// From this receive count on, a message is delivered alone, to find out whether it is the one that
-/// fails its batches. The count is the queue's own, so it holds on every node and after restarts.
+/// Receive count from which a message is delivered alone, to isolate poison messages. SQS tracks
+/// the count, so it holds across nodes and restarts.
 const ALONE_FROM: u32 = 3;
 
 /// Settings of one consumer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Options {
-    /// Whether the queue keeps groups in order.
+    /// Whether this is a FIFO queue.
     pub fifo: bool,
-    /// The most messages per delivery.
+    /// Maximum messages per delivery.
     pub batch: usize,
-    /// How long a delivery that is not full waits for more messages; not for FIFO queues.
+    /// Batching window for partial batches. Ignored for FIFO queues.
     pub window: Duration,
     /// The visibility timeout. It is extended for as long as a message is held.
     pub visibility: Duration,
-    /// The longest wait of a receive.
+    /// Maximum long-poll wait time.
     pub long_poll: Duration,
     /// The delay before a message that failed for the first time is visible again; doubles with
     /// each receive.
@@ -76,7 +76,7 @@ pub struct Options {
     /// Whether messages that the component rejects (400 and the like) go to the dead-letter queue
     /// at once.
     pub dead_letter_rejected: bool,
-    /// After so many receives the queue moves a message to its dead-letter queue.
+    /// The redrive policy's `maxReceiveCount`.
     pub max_receives: Option<u32>,
 }
 
@@ -86,9 +86,9 @@ pub enum Effect {
     /// Receive messages; never cancelled. Report the result to [`Consumer::handle_received`].
     Receive {
         call: u64,
-        /// The most messages, 1 to 10.
+        /// Maximum number of messages, 1 to 10.
         max: usize,
-        /// How long the queue may wait for a message.
+        /// Long-poll wait time.
         wait: Duration,
         /// Identifies the attempt: the number of an earlier call if that call's response was lost
         /// and this one repeats it.
@@ -106,14 +106,14 @@ pub enum Effect {
     /// Delete by receipt. Report the results to [`Consumer::handle_called`], in the same order.
     Delete {
         call: u64,
-        /// At most ten.
+        /// Up to ten receipt handles.
         receipts: Vec<Arc<str>>,
     },
     /// Set how long messages stay invisible from now on. Report the results to
     /// [`Consumer::handle_called`], in the same order.
     Change {
         call: u64,
-        /// At most ten.
+        /// Up to ten receipt handles with their new visibility timeouts.
         changes: Vec<(Arc<str>, Duration)>,
     },
     /// Send a copy to the dead-letter queue. Report the result to [`Consumer::handle_called`].
@@ -123,10 +123,10 @@ pub enum Effect {
     Lost(Arc<Message>),
 }
 
-/// Why a receive failed.
+/// The cause of a failed receive call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReceiveError {
-    /// The service rejected it.
+    /// The service rejected the call.
     Refused,
     /// There was no response: the service may have delivered messages.
     Unanswered,
@@ -138,7 +138,7 @@ pub enum EntryResult {
     Done,
     /// The receipt is no longer valid.
     Gone,
-    /// It failed, and may succeed later.
+    /// A retryable failure.
     Failed,
 }
 
@@ -179,12 +179,12 @@ enum State {
 #[derive(Debug)]
 struct Held {
     message: Arc<Message>,
-    /// The latest one.
+    /// The latest receipt handle.
     receipt: Arc<str>,
     state: State,
     /// When the message was received.
     since: Mono,
-    /// When its visibility timeout ends.
+    /// When the visibility timeout expires.
     ends: Mono,
     /// When to extend the visibility timeout; `None` while a call is in progress.
     due: Option<Mono>,
@@ -192,7 +192,7 @@ struct Held {
     tries: u32,
 }
 
-/// A call without a response yet, and the messages that it is for.
+/// An in-flight SQS call and its message keys.
 #[derive(Debug)]
 enum Call {
     Delete(Vec<u64>),
@@ -254,8 +254,7 @@ impl Consumer {
         }
     }
 
-    /// Sets how many messages the component may handle at once. If it is handling more, nothing new
-    /// starts until it is not.
+    /// Sets the concurrency limit in messages. If it is already exceeded, new deliveries wait.
     pub fn set_limit(&mut self, now: Mono, limit: usize) {
         if limit != self.limit {
             self.limit = limit;
@@ -263,7 +262,7 @@ impl Consumer {
         }
     }
 
-    /// Delivers and receives nothing before `until`.
+    /// Pauses receiving and delivery until `until`.
     pub fn set_pause(&mut self, now: Mono, until: Option<Mono>) {
         let until = until.filter(|until| now < *until);
         if until != self.paused {
@@ -272,7 +271,7 @@ impl Consumer {
         }
     }
 
-    /// Sets how long receives may wait, from the next one on.
+    /// Sets the long-poll wait time for subsequent receives.
     pub fn set_long_poll(&mut self, wait: Duration) {
         self.polls.long_poll = wait;
     }
@@ -379,7 +378,7 @@ impl Consumer {
         self.turn(now);
     }
 
-    /// The time of [`Consumer::poll_timeout`] has come.
+    /// Handles expiry of the [`Consumer::poll_timeout`] deadline.
     pub fn handle_tick(&mut self, now: Mono) {
         self.turn(now);
     }
@@ -596,7 +595,7 @@ impl Consumer {
         }
     }
 
-    /// Until when a batch that is not full waits for more messages; `None` if it does not wait.
+    /// The end of the batching window for a partial batch, or `None` if no batch is waiting.
     fn window_end(&self) -> Option<Mono> {
         if self.options.fifo
             || self.options.window.is_zero()
@@ -657,7 +656,7 @@ impl Consumer {
         }
     }
 
-    /// Returns a message that nobody handled to the front of its line.
+    /// Returns an undelivered message to the front of its queue.
     fn requeue(&mut self, key: u64) {
         let Some(held) = self.held.get_mut(&key) else {
             return;
@@ -801,10 +800,9 @@ impl Consumer {
         number
     }
 
-    /// Whether to receive nothing more.
+    /// Whether receiving is suspended.
     fn is_closed(&self) -> bool {
-        // Messages that cannot be deleted pile up: the service has problems, and more messages
-        // would make them worse.
+        // Apply backpressure when deletes and releases pile up, since SQS is likely degraded.
         self.is_stopping || self.deletes.len() + self.releases.len() > self.limit.max(10 * CALL_MAX)
     }
 

@@ -1,7 +1,4 @@
-//! Errors of the queue service, described for the person who can fix them: which credentials, which
-//! permission, which endpoint.
-//!
-//! Knows nothing of retries.
+//! SQS error classification, with actionable hints about credentials, permissions and endpoints.
 
 use std::error::Error;
 use std::fmt;
@@ -24,10 +21,9 @@ pub enum Cause {
     Unreachable,
     /// No response within the deadline.
     Late,
-    /// Too many calls, or the service has problems.
+    /// Throttled, or a server-side error.
     Busy,
-    /// The response is not one of SQS: it comes from something in front of it, or from an
-    /// incomplete implementation.
+    /// Not a valid SQS response; it comes from a proxy or an incomplete implementation.
     Strange,
     /// The service does not support this action; some implementations other than AWS's lack a few.
     Unknown,
@@ -35,12 +31,12 @@ pub enum Cause {
     Refused,
 }
 
-/// A failed call. State: after [`Cause::Late`] it is unknown whether the call took effect.
+/// A failed SQS call. After [`Cause::Late`], it is unknown whether the call took effect.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{what}: {reason}")]
 pub struct SqsError {
     pub cause: Cause,
-    /// The action as permissions name it, such as `ReceiveMessage`.
+    /// The IAM action name, such as `ReceiveMessage`.
     pub action: &'static str,
     /// The name of the queue.
     pub what: String,
@@ -48,7 +44,7 @@ pub struct SqsError {
 }
 
 impl SqsError {
-    /// The whole task exceeded its deadline.
+    /// Creates a timeout error.
     pub fn late(action: &'static str, what: &str) -> Self {
         let reason = format!("the queue service did not answer {action} in time");
         Self {
@@ -109,12 +105,12 @@ impl SqsError {
         }
     }
 
-    /// The error and what the user can do about it, in a sentence.
+    /// Formats the error with its remediation hint.
     pub fn with_hint(&self) -> String {
         format!("{self}; {}", self.hint())
     }
 
-    /// What the user can do about it.
+    /// Returns a remediation hint.
     pub fn hint(&self) -> String {
         let action = self.action;
         match self.cause {
@@ -186,7 +182,7 @@ fn by_code(code: &str) -> Cause {
     }
 }
 
-/// All causes in one line; the innermost ones say the most.
+/// Formats the error's source chain on one line.
 fn chain(error: &dyn Error) -> String {
     let mut text = Vec::new();
     let mut cause = error.source();

@@ -1,7 +1,4 @@
-//! Converts a message or a batch of messages to a request, and the response to the outcome for
-//! these messages.
-//!
-//! Knows nothing of queues except their names.
+//! Converts SQS messages to requests, and responses to delivery outcomes.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -28,12 +25,12 @@ pub(super) const ANSWER_MAX: usize = 64 * 1024;
 /// The longest header value in bytes: servers reject more than 8 KiB for all headers.
 const HEADER_MAX: usize = 4096;
 
-/// The most bytes of message attributes (names and values) that become headers. The rest is left
-/// out; otherwise messages that SQS allows could never be handled. Our own headers need the
+/// Maximum total size of the message attributes (names and values) passed as headers. The rest are
+/// omitted, or valid SQS messages could never be handled. Maelstrom's own headers need the
 /// remainder of the 8 KiB.
 const ATTRIBUTES_MAX: usize = 6 * 1024;
 
-/// The pause if the component does not exist: somebody has to create it.
+/// Retry delay while the component does not exist.
 const NO_COMPONENT: Duration = Duration::from_secs(5);
 
 /// The queue of a message, for the Lambda format.
@@ -43,8 +40,8 @@ pub(super) struct Origin {
     pub(super) arn: String,
 }
 
-/// Creates the request for these messages. `is_batch`: they have the form that Lambda gives to
-/// functions, even a single one.
+/// Builds the request for `messages`. `is_batch` selects the Lambda event format, even for one
+/// message.
 pub(super) fn event(
     source: &SourceName,
     component: &crate::base::id::ComponentName,
@@ -82,7 +79,7 @@ pub(super) fn event(
         event_headers,
         body,
         timeout: settings.timeout,
-        // The messages of a batch may come again in another one.
+        // Batches have no stable ID, since redelivery may regroup their messages.
         delivery: (messages.first().filter(|_| !is_batch)).map(|message| message.id.clone()),
     }
 }
@@ -157,7 +154,7 @@ fn single(message: &Message, headers: &mut HeaderMap, event_headers: &mut Header
     message.body.clone()
 }
 
-/// Adds a header, unless the value cannot be one: it contains line breaks or is too long.
+/// Adds a header, skipping values that contain line breaks or are too long.
 fn add_header(event_headers: &mut HeaderMap, name: &str, value: &str) {
     if value.len() > HEADER_MAX {
         return;
@@ -207,7 +204,7 @@ fn record(message: &Message, origin: &Origin) -> Value {
     record
 }
 
-/// The outcome for the messages, and the pause that the component asked for.
+/// The delivery outcome and the backoff requested by the component.
 pub(super) fn outcome(
     result: &Result<Answer, Failure>,
     messages: &[Arc<Message>],
@@ -218,7 +215,8 @@ pub(super) fn outcome(
             let pause = pause(&answer.headers);
             let ids: BTreeSet<&str> = messages.iter().map(|message| message.id.as_str()).collect();
             let body = (!answer.is_cut).then_some(&*answer.body);
-            // The output of a job may look like a report, but its exit code says what is handled.
+            // A job's output may look like a batch report, but only its exit code determines the
+            // outcome.
             let is_batch = is_batch && answer.exit_code.is_none();
             (
                 read_answer(
@@ -245,8 +243,8 @@ fn pause(headers: &HeaderMap) -> Option<Duration> {
     seconds("pause-seconds").max(seconds("retry-after"))
 }
 
-/// If no instance got the message, it stays with the poller, whatever the reason. If one may have
-/// got it, it has failed.
+/// Maps a dispatch failure to an outcome. Unsent messages stay with the poller; possibly sent ones
+/// count as failed.
 fn failed(failure: &Failure) -> (Outcome, Option<Duration>) {
     match failure {
         Failure::QueueFull { retry_after, .. } | Failure::NotStarted { retry_after, .. } => {
@@ -258,7 +256,7 @@ fn failed(failure: &Failure) -> (Outcome, Option<Duration>) {
             ..
         } => (Outcome::TimedOut, None),
         Failure::Upstream { sent: true, .. } | Failure::NodeLost { .. } => (Outcome::Failed, None),
-        // What an operator ended is not tried again.
+        // Do not retry deliveries stopped by an operator.
         Failure::BodyTooLarge { .. } | Failure::BrokenBody(_) | Failure::Ended(_) => {
             (Outcome::Refused, None)
         }

@@ -1,7 +1,6 @@
-//! Queues as users inspect them: which queues a source has, how full they are and what they
-//! contain.
+//! Queue inspection for the admin API: discovery, depth and message peeking.
 //!
-//! Uses the credentials of the node that is asked.
+//! Uses the credentials of the node that serves the request.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,7 +17,7 @@ use super::error::SqsError;
 use crate::model::source::Sqs;
 pub use crate::source::sqs::consumer::{FoundQueue, QueueAttributes, Redrive};
 
-/// The most locations whose clients are kept; a cluster has queues in a handful of regions.
+/// Client cache capacity. Clusters use only a handful of regions.
 const LOCATIONS_MAX: usize = 16;
 
 /// Concurrent calls while many queues are inspected: SQS allows hundreds per second, and a page of
@@ -29,14 +28,14 @@ const AT_ONCE: usize = 16;
 /// dies before it releases them.
 const HIDDEN: i32 = 30;
 
-/// The wait of a receive for inspection in seconds. With a wait, SQS asks all servers of a queue;
-/// without, only some, and messages may be missing.
+/// Long-poll wait for inspection, in seconds. Short polling samples only some SQS servers and may
+/// miss messages.
 pub(super) const RECEIVE_WAIT: i32 = 1;
 
-/// The most messages of one receive.
+/// Maximum messages per receive call.
 const RECEIVE_MAX: usize = 10;
 
-/// The clients for all locations used so far.
+/// Cache of SQS clients by location.
 #[derive(Debug, Default)]
 pub struct Queues {
     clients: Mutex<BTreeMap<Location, Clients>>,

@@ -24,12 +24,12 @@ const TIME_LIMIT: Duration = Duration::from_secs(10);
 /// of tens of milliseconds.
 const HIDDEN: i32 = 120;
 
-/// The most messages of other queues that are skipped. They are held until the end, or they would
-/// be received again and again.
+/// Maximum number of skipped messages from other source queues. They are held until the end to
+/// avoid receiving them repeatedly.
 const SKIPPED_MAX: usize = 100;
 
-/// Has the service move all messages of a dead-letter queue back to the queues that they came from.
-/// False if it does not support that.
+/// Starts a server-side redrive of a dead-letter queue to the source queues. Returns false if the
+/// service does not support it.
 ///
 /// # Errors
 /// The service did not respond, or rejected the call.

@@ -1,5 +1,5 @@
-//! The task of one poller: carries out what [`Poller`] decides, passes the results to it, and shows
-//! its state and its problems to users.
+//! Poller task: executes [`Poller`] outputs, feeds back the results, and publishes status and
+//! errors.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -27,8 +27,8 @@ use crate::source::sqs::consumer::{
 };
 use crate::source::worker::Partition;
 
-/// The wait before rejected credentials are loaded again. Replacing them takes a moment, and a
-/// chain that calls a service or starts a program must not do so all the time.
+/// Delay before reloading rejected credentials. Rotation takes a moment, and providers that call a
+/// service or spawn a process must not run in a tight loop.
 const RENEW_PAUSE: Duration = Duration::from_secs(20);
 
 /// How often the status for users is updated.
@@ -39,7 +39,7 @@ enum Done {
     Received(String, u64, Result<Vec<Message>, (ReceiveError, SqsError)>),
     Called(String, u64, Result<Vec<EntryResult>, SqsError>),
     Answered(String, u64, Outcome, Option<Duration>),
-    /// The queues, and why attributes of some are missing.
+    /// The listed queues, and the errors for those whose attributes could not be read.
     Listed(Result<(Listing, BTreeMap<String, SqsError>), SqsError>),
     Looked(String, Result<QueueAttributes, SqsError>),
     /// Clients with new credentials.
@@ -64,14 +64,13 @@ struct Task {
     /// When the status was last updated, and whether it has changed since.
     shown: Mono,
     status_changed: bool,
-    /// Why the queues were not found.
+    /// The last queue discovery error.
     problem: Option<SqsError>,
     /// The last error of each queue.
     problems: BTreeMap<String, SqsError>,
 }
 
-/// Works a partition until it must be released and all work is done. `stopping` is cancelled when no
-/// more messages are received.
+/// Runs a partition until it is released and drained. Cancels `stopping` once it stops receiving.
 pub(super) async fn run(me: Arc<SqsSource>, partition: Partition, stopping: CancellationToken) {
     let source = Arc::clone(&partition.source.borrow());
     let Trigger::Sqs(settings) = &source.trigger else {
@@ -128,7 +127,8 @@ impl Task {
             }
             tokio::select! {
                 Some(done) = self.work.join_next(), if !self.work.is_empty() => {
-                    // Handle everything else that is done, so that one pass of the loop serves all.
+                    // Drain all other completed tasks, so that one loop iteration handles them
+                    // together.
                     let mut next = Some(done);
                     while let Some(done) = next {
                         if !self.handle_done(done) {
@@ -209,8 +209,8 @@ impl Task {
         }
     }
 
-    /// Lists the queues. The poller goes on meanwhile, so that a slow response lets no visibility
-    /// timeout expire.
+    /// Lists the queues in the background, so that a slow response cannot let a visibility timeout
+    /// expire.
     fn list(&mut self) {
         let (clients, settings) = (self.clients.clone(), self.poller.settings().clone());
         let known = BTreeSet::from_iter(self.poller.queues().map(|one| one.found.name.clone()));
@@ -321,7 +321,8 @@ impl Task {
             let result = if is_new {
                 event_sender.send(event, event::ANSWER_MAX).await
             } else {
-                                // Whoever received it before may have been replaced while a job works on it.
+                                // A job from an earlier receive may still be running after a daemon
+                                // upgrade.
 event_sender.send_again(event, event::ANSWER_MAX).await
             };
             let (outcome, pause) = event::outcome(&result, &messages, is_batch);
@@ -411,7 +412,7 @@ event_sender.send_again(event, event::ANSWER_MAX).await
             );
             self.partition.reporter.failed(&error.with_hint());
         }
-        // The poller itself pauses before it lists again.
+        // No delay is needed, because the poller backs off before listing again.
         self.renew_credentials(&error, Duration::ZERO);
         self.problem = Some(error);
     }

@@ -1,6 +1,4 @@
-//! The status of this node's pollers, for users.
-//!
-//! Only stores it.
+//! User-facing status of this node's SQS pollers.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,7 +24,7 @@ pub struct QueueStatus {
     /// Milliseconds since the oldest message in flight was sent.
     pub oldest_ms: Option<u64>,
     pub counters: Counters,
-    /// Why the queue cannot be polled at the moment, in a sentence.
+    /// A one-sentence reason why the queue currently cannot be polled.
     pub problem: Option<String>,
 }
 
@@ -65,7 +63,7 @@ impl QueueStatuses {
         all
     }
 
-    /// Somebody looks at the backlogs, so the pollers should read them now.
+    /// Asks the pollers to refresh their backlog counts.
     pub fn ask_for_backlogs(&self) {
         self.watched.notify_waiters();
     }

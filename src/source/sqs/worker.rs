@@ -16,9 +16,9 @@ use crate::model::source::Trigger;
 use crate::source::event_sender::EventSender;
 use crate::source::worker::{Partition, SourceWorker};
 
-/// How long a partition is held for work in progress after it must be released. Shorter than the 30
-/// s after which another node takes it over anyway (`placement::assignments::HANDOVER`). Work that
-/// takes longer goes on beside the next poller, with messages that only this one can see.
+/// Maximum drain time before releasing a partition. Shorter than the forced takeover after 30 s
+/// (`placement::assignments::HANDOVER`). Slower deliveries continue alongside the next poller, to
+/// which their messages stay invisible.
 const HOLD: Duration = Duration::from_secs(25);
 
 /// The time reserved at the end of a node's grace period to return messages whose requests take too
@@ -63,12 +63,12 @@ impl SourceWorker for SqsSource {
     }
 
     fn run(self: Arc<Self>, partition: Partition) -> Pin<Box<dyn Future<Output = ()> + Send>> {
-        // A child, because the poller also cancels it when it stops by itself after a change of its
-        // settings.
+        // Use a child token, because the poller also cancels it when stopping itself after a
+        // settings change.
         let (stopping, background) = (partition.stop.child_token(), partition.background.clone());
         Box::pin(async move {
-            // In its own task, because it goes on when the partition is released with messages in
-            // progress.
+            // Spawned because the poller outlives the partition if messages are still in flight on
+            // release.
             let work = poller::run(self, partition, stopping.clone());
             let mut work =
                 crate::base::telemetry::spawn("queue poller", background.track_future(work));

@@ -1,4 +1,4 @@
-//! Tests of the rules for runs, turn by turn.
+//! Tick-by-tick tests of the scheduling policy.
 
 use std::collections::BTreeSet;
 
@@ -19,7 +19,7 @@ const B: Holder = Holder {
     incarnation: 1,
 };
 
-/// Noon of some day, in milliseconds.
+/// Noon on an arbitrary day, in Unix milliseconds.
 const NOON: u64 = 1_790_000_000_000 / 86_400_000 * 86_400_000 + 12 * 3_600_000;
 
 fn rules(doc: Value) -> Runs {
@@ -35,7 +35,7 @@ fn rules(doc: Value) -> Runs {
     Runs::new(&name, &cron).expect("rules")
 }
 
-/// One node with its rules, its ledger and its clock.
+/// A simulated node with its policy, run history and clock.
 struct World {
     rules: Runs,
     ledger: Ledger,
@@ -61,7 +61,7 @@ impl World {
         }
     }
 
-    /// Runs a turn `second` seconds after noon, and returns the planned seconds of the fired runs.
+    /// Ticks at `second` seconds after noon and returns the scheduled seconds of the fired runs.
     fn turn(&mut self, second: u64) -> Vec<u64> {
         self.now = NOON + second * 1000;
         let is_lost = |run: &Run| match run.held {
@@ -97,7 +97,7 @@ impl World {
             .end(&mut self.ledger, &run, now, outcome, kind, u64::MAX);
     }
 
-    /// The ended attempts, by planned second.
+    /// Finished attempts by scheduled second.
     fn ended(&self) -> Vec<(u64, u32, Status)> {
         let shown = |ended: &crate::source::cron::history::Ended| {
             (
@@ -109,7 +109,7 @@ impl World {
         self.ledger.ended().iter().map(shown).collect()
     }
 
-    /// Another node takes over with the same ledger.
+    /// Fails over to another node with the same history.
     fn moves_to(&mut self, holder: Holder) {
         self.me = holder;
         self.mine.clear();
@@ -166,7 +166,7 @@ fn a_long_absence_of_a_dense_schedule_ends_in_a_bounded_number_of_runs() {
         World::new(json!({"schedule": "* * * * * *", "missed": "all:7", "start_deadline": "168h"}));
     assert_eq!(world.turn(300 * 3600).len(), 7);
     assert_eq!(world.ledger.ended().len(), 1);
-    // What exceeds the limit of open runs is skipped one by one.
+    // Runs beyond the limit on open runs are skipped individually.
     let mut world = World::new(json!({"schedule": "* * * * * *", "missed": "all"}));
     assert_eq!(world.turn(3000).len(), OPEN_MAX);
 }
@@ -177,7 +177,7 @@ fn a_clock_that_steps_back_fires_nothing_twice_and_one_that_was_ahead_stops_noth
     assert_eq!(world.turn(60), [60]);
     assert_eq!(world.turn(0), [0; 0]);
     assert_eq!(world.turn(60), [0; 0]);
-    // The clock is an hour ahead for a moment: what it did then does not count.
+    // The clock briefly jumps an hour ahead; runs fired during the jump do not count.
     assert_eq!(world.turn(3600).len(), 5);
     assert_eq!(world.turn(120), [120]);
     assert_eq!(world.turn(3660), [3420, 3480, 3540, 3600, 3660]);
@@ -193,8 +193,8 @@ fn overlap_is_decided_on_what_all_nodes_run() {
     forbid.moves_to(B);
     assert_eq!(forbid.turn(120), [0; 0]);
     assert_eq!(forbid.ended(), [(120, 1, Status::Skipped)]);
-    // The other node died: its run is lost and started again when its job has had the time to end, and
-    // blocks others until it is done.
+    // The other node died. Its run is marked lost, is retried once its job has had time to exit,
+    // and blocks other runs until it completes.
     forbid.gone.push(A);
     assert_eq!(
         (forbid.turn(130), forbid.turn(140), forbid.turn(141)),
@@ -364,7 +364,7 @@ fn a_run_that_went_well_on_the_other_side_of_a_broken_network_is_in_nobodys_way(
     assert_eq!(world.turn(60), [60]);
     let mut cut_off = world.ledger.clone();
     let first = cut_off.open()[0].clone();
-    // The other side marks it as lost and starts it again, and then learns that it had succeeded.
+    // The other side marks the run as lost and retries it, then learns that it had succeeded.
     world.gone.push(A);
     world.moves_to(B);
     assert_eq!((world.turn(62), world.turn(73)), (vec![], vec![60]));
@@ -413,7 +413,7 @@ fn what_a_clock_decided_that_was_far_ahead_is_forgotten_when_it_is_right_again()
     let mut world = World::new(json!({}));
     assert_eq!(world.turn(60), [60]);
     world.end(60, Status::Ok);
-    // Its clock is thirty days ahead for a moment.
+    // The clock briefly jumps thirty days ahead.
     assert_eq!(world.turn(30 * DAY + 5), [30 * DAY]);
     world.end(30 * DAY, Status::Ok);
     assert_eq!(

@@ -1,5 +1,4 @@
-//! Compares planned times with a reference that walks through every day, or every minute, and uses
-//! another way to handle time zones.
+//! Differential tests against a brute-force reference with independent time zone handling.
 
 use jiff::ToSpan as _;
 use jiff::civil::date;
@@ -10,18 +9,17 @@ use super::*;
 use crate::model::Source;
 use crate::model::source::Trigger;
 
-/// Zones, and the hours in which their clocks change: one that is skipped, and one that occurs
-/// twice.
+/// Time zones with their DST transition hours: the skipped hour and the repeated hour.
 const ZONES: [(&str, [i8; 2]); 6] = [
     ("Europe/Berlin", [1, 2]),
     ("America/New_York", [1, 2]),
-    // By half an hour.
+    // Shifts by 30 minutes.
     ("Australia/Lord_Howe", [1, 2]),
-    // At midnight; no changes since 2019.
+    // Transitions at midnight; no DST since 2019.
     ("America/Sao_Paulo", [0, 23]),
-    // Four times a year.
+    // Four transitions a year.
     ("Africa/Casablanca", [2, 3]),
-    // At midnight; no changes since 2022.
+    // Transitions at midnight; no DST since 2022.
     ("Asia/Tehran", [0, 23]),
 ];
 
@@ -169,7 +167,7 @@ fn what_never_comes_again_ends_the_search() {
             .count(),
         18
     );
-    // The hour that is skipped each year, on a date that is the day of the change in 2027.
+    // The hour of the DST gap, on the date of the 2027 transition.
     let skipped =
         json!({"schedule": "30 2 28 3 *", "timezone": "Europe/Berlin", "dst_gap": "skip"});
     check(skipped, "2026-04-01T00:00:00Z", &["2028-03-28T00:30:00Z"]);
@@ -193,7 +191,7 @@ fn offset(zone: &TimeZone, second: i64) -> Offset {
     zone.to_offset(Timestamp::from_second(second).expect("a time"))
 }
 
-/// The moment of the clock change that skipped a local time: the first whose local time is later.
+/// Returns the time of the transition that skipped a local time.
 fn change_over(zone: &TimeZone, skipped: AmbiguousTimestamp) -> i64 {
     let mut at = skipped.earlier().expect("a time");
     while zone.to_datetime(at) < skipped.datetime() {
@@ -202,7 +200,7 @@ fn change_over(zone: &TimeZone, skipped: AmbiguousTimestamp) -> i64 {
     at.as_second()
 }
 
-/// The expected moments, from each local time of each day.
+/// Reference implementation: computes the expected instants from each local time of each day.
 fn reference(zone: &TimeZone, at: &[(i8, i8)], gap: &str, overlap: &str) -> Vec<i64> {
     let mut all = Vec::new();
     for day in date(2006, 12, 31)
@@ -235,8 +233,8 @@ fn reference(zone: &TimeZone, at: &[(i8, i8)], gap: &str, overlap: &str) -> Vec<
     all
 }
 
-/// The days on which the offset differs from that of the day before, as the second in UTC at which
-/// they begin.
+/// The days whose UTC offset differs from the previous day's, as Unix seconds at the start of the
+/// day.
 fn days_of_change(zone: &TimeZone) -> Vec<i64> {
     let noon = |day: i64| offset(zone, day * 86_400 + 43_200);
     let from = (wall("2007-01-05T00:00:00Z").0 / 86_400_000).cast_signed();

@@ -1,4 +1,4 @@
-//! Tests of a worker, input by input: node 1 of three works a schedule that runs every minute.
+//! Step-by-step worker tests: node 1 of three owns a schedule that fires every minute.
 
 use serde_json::{Value, json};
 
@@ -8,10 +8,10 @@ use crate::model::Source;
 use crate::model::source::Trigger;
 use crate::source::cron::history::Cause;
 
-/// Noon of some day, in milliseconds.
+/// Noon on an arbitrary day, in Unix milliseconds.
 const NOON: u64 = 1_790_000_000_000 / 86_400_000 * 86_400_000 + 12 * 3_600_000;
 
-/// The run that is planned for a second after noon.
+/// ID of the run scheduled `second` seconds after noon.
 fn id(second: u64) -> RunId {
     RunId {
         planned: Wall(NOON + second * 1000),
@@ -27,7 +27,7 @@ struct Node {
 }
 
 impl Node {
-    /// A node that has had the partition since noon.
+    /// A node that has owned the partition since noon.
     fn new(more: Value) -> Self {
         let mut cron = json!({"schedule": "* * * * *", "path": "/"});
         let fields = more.as_object().cloned().expect("an object");
@@ -60,7 +60,7 @@ impl Node {
         node
     }
 
-    /// Passes an input at a time in milliseconds after noon, and returns what the worker wants.
+    /// Feeds an input at `ms` milliseconds after noon and returns the outputs.
     fn at(&mut self, ms: u64, input: Input) -> Vec<String> {
         self.facts.now = Now {
             mono: Mono(ms * 1_000_000),
@@ -89,7 +89,7 @@ impl Node {
         texts.collect()
     }
 
-    /// The runs that the worker wanted to record are durable.
+    /// Completes the pending history write.
     fn recorded(&mut self, ms: u64) -> Vec<String> {
         self.facts.ledger = self.new.take();
         self.at(ms, Input::Recorded(true))
@@ -133,7 +133,7 @@ fn a_run_starts_without_its_record_if_no_other_node_takes_over_and_starts_once()
         if !may_repeat {
             continue;
         }
-        // It is written as soon as there is room, with its end.
+        // The run and its outcome are persisted once the disk has space.
         assert_eq!(node.at(62_020, Input::Tick), ["record"]);
         assert_eq!(node.at(62_030, Input::NotRecorded), [""; 0]);
         let key = node
@@ -167,7 +167,7 @@ fn what_others_fired_while_this_node_stood_still_is_not_fired_again() {
     node.at(10, Input::Fetched(None));
     assert_eq!(node.at(59_900, Input::Tick), ["record"]);
     assert_eq!(node.recorded(59_910), [""; 0]);
-    // It stands still until the time of three runs is over.
+    // Stall past three scheduled times.
     node.facts.current_since = None;
     assert_eq!(node.at(190_000, Input::Tick), [""; 0]);
     assert!(node.worker.poll_timeout() > Some(Mono(190_000_000_000)));
@@ -204,7 +204,7 @@ fn a_run_that_has_failed_elsewhere_while_this_node_stood_still_is_not_fired_agai
 
 #[test]
 fn a_write_that_hung_does_not_take_a_run_from_the_node_that_has_sent_it_meanwhile() {
-    // Whichever of the two has the greater ID.
+    // The result must not depend on node ID order.
     for other in [0, 2].map(NodeId) {
         let mut node = Node::new(json!({}));
         node.at(10, Input::Fetched(None));
@@ -237,7 +237,7 @@ fn a_node_that_stood_still_while_it_released_the_partition_asks_before_it_sends(
     assert_eq!(node.at(74_000, Input::Tick), ["release"]);
     node.facts.current_since = Some(Mono(76_000_000_000));
     assert_eq!(node.at(76_000, Input::Tick), ["fetch from 2"]);
-    // The next node took the run for lost, and has started it again.
+    // The new owner marked the run lost and restarted it.
     let mut again = node.run(60);
     again.attempt += 1;
     let other = Holder {
@@ -281,7 +281,7 @@ fn a_node_whose_disk_hung_asks_before_it_sends_what_was_recorded() {
     assert_eq!(node.at(59_900, Input::Tick), ["record"]);
     assert_eq!(node.at(62_000, Input::Stop), [""; 0]);
     assert_eq!(node.at(64_000, Input::Tick), ["release"]);
-    // The next node did not see the record, and has fired the same time.
+    // The next owner missed the record and fired the same scheduled time.
     let mut theirs = node.facts.ledger.clone().expect("recorded runs");
     theirs.decided = Wall(NOON + 60_000);
     assert_eq!(node.recorded(75_000), ["fetch from 2"]);
@@ -313,7 +313,7 @@ fn a_run_that_must_not_start_twice_needs_this_node_and_a_majority_of_the_known_o
         assert_eq!(outputs[1], "record");
         node.recorded(second * 1000);
     }
-    // It has granted the time to another node, so it must not take votes from that one.
+    // This node granted the run to another node, so it must not compete with that node for votes.
     assert_eq!(node.at(180_000, Input::Tick), ["record"]);
     node.recorded(180_000);
     let refused = Input::Vote(id(&node, 180), false);

@@ -1,28 +1,26 @@
-//! How long to wait before something that failed is tried again.
+//! Retry backoff for messages and SQS calls.
 
 use std::time::Duration;
 
 use crate::base::rng::Rng;
 use crate::base::time::Backoff;
 
-/// The longest delay of a message: the 15 minutes that are also the longest delay of SQS.
+/// Maximum redelivery delay; matches the SQS delay limit.
 const MESSAGE_MAX: Duration = Duration::from_secs(15 * 60);
 
-/// The delays of a failed call. The first is short enough to go unnoticed, and long enough for a
-/// throttled service. The longest is a third of the shortest visibility timeout, so that an
-/// extension is still in time.
+/// Retry backoff for failed calls. The initial delay is unnoticeable but long enough for a
+/// throttled service. The cap is a third of the shortest visibility timeout, so that an extension
+/// still arrives in time.
 const CALL: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(10));
 
-/// The delay of a message with this receive count: `first`, doubled with each receive, up to 15
-/// minutes. A quarter more or less is random, so that messages that failed together do not come
-/// back together.
+/// Returns the redelivery delay: exponential from `first` with ±25% jitter, capped at 15 minutes.
 pub fn backoff(first: Duration, receives: u32, rng: &mut Rng) -> Duration {
     // 2^16 seconds are far above the maximum.
     let doubled = first.saturating_mul(1 << receives.saturating_sub(1).min(16));
     (doubled.min(MESSAGE_MAX) * 3 / 4 + jitter(doubled.min(MESSAGE_MAX) / 2, rng)).min(MESSAGE_MAX)
 }
 
-/// The delay before a call is repeated that was repeated this many times before.
+/// Returns the backoff for a call already retried `tries` times.
 pub(super) fn call_delay(tries: u32, rng: &mut Rng) -> Duration {
     CALL.pause(tries.saturating_add(1), rng.next_u64())
 }

@@ -4,16 +4,16 @@
 use super::CALL_MAX;
 use crate::base::time::Mono;
 
-/// How much of the concurrency one queue uses.
+/// One queue's usage of the concurrency budget.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct QueueUsage {
     /// Messages that wait or are being handled.
     pub(super) held: usize,
     /// Messages that receives in progress may return.
     pub(super) asked: usize,
-    /// Whether its last receive returned as many messages as requested.
+    /// Whether the last receive returned a full batch.
     pub(super) is_busy: bool,
-    /// Whether it receives no more: it needs nothing beyond what it uses.
+    /// Whether receiving is suspended, so no further quota is needed.
     pub(super) is_closed: bool,
     /// When its last receive began.
     pub(super) last: Mono,
@@ -42,7 +42,7 @@ pub(super) fn divide(total: usize, queues: &[QueueUsage]) -> Vec<usize> {
         .map(|(index, queue)| (queue.last, index))
         .collect();
     idle.sort_unstable();
-    // The busy queue has its turn as well: the idle ones could take all, again and again.
+    // Prevent idle queues from starving the busy one.
     if let Some(busy) = busy.filter(|busy| limits[*busy] == 0 && free > 0)
         && idle.iter().all(|(last, _)| queues[busy].last < *last)
     {

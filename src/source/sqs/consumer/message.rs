@@ -10,11 +10,11 @@ use crate::base::time::Wall;
 /// A message as received from the queue.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Message {
-    /// The same for each receive.
+    /// Message ID, stable across receives.
     pub id: String,
     /// The handle for deleting the message; new for each receive.
     pub receipt: Arc<str>,
-    /// How often the message was received, including this time.
+    /// The message's receive count, including this receive.
     pub receives: u32,
     pub group: Option<Arc<str>>,
     /// When it was sent, by the queue's clock.

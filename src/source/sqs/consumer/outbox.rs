@@ -1,7 +1,5 @@
-//! Collects messages for calls that take ten of them, until a call is full or the first message has
-//! waited long enough. Messages whose call failed are retried one by one.
-//!
-//! Knows nothing of what the call does.
+//! Batches messages into calls of up to ten, flushing when full or after a linger time. Failed
+//! entries are retried individually.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
@@ -12,7 +10,7 @@ use crate::base::time::Mono;
 #[derive(Debug)]
 pub(super) struct Outbox {
     linger: Duration,
-    /// Each with the time at which it was added.
+    /// Pending message keys with their enqueue times.
     line: VecDeque<(Mono, u64)>,
     alone: BTreeSet<(Mono, u64)>,
 }
@@ -30,7 +28,7 @@ impl Outbox {
         self.line.push_back((now, key));
     }
 
-    /// Retries a message by itself at `at`.
+    /// Schedules an unbatched retry of a message at `at`.
     pub(super) fn push_alone(&mut self, at: Mono, key: u64) {
         self.alone.insert((at, key));
     }

@@ -1,8 +1,8 @@
-//! The logic of one poller, for all queues of a source: which queues it reads, how they share its
-//! concurrency, and how many pollers the source needs.
+//! The sans-IO state machine of one poller across all queues of a source. It decides which queues
+//! to read, how they share its concurrency, and how many pollers the source needs.
 //!
-//! A state machine without IO, which has a [`Consumer`] for each queue. After any `handle_*`, call
-//! [`Poller::poll_output`] until it returns `None`; [`Poller::poll_timeout`] says when to call again.
+//! It holds one [`Consumer`] per queue. After any `handle_*`, call [`Poller::poll_output`] until it
+//! returns `None`; [`Poller::poll_timeout`] returns the next deadline.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -22,28 +22,27 @@ use crate::model::source::{Refused, Sqs};
 /// one call.
 const LIST_INTERVAL: Duration = Duration::from_secs(60);
 
-/// How often the backlog of a queue is read; only of queues that deliver messages.
+/// Interval between backlog checks, for queues that are delivering messages.
 const BACKLOG_INTERVAL: Duration = Duration::from_secs(30);
 const BACKLOG_INTERVAL_WATCHED: Duration = Duration::from_millis(500);
 
-/// The pauses before queues that were not found are looked for again.
+/// Backoff for failed queue discovery.
 const FIND: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 
-/// The long poll while the concurrency is lower than the number of queues, so that each gets its
-/// turn.
+/// Shortened long-poll wait when there are more queues than concurrency, to avoid starvation.
 const SHARED_WAIT: Duration = Duration::from_secs(2);
 
-/// The most pollers of one source: with 8,000 messages per second each, they handle more than one
-/// SQS queue delivers.
+/// Maximum pollers per source. At 8,000 messages per second each, this exceeds the throughput of
+/// one SQS queue.
 const POLLERS_MAX: u32 = 16;
 
 /// Each partition gets at least enough concurrency for one full receive.
 const CONCURRENCY_MIN: u32 = 10;
 
-/// The time between two changes of the number of partitions, so that each can take effect first.
+/// Cooldown between changes of the partition count.
 const CHANGE_INTERVAL: Duration = Duration::from_secs(10);
 
-/// What the caller has to do.
+/// An action for the caller to execute.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Output {
     /// List the queues of the source, and read the attributes of those that are not polled yet. Report to
@@ -51,13 +50,13 @@ pub enum Output {
     List,
     /// Read the attributes of a queue. Report a success to [`Poller::handle_attributes`].
     ReadAttributes(FoundQueue),
-    /// Carry out an effect for the queue of this name.
+    /// Execute an effect for the named queue.
     Effect(String, Effect),
     /// The source should have this many partitions.
     Partitions(u32),
-    /// For the log: this queue is read from now on.
+    /// Log that polling of this queue has started.
     Added(String),
-    /// For the log: this queue no longer exists.
+    /// Log that this queue no longer exists.
     Gone(String),
 }
 
@@ -65,9 +64,9 @@ pub enum Output {
 #[derive(Debug)]
 pub struct Listing {
     pub found: Vec<FoundQueue>,
-    /// Those that are not polled yet. The permissions may allow receiving but not reading attributes.
+    /// Queues not yet polled. Attributes may be missing if permissions allow only receiving.
     pub new: Vec<(FoundQueue, Option<QueueAttributes>)>,
-    /// Whether attributes are missing for a reason that may pass.
+    /// Whether attributes are missing due to a transient error.
     pub is_incomplete: bool,
 }
 
@@ -81,7 +80,7 @@ pub struct Queue {
     deliveries: BTreeMap<u64, (Mono, u32)>,
     /// The number of messages received when the backlog was last read.
     looked: u64,
-    /// The queue is no longer listed: it is finished and then removed.
+    /// Whether the queue is no longer listed and is draining before removal.
     is_gone: bool,
 }
 
@@ -106,14 +105,14 @@ pub struct Poller {
     /// The partition of this poller, and how many the source has.
     index: u32,
     partitions: u32,
-    /// How many partitions this poller last asked for, and when.
+    /// The partition count last requested by this poller, and when.
     wanted: (u32, Mono),
     queues: BTreeMap<String, Queue>,
     throttle: Throttle,
-    /// Whether a queue is waiting for its part of the concurrency.
+    /// Whether a queue is starved of concurrency.
     is_short: bool,
     is_stopping: bool,
-    /// How often listing has failed; `None` once it has succeeded.
+    /// The number of failed listings; `None` after the first success.
     find_failures: Option<u32>,
     list_at: Option<Mono>,
     look_at: Mono,
@@ -141,13 +140,13 @@ impl Poller {
         }
     }
 
-    /// Begins to read new queues, and finishes those that are no longer listed. Returns false if the
-    /// listing was of no use.
+    /// Starts polling new queues and drains unlisted ones. Returns false if the listing was
+    /// discarded.
     pub fn handle_listed(&mut self, now: Mono, mut listing: Listing) -> bool {
         self.find_failures = None;
         let prefix = self.settings.prefix;
-        // A consumer that is started now would not be told to stop. And a queue without attributes may have
-        // one of the others as its dead-letter queue.
+        // A consumer started now would miss the stop signal. Also, a queue with unknown attributes
+        // may use one of the others as its dead-letter queue.
         if self.is_stopping || prefix && listing.is_incomplete {
             self.list_at = Some(now.after(FIND.most));
             return false;
@@ -200,7 +199,7 @@ impl Poller {
         result: Result<Vec<Message>, ReceiveError>,
     ) {
         if let Some(queue) = self.queues.get_mut(queue) {
-            // An empty queue would poll again at once, and the one that waits would never get its turn.
+            // An empty queue would poll again immediately and starve the waiting one.
             let is_empty = result.as_ref().is_ok_and(Vec::is_empty) && queue.used().held == 0;
             if is_empty && self.is_short {
                 queue.consumer.set_limit(now, 0);
@@ -217,8 +216,8 @@ impl Poller {
         }
     }
 
-    /// The result of [`Effect::Deliver`]. `pause` is what the component asked for; for
-    /// [`Outcome::Unserved`] it is when to try again.
+    /// Handles the result of [`Effect::Deliver`]. `pause` is the backoff requested by the
+    /// component, or the retry delay for [`Outcome::Unserved`].
     pub fn handle_answered(
         &mut self,
         now: Mono,
@@ -236,7 +235,7 @@ impl Poller {
         }
     }
 
-    /// The source has this many partitions now.
+    /// Updates the source's partition count.
     pub fn handle_partitions(&mut self, partitions: u32) {
         self.partitions = partitions;
         self.throttle
@@ -276,7 +275,7 @@ impl Poller {
         }
     }
 
-    /// Does everything that is due.
+    /// Handles expired timers.
     pub fn handle_tick(&mut self, now: Mono) {
         for queue in self.queues.values_mut() {
             if queue.consumer.poll_timeout().is_some_and(|due| due <= now) {
@@ -301,8 +300,7 @@ impl Poller {
         }
     }
 
-    /// Reads the backlogs of the queues that are in use, because somebody looks at them. It does so twice a second
-    /// at most.
+    /// Refreshes the backlogs of active queues on user request, at most twice a second.
     pub fn read_backlogs(&mut self, now: Mono) {
         if self.look_at.since(now) > BACKLOG_INTERVAL - BACKLOG_INTERVAL_WATCHED {
             return;
@@ -425,7 +423,7 @@ impl Poller {
         }
     }
 
-    /// The poller of partition 0 asks for one partition more or less.
+    /// Scales the partition count by one step. Only partition 0 does this.
     fn count_partitions(&mut self, now: Mono) {
         let (before, since) = self.wanted;
         if self.index != 0 || now.since(since) < CHANGE_INTERVAL {
@@ -447,7 +445,7 @@ impl Poller {
     }
 }
 
-/// The part of the source's concurrency that one partition has.
+/// Returns a partition's quota of the source's concurrency.
 fn share(settings: &Sqs, index: u32, partitions: u32) -> u32 {
     let (all, partitions) = (settings.concurrency.get(), partitions.max(1));
     all / partitions + u32::from(index < all % partitions)

@@ -12,38 +12,37 @@ use super::{CALL_MAX, ReceiveError};
 use crate::base::rng::Rng;
 use crate::base::time::{Backoff, Mono};
 
-/// The most receives at once. At 10 ms each (the latency of SQS within its region) 8 of them return
-/// 8,000 messages per second, more than one node can deliver.
+/// Maximum concurrent receives. At 10 ms in-region latency, eight yield 8,000 messages per second,
+/// more than one node can deliver.
 const AT_ONCE: usize = 8;
 
 /// How long a receive waits until it can request ten messages, while the queue is known to have
 /// more; the same as for deletes.
 const LINGER: Duration = super::LINGER;
 
-/// The wait of a receive while another one is running: long enough that SQS asks all its servers,
-/// and short enough that an empty queue soon has only one.
+/// Wait time of additional concurrent receives: long enough for SQS to query all its servers, and
+/// short enough that an empty queue soon returns to a single long poll.
 const PARALLEL_WAIT: Duration = Duration::from_secs(1);
 
 /// How long receives must have been full, with concurrency to spare, before another poller is
 /// requested.
 const FULL_FOR: Duration = Duration::from_secs(5);
 
-/// The first and the longest delay after a failed receive. A missing queue is polled twice a
-/// minute.
+/// Backoff after a failed receive. A missing queue is polled twice a minute.
 const RETRY: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(30));
 
-/// How often a receive is repeated under the same attempt id after its response was lost. SQS
-/// remembers the id for five minutes.
+/// Maximum retries of a receive under the same attempt ID after a lost response. SQS retains the ID
+/// for five minutes.
 const REPEATS_MAX: u32 = 5;
 
-/// Whether another poller would help.
+/// Scaling hint for the number of pollers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Need {
-    /// Yes: receives are full, and there is concurrency to spare.
+    /// Scale out: receives are full and concurrency is available.
     More,
     /// No change.
     Same,
-    /// One less would do: the queue was found empty.
+    /// Scale in: the queue was empty.
     Fewer,
 }
 
@@ -72,7 +71,7 @@ pub(super) struct Polls {
     not_before: Option<Mono>,
     full_since: Option<Mono>,
     was_empty: bool,
-    /// Until then each receive requests one message.
+    /// Time until which each receive requests only one message.
     single_until: Option<Mono>,
 }
 
@@ -95,10 +94,9 @@ impl Polls {
         }
     }
 
-    /// Requests single messages until then, because a message of a FIFO queue failed. A larger
-    /// receive would return it together with the messages behind it, which cannot start before it
-    /// succeeds. Each time that would use up one of their receives, until they end as dead letters
-    /// that were never handled. Several receives run at once instead.
+    /// Limits receives to one message each, run in parallel, until `until`, after a FIFO message
+    /// failed. Larger receives would also return the messages blocked behind it, raising their
+    /// receive counts until they are dead-lettered unhandled.
     pub(super) fn request_singly(&mut self, until: Mono) {
         self.single_until = self.single_until.max(Some(until));
     }

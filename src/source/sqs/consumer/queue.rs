@@ -1,4 +1,4 @@
-//! What the service says about a queue.
+//! SQS queue identity and attributes.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use std::time::Duration;
 /// of SQS, because a FIFO queue does not report the limit but returns no more messages.
 const IN_FLIGHT_MAX: u64 = 120_000 * 9 / 10;
 
-/// A queue that was found.
+/// A queue's name and resolved URL.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FoundQueue {
     pub name: String,
@@ -36,12 +36,12 @@ impl QueueAttributes {
     }
 }
 
-/// The redrive policy: where messages go that failed too often.
+/// The redrive policy, which sends repeatedly failing messages to a dead-letter queue.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Redrive {
     /// The ARN of the dead-letter queue.
     pub target: String,
-    /// How often a message may be received.
+    /// The maximum receive count before a message is dead-lettered.
     pub max_receives: u32,
 }
 

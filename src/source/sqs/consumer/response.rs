@@ -1,6 +1,4 @@
 //! Interprets a component's response to a delivery.
-//!
-//! Knows nothing of HTTP except status codes.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -10,26 +8,26 @@ use serde::Deserialize;
 /// The outcome of a delivery.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Outcome {
-    /// It was handled, except for the messages in the report.
+    /// The delivery succeeded, except for the messages listed in the report.
     Done(Report),
-    /// The component will never accept the messages: 4xx, except for those that mean "later".
+    /// Permanently rejected with a non-retryable 4xx status.
     Refused,
-    /// It failed and may be tried again.
+    /// The delivery failed and may be retried.
     Failed,
     /// There was no response in time.
     TimedOut,
-    /// The component is busy, and may have said for how long.
+    /// The component is overloaded, with an optional retry delay.
     Busy(Option<Duration>),
     /// No instance got the messages.
     Unserved,
 }
 
-/// Which messages of a delivery were handled.
+/// Per-message results of a delivery (partial batch response).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Report {
-    /// All of them.
+    /// All messages succeeded.
     Good,
-    /// All except these, by message id.
+    /// All messages succeeded except those with these IDs.
     Failed(BTreeSet<String>),
     /// The report is invalid: no message counts as handled.
     Malformed,
@@ -46,7 +44,7 @@ impl Report {
     }
 }
 
-/// 4xx codes that are no rejections: they ask for the same request again.
+/// Retryable 4xx status codes.
 const LATER: [u16; 2] = [408, 425];
 
 #[derive(Deserialize)]
@@ -62,7 +60,7 @@ struct Item {
 }
 
 /// Interprets a response. `ids` are the messages of a batch; without them the body is ignored.
-/// `body` is `None` if it was too long to keep. `pause` is the pause that the response asks for.
+/// `body` is `None` if it was too long to keep. `pause` is the backoff requested by the response.
 pub fn read(
     status: u16,
     pause: Option<Duration>,
@@ -89,7 +87,7 @@ fn report(body: Option<&[u8]>, ids: &BTreeSet<&str>) -> Report {
     }
     let failures = match serde_json::from_slice::<Option<Batch>>(body) {
         Ok(batch) => batch.and_then(|batch| batch.failures).unwrap_or_default(),
-        // A text such as `ok` is no report. Invalid JSON was meant to be one.
+        // Plain text such as `ok` is not a report; a broken JSON object is a malformed one.
         Err(_) if !matches!(body.trim_ascii_start().first(), Some(b'{')) => return Report::Good,
         Err(_) => return Report::Malformed,
     };

@@ -1,4 +1,5 @@
-//! Consumers against a simulated queue, in virtual time: checks the invariants whatever fails.
+//! Runs consumers against a simulated queue in virtual time, and checks their invariants under
+//! fault injection.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -619,7 +620,7 @@ struct World {
     /// The percentage of calls that fail, and of those whose response is lost.
     faults: u64,
     stored: Vec<Stored>,
-    /// For lost responses: which messages they had, with which receipts.
+    /// The messages and receipt handles of each lost response.
     attempts: BTreeMap<u64, Vec<(usize, u64)>>,
     events: BTreeMap<(u64, u64), Event>,
     running: BTreeMap<u64, Vec<u64>>,
@@ -796,8 +797,7 @@ impl World {
         match self.by_receipt(receipt) {
             Some(stored) if stored.visible > now => {
                 stored.visible = now + u64::try_from(after.as_millis()).expect("small");
-                // If it has used up its receives, it goes to the dead-letter queue at the next
-                // receive.
+                // A message at its maximum receive count is dead-lettered on the next receive.
                 EntryResult::Done
             }
             _ => EntryResult::Gone,
@@ -1018,8 +1018,8 @@ fn world(seed: u64, fifo: bool) {
                     "not empty: {consumer:?}"
                 );
                 for (id, stored) in world.stored.iter().enumerate() {
-                    // With faults a message may use up its receives without success: that is the
-                    // queue's rule, not a loss.
+                    // Under faults, a message may exhaust its receive count. That is the redrive
+                    // policy at work, not message loss.
                     assert!(
                         stored.handled || stored.receives >= 5,
                         "{id} is lost: {stored:?}"

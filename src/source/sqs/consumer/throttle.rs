@@ -1,5 +1,5 @@
-//! Adapts how many messages the component handles at once: more while it succeeds, half as many
-//! when it is busy or does not respond in time, and none while it has asked for a pause.
+//! AIMD concurrency limit for deliveries: grows on success, halves on overload or timeout, and
+//! pauses on request.
 //!
 //! All queues of a source share one throttle.
 
@@ -10,16 +10,14 @@ use super::backoff::call_delay;
 use crate::base::rng::Rng;
 use crate::base::time::Mono;
 
-/// The initial concurrency, if the source allows it: ten receives. It doubles with each round of
-/// successes, so it only matters for slow requests; and a component that can handle less will say
-/// so.
+/// Initial concurrency (ten receives), if the source allows it. Slow start doubles it each round,
+/// so it matters only for slow requests.
 const FIRST: u32 = 100;
 
-/// The longest pause that a response can ask for: the longest delay of an SQS message.
+/// The maximum backoff that a response can request, equal to the maximum SQS message delay.
 const PAUSE_MAX: Duration = Duration::from_secs(15 * 60);
 
-/// The unit of the concurrency is a millionth of a message: fine enough to add one message per
-/// round at the highest concurrency.
+/// Fixed-point scale of the limit; precise enough for additive increase at maximum concurrency.
 const PARTS: u64 = 1_000_000;
 
 /// The adaptive concurrency of one poller.
@@ -28,18 +26,18 @@ pub(super) struct Throttle {
     max: u32,
     /// In units of 1 / [`PARTS`].
     allowed: u64,
-    /// Doubles with each round of successes until the first failure.
+    /// Whether in slow start, doubling each round until the first overload.
     is_fast: bool,
-    /// When it was last halved. Deliveries that began earlier say nothing new.
+    /// Time of the last multiplicative decrease. Earlier deliveries do not trigger another.
     cut: Option<Mono>,
     paused: Option<Mono>,
-    /// How many rounds in a row were rejected.
+    /// The number of consecutive rejected rounds.
     refused: u32,
     rng: Rng,
 }
 
 impl Throttle {
-    /// At most `max` messages at once.
+    /// Creates a throttle that allows at most `max` concurrent messages.
     pub(super) fn new(max: u32, rng: Rng) -> Self {
         let allowed = u64::from(FIRST.min(max).max(1)) * PARTS;
         Self {
@@ -71,8 +69,8 @@ impl Throttle {
         self.paused
     }
 
-    /// The outcome of a delivery of `count` messages that began at `begun`. `pause` is what the
-    /// component asked for; for [`Outcome::Unserved`] it is when to try again.
+    /// Records the outcome of a delivery of `count` messages that started at `begun`. `pause` is
+    /// the backoff requested by the component, or the retry delay for [`Outcome::Unserved`].
     pub(super) fn handle(
         &mut self,
         now: Mono,
@@ -93,7 +91,8 @@ impl Throttle {
             }
             Outcome::TimedOut => self.cut(now, is_new),
             Outcome::Busy(_) | Outcome::Unserved => {
-                // All messages of a round are rejected one by one: pause once for all of them.
+                // The messages of a round are rejected individually, but should trigger only one
+                // backoff.
                 if is_new {
                     let wait = call_delay(self.refused, &mut self.rng);
                     self.refused = self.refused.saturating_add(1);

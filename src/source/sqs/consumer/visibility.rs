@@ -1,7 +1,5 @@
-//! Visibility timeouts. They are short, so that the messages of a node that dies are soon visible
-//! again, and are extended for as long as a message is held.
-//!
-//! Does not care what happens to a message meanwhile.
+//! Visibility timeout heartbeats. Timeouts are short so that a dead node's messages reappear
+//! quickly, and are extended while a message is held.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,15 +7,15 @@ use std::time::Duration;
 use super::{CALL_MAX, Call, Consumer, Effect, EntryResult, Held, State, backoff};
 use crate::base::time::Mono;
 
-/// A message can be held this long after its receive, however often the timeout is extended: the
-/// limit of SQS (12 h), less a minute for differences between the clocks.
+/// Maximum time a message can be held, including extensions: the SQS limit of 12 h, minus a minute
+/// for clock skew.
 const HOLD_MAX: Duration = Duration::from_secs(12 * 3600 - 60);
 
 /// When to extend a visibility timeout, in percent of its length. More than half of it is then left
 /// for retries.
 const EXTEND_AT: u32 = 40;
 
-/// Timeouts that are due this much later share the call, in percent of the length.
+/// Window for batching upcoming extensions, as a percentage of the timeout.
 const BATCH_WITHIN: u32 = 10;
 
 /// A shorter extension is not worth a call.
@@ -41,7 +39,7 @@ impl Consumer {
         self.extensions.insert((due, key));
     }
 
-    /// Gives up messages whose visibility timeout has ended.
+    /// Abandons messages whose visibility timeout has expired.
     pub(super) fn expire(&mut self, now: Mono) {
         while let Some((_, key)) = self.ends.first().copied().filter(|(ends, _)| *ends <= now) {
             self.give_up(now, key);
@@ -129,7 +127,7 @@ impl Consumer {
                 self.counters.extended += 1;
                 self.renew(key, at, at.after(length), None);
             }
-            // Perhaps because it was just deleted; the result of that call will show it.
+            // The message may just have been deleted; the delete call's result will settle that.
             EntryResult::Gone if held.state == State::Handled => {}
             EntryResult::Gone => self.give_up(now, key),
             EntryResult::Failed => {

@@ -1,8 +1,7 @@
-//! Messages that were received but not delivered yet. They wait in one line, or in one line per
-//! group of a FIFO queue, where the next message may only start when no other of the group is in
-//! progress.
+//! Buffer of received but undelivered messages. FIFO queues have one queue per message group, with
+//! one delivery in progress at a time.
 //!
-//! Knows messages only by their keys, which grow in the order of arrival.
+//! Messages are identified by keys that increase in arrival order.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -10,7 +9,7 @@ use std::sync::Arc;
 #[derive(Debug, Default)]
 struct Group {
     waiting: VecDeque<u64>,
-    /// Messages of this group that have left the line and are not finished.
+    /// Number of this group's messages in progress.
     busy: usize,
 }
 
@@ -40,7 +39,7 @@ impl WaitingMessages {
         self.waiting
     }
 
-    /// The first message in line; not for FIFO queues.
+    /// The oldest waiting message. Not applicable to FIFO queues.
     pub(super) fn first(&self) -> Option<u64> {
         self.line.front().copied()
     }
@@ -55,7 +54,7 @@ impl WaitingMessages {
         });
     }
 
-    /// Puts a message back at the front of its line, because its delivery reached no instance.
+    /// Requeues a message at the front after its delivery reached no instance.
     pub(super) fn push_front(&mut self, key: u64, group: Option<&Arc<str>>) {
         self.waiting += 1;
         self.change(group, |line| {
@@ -133,7 +132,7 @@ impl WaitingMessages {
         taken
     }
 
-    /// A message that had left its line is finished.
+    /// Marks an in-progress message as finished.
     pub(super) fn ended(&mut self, group: Option<&Arc<str>>) {
         if !self.fifo {
             return;
@@ -149,7 +148,8 @@ impl WaitingMessages {
         group.cloned().unwrap_or_else(|| Arc::from(""))
     }
 
-    /// Changes a line. `with` returns how many messages it took out; these are now in progress.
+    /// Mutates a group's queue. `with` returns the number of messages it dequeued, which become in
+    /// progress.
     fn change(&mut self, group: Option<&Arc<str>>, with: impl FnOnce(&mut VecDeque<u64>) -> usize) {
         if !self.fifo {
             self.waiting -= with(&mut self.line);
