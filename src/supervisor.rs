@@ -1,9 +1,9 @@
-//! The parent process of an instance that is a job or a function: it speaks HTTP to the node, and
-//! to its child what the child understands. For any instance that calls other components it first sets
-//! up their names, and then gives way to the program of a service or a worker.
+//! Parent process of job and function instances. Translates the node's HTTP requests to stdio or
+//! the Lambda Runtime API. For any instance that uses the service mesh, it first sets up the mesh
+//! names; for a service or worker it then execs the command.
 //!
-//! A small program of its own, because it is in every such instance, also in containers, and lives
-//! on when the daemon is restarted. So this module uses no other one, except for the frames of `session`.
+//! Shipped as a small standalone binary, because it runs inside containers and survives daemon
+//! restarts. It therefore depends on no other module except the `session` frames.
 
 mod body;
 mod clock;
@@ -32,10 +32,10 @@ pub use function::NOT_STARTED;
 pub use settings::VARIABLE;
 use settings::{Calls, Kind, Settings};
 
-/// The exit code for faults of the supervisor or its settings, as `docker run` has it.
+/// Exit code for supervisor or configuration errors, as in `docker run`.
 const FAULT: u8 = 125;
 
-/// Why the supervisor ends without a result of its child.
+/// A fatal error of the supervisor itself.
 #[derive(Debug, thiserror::Error)]
 enum SupervisorError {
     #[error("MAELSTROM_SUPERVISOR is not set: a Maelstrom node starts this program and sets it")]
@@ -50,8 +50,7 @@ enum SupervisorError {
     System(&'static str, #[source] io::Error),
 }
 
-/// Runs the command that the arguments name, until it has ended. Settings come from the variable
-/// `MAELSTROM_SUPERVISOR`.
+/// Runs the command in `arguments` to completion, configured by `MAELSTROM_SUPERVISOR`.
 pub fn run(arguments: impl Iterator<Item = OsString>) -> ExitCode {
     let arguments: Vec<OsString> = arguments.collect();
     if arguments.first().is_some_and(exec::is_role) {
@@ -103,12 +102,12 @@ fn supervise(command: Vec<OsString>) -> Result<u8, SupervisorError> {
             Kind::Check | Kind::Exec | Kind::Keeper => Ok(0),
         }
     });
-    // A job has already stored its code, before its answer.
+    // Jobs have already stored their exit code before responding.
     settings.store_exit_code(*result.as_ref().unwrap_or(&FAULT));
     result
 }
 
-/// Returns when the program can call other components with its first instruction.
+/// Sets up the service mesh, blocking until it is ready for calls.
 fn prepare_calls(calls: &Calls, kind: Kind) -> Result<(), SupervisorError> {
     if let Some(hosts) = &calls.hosts {
         mounts::replace_hosts(hosts)
@@ -122,8 +121,7 @@ fn prepare_calls(calls: &Calls, kind: Kind) -> Result<(), SupervisorError> {
     started.map_err(|error| SupervisorError::System("open the sockets for calls", error))
 }
 
-/// Replaces this process by the command, which so is process 1 in a container. Returns only if the
-/// command cannot be started.
+/// Execs the command, making it PID 1 in a container. Returns only on failure.
 fn exec(command: &[OsString], settings: &Settings) -> u8 {
     let mut program = Command::new(&command[0]);
     program.args(&command[1..]).env_remove(VARIABLE);
@@ -138,7 +136,7 @@ fn exec(command: &[OsString], settings: &Settings) -> u8 {
     start_failure(&error)
 }
 
-/// The exit code for a command that cannot be started, as `docker run` has it.
+/// Maps a spawn error to an exit code, as in `docker run`.
 fn start_failure(error: &io::Error) -> u8 {
     if error.kind() == io::ErrorKind::NotFound {
         127

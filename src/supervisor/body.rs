@@ -1,5 +1,5 @@
-//! The body of an answer to the node. One that is sent in parts looks complete only if its end was
-//! sent: whatever else happens breaks the connection.
+//! Response bodies sent to the node. A streamed body without an explicit end aborts the connection,
+//! so truncation is always detectable.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -11,16 +11,16 @@ use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use tokio::sync::mpsc;
 
-/// The parts that wait for a slow reader: 256 KiB, as outputs are read in chunks of 16 KiB.
+/// Chunks buffered for a slow reader: 256 KiB at 16 KiB each.
 const PARTS_MAX: usize = 16;
 
-/// The answer ends before its end.
+/// The body was truncated.
 #[derive(Debug, thiserror::Error)]
 #[error("the answer is incomplete")]
 pub(super) struct Incomplete;
 
-/// Reads a body to its end. Returns none if it is longer than `max`: the rest is read all the same,
-/// since a client that cannot send all may miss the answer.
+/// Collects a body; `None` if it exceeds `max`. The excess is still drained, since a client blocked
+/// on sending may miss the response.
 pub(super) async fn collect(mut body: Incoming, max: usize) -> Result<Option<Bytes>, Incomplete> {
     let mut first = Bytes::new();
     let mut all = BytesMut::new();
@@ -33,7 +33,7 @@ pub(super) async fn collect(mut body: Incoming, max: usize) -> Result<Option<Byt
         if length > max {
             all.clear();
         } else if length == data.len() {
-            // Most bodies come in one piece, which needs no copy.
+            // Most bodies arrive as a single chunk, which needs no copy.
             first = data;
         } else {
             all.extend_from_slice(&std::mem::take(&mut first));
@@ -47,7 +47,7 @@ pub(super) async fn collect(mut body: Incoming, max: usize) -> Result<Option<Byt
 #[derive(Debug)]
 pub(super) enum Part {
     Data(Bytes),
-    /// The trailers may be empty.
+    /// End of the body, with possibly empty trailers.
     End(HeaderMap),
 }
 
@@ -59,7 +59,7 @@ pub(super) enum AnswerBody {
 }
 
 impl AnswerBody {
-    /// A body whose parts are sent later.
+    /// Creates a channel-backed streaming body.
     pub(super) fn parts() -> (mpsc::Sender<Part>, Self) {
         let (sender, receiver) = mpsc::channel(PARTS_MAX);
         (sender, Self::Parts(receiver))

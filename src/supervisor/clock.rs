@@ -1,4 +1,4 @@
-//! Reads the clocks and writes times in the forms that functions and their tools expect.
+//! Clock access and AWS-compatible timestamp formats.
 
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
@@ -14,7 +14,7 @@ pub(super) fn now() -> Instant {
     Instant::now()
 }
 
-/// Milliseconds since 1970.
+/// Milliseconds since the Unix epoch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Timestamp(pub(super) u64);
 

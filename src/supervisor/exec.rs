@@ -1,8 +1,7 @@
-//! The parent of a command of `maelctl exec`. It speaks the frames of `session` on its standard input and
-//! output, and gives the command pipes or a terminal. When its own input ends, for whatever reason, it ends
-//! the command and all that the command has started.
+//! Supervisor for `maelctl exec`. Exchanges `session` frames over stdin and stdout, and connects
+//! the command to pipes or a PTY. When stdin closes, it terminates the command and its descendants.
 //!
-//! Knows nothing of nodes, and is the same in a container and beside a program.
+//! Used by both runtimes.
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -29,19 +28,18 @@ pub const SESSION: &str = "--exec-session";
 /// The first argument of a supervisor that only keeps a temporary instance running.
 pub const IDLE: &str = "--exec-idle";
 
-/// The first argument of the process that becomes the command. Only `unsafe` code could give a child its
-/// terminal without this step.
+/// First argument of the trampoline process that execs the command. Avoids `unsafe` code for
+/// setting the controlling terminal.
 const BECOME: &str = "--exec-become";
 
-/// How long a command has after SIGHUP. A shell saves its history, and a client of a database says goodbye.
+/// Grace period after SIGHUP, so shells can save history and database clients can disconnect.
 const HANGUP_GRACE: Duration = Duration::from_secs(2);
 
-/// How often the processes that are left are killed, and the pause after each time. Each round finds the
-/// children of the one before.
+/// Maximum kill rounds. Each round finds the processes orphaned by the previous one.
 const KILL_ROUNDS: u32 = 100;
 const KILL_PAUSE: Duration = Duration::from_millis(5);
 
-/// Whether the first argument of a supervisor is one of this module.
+/// Whether `argument` selects one of this module's modes.
 pub fn is_role(argument: &OsString) -> bool {
     [SESSION, IDLE, BECOME].iter().any(|role| argument == role)
 }
@@ -55,7 +53,7 @@ pub(super) fn run(arguments: &[OsString]) -> u8 {
             let Err(error) = exec.and_then(|exec| serve(&exec)) else {
                 return 0;
             };
-            // The node shows it to the user in place of the first frame.
+            // The node shows this error to the user in place of the first frame.
             _ = write!(io::stdout(), "{error}");
             FAULT
         }
@@ -65,7 +63,7 @@ pub(super) fn run(arguments: &[OsString]) -> u8 {
     }
 }
 
-/// What the other threads tell the first one.
+/// Events sent from helper threads to the main thread.
 enum Event {
     Exited(u8),
     /// All output of the command was sent.
@@ -73,7 +71,7 @@ enum Event {
     ClientGone,
 }
 
-/// Our ends of the pipes or the terminal of the command.
+/// Parent-side ends of the command's pipes or PTY.
 struct Ends {
     input: File,
     stdout: File,
@@ -81,18 +79,18 @@ struct Ends {
     terminal: Option<OwnedFd>,
 }
 
-/// Only fails before the first frame.
+/// Runs a session. Can fail only before the first frame is sent.
 fn serve(exec: &Exec) -> io::Result<()> {
     rustix::process::set_child_subreaper(Some(rustix::process::getpid()))?;
     let (child, ends) = start(exec)?;
     send(&Frame::Started);
-    // There is room for each event, as each comes once.
+    // One slot per event, since each is sent once.
     let (events, happened) = sync_channel(3);
     let tell = |work: Box<dyn FnOnce() -> Event + Send>| {
         let events = events.clone();
         thread::spawn(move || events.send(work()));
     };
-    // One more for the end of the input.
+    // One extra slot for EOF.
     let (input, waiting) = sync_channel(WINDOW + 1);
     let is_terminal = ends.terminal.is_some();
     thread::spawn(move || write_input(&waiting, ends.input, is_terminal));
@@ -122,14 +120,14 @@ fn serve(exec: &Exec) -> io::Result<()> {
         match happened.recv() {
             Ok(Event::Exited(exited)) => {
                 code = Some(exited);
-                // They would keep its outputs open.
+                // Surviving children would keep the output pipes open.
                 kill_children();
             }
             Ok(Event::Drained) => is_drained = true,
             Ok(Event::ClientGone) | Err(_) => break,
         }
-        // This process stays until the client has the frame: Docker drops the output of a process soon
-        // after its end.
+        // Stay alive until the client has the exit frame: Docker discards output soon after a
+        // process exits.
         if let (Some(code), true) = (code, is_drained) {
             thread::spawn(move || send(&Frame::Exit(code)));
         }
@@ -147,7 +145,7 @@ fn serve(exec: &Exec) -> io::Result<()> {
 fn start(exec: &Exec) -> io::Result<(Pid, Ends)> {
     let mut command = Command::new("/proc/self/exe");
     command.arg(BECOME).args(&exec.command);
-    // The container of a job has it.
+    // Job containers have this variable set.
     command.env_remove(VARIABLE);
     command.envs(exec.term.iter().map(|term| ("TERM", term)));
     let file = |end: OwnedFd| File::from(end);
@@ -175,7 +173,7 @@ fn start(exec: &Exec) -> io::Result<(Pid, Ends)> {
     Ok((Pid::from_child(&command.spawn()?), ends))
 }
 
-/// Both sides of a new pseudoterminal.
+/// Opens a PTY pair.
 fn open_terminal(size: TerminalSize) -> io::Result<(OwnedFd, OwnedFd)> {
     let flags = OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC;
     let ours = rustix::pty::openpt(flags)?;
@@ -216,18 +214,18 @@ fn become_command(command: &[OsString]) -> u8 {
     start_failure(&error)
 }
 
-/// A failure means that the client is gone, which [`read_client`] notices.
+/// Sends a frame. Errors mean a disconnect, which [`read_client`] detects.
 fn send(frame: &Frame) {
     let _one_at_a_time = io::stdout().lock();
     super::log::write(super::log::Stream::Stdout, &frame.encode());
 }
 
-/// Returns when the client is gone.
+/// Reads client frames until the client disconnects.
 fn read_client(input: &SyncSender<Bytes>, terminal: Option<&OwnedFd>) {
     let (mut received, mut buffer) = (BytesMut::new(), vec![0; CHUNK]);
     loop {
         match Frame::take(&mut received) {
-            // A client that ignores the window loses its session, and not a part of its input.
+            // On a flow control violation, end the session rather than drop input.
             Ok(Some(Frame::Input(bytes))) => match input.try_send(bytes) {
                 Ok(()) => {}
                 Err(_) => return,
@@ -246,7 +244,7 @@ fn read_client(input: &SyncSender<Bytes>, terminal: Option<&OwnedFd>) {
 fn write_input(waiting: &Receiver<Bytes>, input: File, is_terminal: bool) {
     let mut input = Some(input);
     for bytes in waiting {
-        // The input of a terminal has no end. A command that has closed its input gets no more.
+        // EOF does not close a terminal. Discard input once the command has closed stdin.
         let is_over = bytes.is_empty() && !is_terminal;
         input.take_if(|input| is_over || input.write_all(&bytes).is_err());
         if input.is_some() {
@@ -255,7 +253,7 @@ fn write_input(waiting: &Receiver<Bytes>, input: File, is_terminal: bool) {
     }
 }
 
-/// Returns when no process has the other end any more. A terminal reports that as an error.
+/// Forwards output until all writers have closed it, which a PTY reports as an error.
 fn send_output(mut output: File, frame: fn(Bytes) -> Frame) {
     let mut buffer = vec![0; CHUNK];
     while let Ok(count @ 1..) = output.read(&mut buffer) {
@@ -263,7 +261,7 @@ fn send_output(mut output: File, frame: fn(Bytes) -> Frame) {
     }
 }
 
-/// The exit code of the child. Meanwhile reaps the orphans that end.
+/// Waits for the child's exit code, reaping orphans meanwhile.
 fn wait_for(child: Pid) -> u8 {
     loop {
         match rustix::process::wait(WaitOptions::empty()) {
@@ -274,8 +272,8 @@ fn wait_for(child: Pid) -> u8 {
     }
 }
 
-/// Kills all descendants, whatever session they have moved to. Orphans become children of the first
-/// thread, which must be the caller.
+/// Kills all descendants, across sessions. Must run on the main thread, to which orphans are
+/// reparented.
 fn kill_children() {
     for _ in 0..KILL_ROUNDS {
         let children = std::fs::read_to_string("/proc/thread-self/children").unwrap_or_default();

@@ -1,5 +1,5 @@
-//! A function made for AWS Lambda, unchanged: its runtime client asks this process for events over
-//! the Runtime API, and the node sends events here over HTTP.
+//! Runs unmodified AWS Lambda functions. The node posts events over HTTP, and the function's
+//! runtime client polls for them through the Runtime API.
 
 mod environment;
 mod events;
@@ -32,10 +32,10 @@ use super::{SupervisorError, log, server};
 use instance::Instance;
 pub use runtime_process::NOT_STARTED;
 
-/// Connections that wait to be accepted.
+/// Listen backlog.
 const BACKLOG: u32 = 1024;
 
-/// Runs the function until it is told to end or cannot go on.
+/// Runs the function until shutdown or a fatal error.
 pub(super) async fn run(settings: &Settings, command: &[OsString]) -> Result<u8, SupervisorError> {
     let mut signals = Signals::new()?;
     let reaper = Reaper::start()?;
@@ -50,7 +50,7 @@ pub(super) async fn run(settings: &Settings, command: &[OsString]) -> Result<u8,
         .map_err(|error| SupervisorError::Listen(any_port, error))?;
     let instance = Rc::new(Instance::new(settings.function.clone()));
     let calls = Rc::clone(&instance);
-    // Only the function itself may take its events.
+    // Restrict the Runtime API to the function's own user.
     let user = settings
         .node_user
         .map(|_| rustix::process::geteuid().as_raw());
@@ -73,7 +73,7 @@ pub(super) async fn run(settings: &Settings, command: &[OsString]) -> Result<u8,
         () = signals.next_end() => {
             tokio::select! {
                 () = instance.shut_down() => {}
-                // Asked again: at once.
+                // A second signal forces an immediate exit.
                 () = signals.next_end() => {}
             }
             Ok(0)
@@ -84,7 +84,7 @@ pub(super) async fn run(settings: &Settings, command: &[OsString]) -> Result<u8,
     result
 }
 
-/// Reserves the port. Nobody can connect before the function is ready.
+/// Binds the port without listening, so connections are refused until the function is ready.
 fn bind(address: SocketAddr) -> io::Result<TcpSocket> {
     let socket = if address.is_ipv4() {
         TcpSocket::new_v4()
@@ -96,7 +96,7 @@ fn bind(address: SocketAddr) -> io::Result<TcpSocket> {
     Ok(socket)
 }
 
-/// Takes events of the node, from the moment when the function first asks for one.
+/// Accepts events from the node once the function has initialized.
 async fn serve(instance: &Rc<Instance>, socket: TcpSocket, user: Option<u32>) -> io::Result<u8> {
     instance.ready().await;
     let listener = socket.listen(BACKLOG)?;

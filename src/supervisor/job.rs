@@ -1,5 +1,4 @@
-//! A job: a command that runs once, for one event. The body of the request is its standard input;
-//! its standard output is the answer.
+//! Jobs: a command run once per event, with the request body as stdin and stdout as the response.
 
 mod answer;
 mod counted;
@@ -30,33 +29,32 @@ use super::{FAULT, SupervisorError, server, start_failure};
 use answer::{Answer, Outcome};
 use counted::Counted;
 
-/// A request with this header is no event: a node that was restarted asks whether the job has its
-/// event already. The answer has it too, with `yes` or `no`. If the value is the [`DELIVERY_ID`] of
-/// the event, the answer is that of the job: 202 while it runs, and then what its caller would get.
+/// Marks a status query, used by restarted nodes. The response sets it to `yes` or `no` depending
+/// on whether the job has its event. If the value matches the event's [`DELIVERY_ID`], the response
+/// is 202 while the job runs, and its result afterwards.
 const TAKEN: HeaderName = HeaderName::from_static("maelstrom-taken");
 
-/// Identifies the delivery of an event, so that another process of the node, or another node, can
-/// wait for its result. Also in the answer to whoever asks for it.
+/// Identifies a delivery, so that a restarted daemon or another node can await its result. Echoed
+/// in status responses.
 const DELIVERY_ID: HeaderName = HeaderName::from_static("maelstrom-delivery-id");
 
-/// Beside [`TAKEN`]: the job is to end, with this signal.
+/// Sent with [`TAKEN`] to terminate the job with the given signal.
 const END: HeaderName = HeaderName::from_static("maelstrom-end");
 
 /// A JSON array of strings that are appended to the command.
 const ARGUMENTS: &str = "maelstrom-arguments";
 
-/// How long a client may read nothing of the answer after the job has ended.
+/// Write inactivity timeout for the response after the job has exited.
 const ANSWER_MAX: Duration = Duration::from_secs(10);
 
 /// How long to wait for the event. The node stops an unused job much sooner.
 const EVENT_WAIT: Duration = Duration::from_secs(600);
 
-/// How long a job goes on, or keeps its result, while nobody asks for it: a daemon that is replaced or
-/// restarted is back after some seconds. Nodes search a second longer (`SEARCH` in
-/// `src/source/delivery.rs`).
+/// How long an unpolled job keeps running or retains its result; covers a daemon restart or
+/// upgrade. Nodes search one second longer (`SEARCH` in `src/source/delivery.rs`).
 const NODE_AWAY: Duration = Duration::from_secs(15);
 
-/// The time between the signal that asks a job to end and the kill.
+/// Grace period between the stop signal and SIGKILL.
 const GRACE: Duration = Duration::from_secs(10);
 
 /// The event, as the connection hands it to the job.
@@ -67,28 +65,28 @@ struct Event {
     answer: oneshot::Sender<Response<AnswerBody>>,
 }
 
-/// Takes the first request and refuses all others.
+/// One-shot gate that admits the first event and rejects the rest.
 struct Door {
     event: RefCell<Option<oneshot::Sender<Event>>>,
     /// The [`DELIVERY_ID`] of the event.
     delivery: RefCell<Option<HeaderValue>>,
-    /// The connection of the event is closed.
+    /// Notified when the event's connection closes.
     closed: Notify,
     is_closed: Cell<bool>,
-    /// Somebody has asked for the result.
+    /// Notified when the result is polled.
     asked: Notify,
     is_asked: Cell<bool>,
-    /// Somebody who asked has got it.
+    /// Notified when a poller has fetched the result.
     fetched: Notify,
     result: RefCell<Option<Outcome>>,
-    /// Somebody wants the job to end.
+    /// Notified when termination is requested.
     end: Notify,
     end_signal: Cell<Signal>,
     /// Bytes that were sent on all connections.
     sent: Rc<Cell<usize>>,
 }
 
-/// What a connection was for.
+/// The kind of request that a connection served.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Purpose {
     Question,
@@ -150,7 +148,7 @@ pub(super) async fn run(settings: &Settings, command: &[OsString]) -> Result<u8,
             start_failure(&error)
         }
     };
-    // First of all, so that a result that somebody has seen is never lost.
+    // Store the exit code before responding, so that an observed result is never lost.
     settings.store_exit_code(code);
     let is_alone = door.is_closed.get();
     let result = answer.finish(code).await;
@@ -172,18 +170,18 @@ async fn listen(settings: &Settings) -> io::Result<TcpListener> {
     TcpListener::from_std(listener)
 }
 
-/// What ends a job before its time.
+/// Conditions for terminating a job early.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Limits {
     time: Option<Duration>,
-    /// The signal for the case that the caller goes away. `None` if the job continues then.
+    /// Signal to send if the caller disconnects; `None` to keep running.
     without_caller: Option<Signal>,
-    /// Whether somebody else may ask for the result then.
+    /// Whether a delivery ID allows the result to be fetched after a disconnect.
     has_id: bool,
 }
 
 impl Limits {
-    /// `headers` are those of the event.
+    /// Reads the limits from the event's headers.
     fn of(headers: &HeaderMap) -> Self {
         let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
         let time = text("maelstrom-deadline-ms").and_then(|time| time.parse().ok());
@@ -193,11 +191,11 @@ impl Limits {
             time: time.map(Duration::from_millis),
             without_caller: match text("maelstrom-event") {
                 None | Some("http") => None,
-                // The call is not repeated, and its client can end the job by the id of the call.
+                // The call is not retried, and its client can stop the job by ID.
                 Some("call") if has_id && !is_repeated => None,
-                // Somebody pressed Ctrl-C.
+                // Treat a disconnect as Ctrl-C.
                 Some("call") => Some(Signal::INT),
-                // The event source sends the event again, and two must not run at once.
+                // The source will redeliver, and the two runs must not overlap.
                 Some(_) => is_repeated.then_some(Signal::TERM),
             },
             has_id,
@@ -205,7 +203,7 @@ impl Limits {
     }
 }
 
-/// Ends the job when its time is over, or when nobody waits for it any more.
+/// Terminates the job on timeout, on request, or when abandoned.
 async fn end_early(group: Group, limits: Limits, door: Rc<Door>) {
     let time_is_over = async {
         match limits.time {
@@ -218,9 +216,9 @@ async fn end_early(group: Group, limits: Limits, door: Rc<Door>) {
             return std::future::pending().await;
         };
         door.closed.notified().await;
-        // For the end of the answer.
+        // Re-arm the notification for the task awaiting response completion.
         door.closed.notify_one();
-        // The node may be back soon.
+        // Allow time for a daemon restart.
         let asked = || tokio::time::timeout(NODE_AWAY, door.asked.notified());
         while limits.has_id && asked().await.is_ok() {}
         signal
@@ -236,7 +234,7 @@ async fn end_early(group: Group, limits: Limits, door: Rc<Door>) {
     group.signal(Signal::KILL);
 }
 
-/// Runs the job to its end.
+/// Runs the job to completion.
 async fn play(process: Process, body: Incoming, mut signals: Signals, answer: &mut Answer) -> u8 {
     let Process {
         group,
@@ -263,7 +261,7 @@ async fn play(process: Process, body: Incoming, mut signals: Signals, answer: &m
             code = &mut ended => break code.unwrap_or(FAULT),
         }
     };
-    // Children that the job left behind may hold the pipes open: its end is the end of its output.
+    // Drain without waiting for EOF, since orphaned children may hold the pipes open.
     for _ in 0..REST_MAX {
         let Some((stream, count)) = outputs.rest(&mut buffer) else {
             break;
@@ -276,7 +274,8 @@ async fn play(process: Process, body: Incoming, mut signals: Signals, answer: &m
     if incomplete.get() { FAULT } else { code }
 }
 
-/// `maelstrom-run-id: 7` becomes `MAELSTROM_RUN_ID=7`. Other headers are the client's.
+/// Maps `maelstrom-*` headers to environment variables: `maelstrom-run-id: 7` becomes
+/// `MAELSTROM_RUN_ID=7`.
 fn variables(headers: &HeaderMap) -> impl Iterator<Item = (String, &OsStr)> {
     let ours = headers
         .iter()
@@ -289,7 +288,7 @@ fn variables(headers: &HeaderMap) -> impl Iterator<Item = (String, &OsStr)> {
 }
 
 impl Door {
-    /// Waits until the answer to the event was sent or cannot be.
+    /// Waits until the response is sent, fails or stalls.
     async fn answered(&self) {
         let mut before = None;
         while before != Some(self.sent.get()) {
@@ -316,7 +315,7 @@ impl Door {
         }
     }
 
-    /// Answers whoever asks for the event, and notes that somebody waits for it.
+    /// Handles a status query and records that the result is still awaited.
     fn inform(&self, question: &HeaderMap, purpose: &Cell<Purpose>) -> Response<AnswerBody> {
         let is_taken = self.event.borrow().is_none();
         let id = question.get(TAKEN).cloned();

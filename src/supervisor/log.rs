@@ -4,15 +4,15 @@ use rustix::event::{PollFd, PollFlags, poll};
 use rustix::fd::BorrowedFd;
 use rustix::io::Errno;
 
-/// One of the two outputs of a process. The numbers are those of Docker's frames.
+/// stdout or stderr. The values match Docker's stream frame types.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Stream {
     Stdout = 1,
     Stderr = 2,
 }
 
-/// Writes to the log at once. Waits if it is a pipe that is full: whoever reads the log sets the
-/// pace of the instance, as without a supervisor.
+/// Writes to the log unbuffered. Blocks on a full pipe, so the instance sees the same backpressure
+/// as without a supervisor.
 pub(super) fn write(stream: Stream, mut bytes: &[u8]) {
     let file: BorrowedFd<'_> = match stream {
         Stream::Stdout => rustix::stdio::stdout(),
@@ -23,16 +23,16 @@ pub(super) fn write(stream: Stream, mut bytes: &[u8]) {
             Ok(count) => bytes = &bytes[count..],
             Err(Errno::INTR) => {}
             Err(Errno::AGAIN) => {
-                // Somebody else made the file non-blocking.
+                // Another process made the descriptor non-blocking.
                 _ = poll(&mut [PollFd::new(&file, PollFlags::OUT)], None);
             }
-            // Nobody reads the log any more, or its disk is full. The instance goes on.
+            // Broken pipe or full disk; keep running.
             Err(_) => return,
         }
     }
 }
 
-/// Writes a line of the supervisor itself.
+/// Logs a supervisor message.
 pub(super) fn note(text: &str) {
     write(Stream::Stderr, note_line(text).as_bytes());
 }

@@ -1,8 +1,7 @@
-//! Files that only this instance sees: its hosts file, and a `/tmp` as a function has on AWS, where
-//! several instances may write to the same file. That `/tmp` is in memory and ends with the last process
-//! of the instance.
+//! Private mounts: a hosts file, and a per-instance `/tmp` as on AWS Lambda. The latter is a tmpfs
+//! that disappears with the instance's last process.
 //!
-//! What the instance is made of stays where it is, also below `/tmp`: somebody tries a function there.
+//! The instance's own files stay visible even under `/tmp`, where users often try out functions.
 
 use std::collections::BTreeSet;
 use std::ffi::{CString, OsString};
@@ -19,11 +18,11 @@ use rustix::thread::UnshareFlags;
 
 const TMP: &str = "/tmp";
 
-/// Gives this process and all that it will start a new `/tmp` of at most this size. Must be called before
-/// there is a second thread.
+/// Mounts a private `/tmp` of at most `bytes` for this process and its descendants. Must be called
+/// while single-threaded.
 ///
 /// # Errors
-/// This machine forbids it. The process must end then: half of it may have been done.
+/// The host forbids it. The process must then exit, since the change may be partial.
 pub(super) fn replace_tmp(bytes: u64, parts: &[PathBuf]) -> io::Result<()> {
     let folder = std::env::current_dir()?;
     if folder == Path::new(TMP) {
@@ -53,8 +52,8 @@ pub(super) fn replace_tmp(bytes: u64, parts: &[PathBuf]) -> io::Result<()> {
     std::env::set_current_dir(folder)
 }
 
-/// Gives this process and all that it will start another `/etc/hosts`. Must be called before there is a
-/// second thread.
+/// Bind-mounts `file` over `/etc/hosts` for this process and its descendants. Must be called while
+/// single-threaded.
 ///
 /// # Errors
 /// As [`replace_tmp`].
@@ -63,7 +62,7 @@ pub(super) fn replace_hosts(file: &Path) -> io::Result<()> {
     Ok(mount_bind_recursive(file, "/etc/hosts")?)
 }
 
-/// The entries of `/tmp` through which these paths lead.
+/// Returns the top-level entries of `/tmp` that contain these paths.
 fn entries<'a>(paths: impl Iterator<Item = &'a PathBuf>) -> BTreeSet<OsString> {
     let with_targets = paths.flat_map(|path| [Some(path.clone()), path.canonicalize().ok()]);
     let below = with_targets.flatten().filter_map(|path| {
@@ -76,7 +75,7 @@ fn entries<'a>(paths: impl Iterator<Item = &'a PathBuf>) -> BTreeSet<OsString> {
 fn separate_mounts() -> io::Result<()> {
     let (user, group) = (getuid().as_raw(), getgid().as_raw());
     match unshare(UnshareFlags::NEWNS) {
-        // Without the permission to mount, a user may do it in a namespace that has no other user.
+        // Fall back to an unprivileged user namespace.
         Err(Errno::PERM) => {
             unshare(UnshareFlags::NEWUSER | UnshareFlags::NEWNS)?;
             std::fs::write("/proc/self/setgroups", "deny")?;
@@ -85,7 +84,7 @@ fn separate_mounts() -> io::Result<()> {
         }
         result => result?,
     }
-    // What is mounted on the machine later still comes here, and nothing of ours goes there.
+    // Propagate mounts one way only, from the host into this namespace.
     let changes = MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC;
     Ok(mount_change("/", changes)?)
 }

@@ -1,32 +1,32 @@
-//! Which user of this machine has the other end of a TCP connection on loopback.
+//! Looks up the UID of a loopback TCP peer.
 //!
-//! The kernel tells that by one message of sock_diag(7). The message is written by hand, because the supervisor is a
-//! small program; `/proc/net/tcp` would cost tens of milliseconds on a busy node.
+//! Uses one sock_diag(7) message, encoded manually to keep the supervisor small. Reading
+//! `/proc/net/tcp` takes tens of milliseconds on a busy node.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 
 use rustix::net::{self, AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, netlink};
 
-/// `SOCK_DIAG_BY_FAMILY`, the type of question and answer.
+/// `SOCK_DIAG_BY_FAMILY`, the request and response message type.
 const BY_FAMILY: u16 = 20;
 
 /// `TCP_LISTEN`.
 const LISTEN: u8 = 10;
 
-/// The user whose socket has the address `peer` and is connected to `local`.
+/// Returns the UID that owns the socket connected from `peer` to `local`.
 ///
 /// # Errors
-/// No process has such a socket open any more, or the kernel does not tell.
+/// The socket is closed, or the kernel does not support the lookup.
 pub fn user_of(peer: SocketAddr, local: SocketAddr) -> io::Result<u32> {
     match look_up(peer, local)? {
-        // A closed socket counts as one of root, and a lookup falls back to one that listens.
+        // Reject closed sockets, which report root, and the kernel's fallback to a listener.
         (state, user, inode) if state != LISTEN && inode != 0 => Ok(user),
         _ => Err(io::ErrorKind::NotConnected.into()),
     }
 }
 
-/// Whether the kernel tells. Asks for the socket that listens at `local`.
+/// Checks for kernel support by looking up the listener at `local`.
 pub(super) fn is_supported(local: SocketAddr) -> bool {
     look_up(local, (local.ip(), 0).into()).is_ok()
 }
@@ -66,7 +66,7 @@ fn look_up(own: SocketAddr, other: SocketAddr) -> io::Result<(u8, u32, u32)> {
         protocol,
     )?;
     net::send(&socket, &parts.concat(), SendFlags::empty())?;
-    // The kernel has answered before `send` returns.
+    // The response is queued before `send` returns.
     let mut answer = [0; 88];
     let (length, _) = net::recv(&socket, &mut answer, RecvFlags::DONTWAIT)?;
     if length < answer.len() || answer[4..6] != BY_FAMILY.to_ne_bytes() {
@@ -95,7 +95,7 @@ mod tests {
             Some(rustix::process::geteuid().as_raw())
         );
         drop(client);
-        // A process that another test is starting has a copy for a moment.
+        // A child forked by another test may briefly hold the descriptor.
         assert!((0..1_000_000).any(|_| user_of(peer, local).is_err()));
         assert!(user_of(local, peer).is_ok() && user_of(local, local).is_err());
     }

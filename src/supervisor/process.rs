@@ -1,4 +1,4 @@
-//! Starts processes, each in a group of its own, passes signals on to them and reaps whatever ends.
+//! Spawns processes in their own groups, forwards signals and reaps children.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -19,28 +19,27 @@ use tokio::sync::oneshot;
 use super::SupervisorError;
 use super::log::Stream;
 
-/// Bytes that are read from an output at once.
+/// Output read size in bytes.
 pub(super) const CHUNK: usize = 16 * 1024;
 
-/// Chunks that are read at most when what is in the pipes is wanted at once: as much as two pipes can
-/// hold. Somebody may write for ever.
+/// Maximum chunks per drain: the capacity of two pipes. Bounded because a writer may never stop.
 pub(super) const REST_MAX: usize = 2 * 1024 * 1024 / CHUNK;
 
-/// How often to look for orphaned processes, and the pause after each time.
+/// Maximum rounds of killing orphans.
 const ORPHAN_ROUNDS: u32 = 20;
 const ORPHAN_PAUSE: Duration = Duration::from_millis(10);
 
-/// A process group, named by the process that was started.
+/// A process group, identified by its leader's PID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Group(Pid);
 
 impl Group {
-    /// Does nothing if the whole group has ended.
+    /// Signals the group, if it still exists.
     pub(super) fn signal(self, signal: Signal) {
         _ = rustix::process::kill_process_group(self.0, signal);
     }
 
-    /// Whether its first process has ended, perhaps a moment ago, or was killed and is ending.
+    /// Whether the leader has exited or is exiting.
     pub(super) fn has_ended(self) -> bool {
         let look = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
         let is_running = matches!(rustix::process::waitid(WaitId::Pid(self.0), look), Ok(None));
@@ -50,7 +49,7 @@ impl Group {
         }
     }
 
-    /// The most memory that its first process had so far, in MB.
+    /// Returns the leader's peak RSS in MB.
     pub(super) fn memory_used(self) -> u64 {
         let path = format!("/proc/{}/status", self.0.as_raw_pid());
         let status = std::fs::read_to_string(path).unwrap_or_default();
@@ -60,22 +59,22 @@ impl Group {
     }
 }
 
-/// Whether a process runs none of its own code any more, from its line in `/proc/PID/stat`. To free its
-/// memory takes a killed process up to some hundred milliseconds, in which its connections are open.
+/// Whether `/proc/PID/stat` shows an exiting process. A killed process can take hundreds of
+/// milliseconds to free its memory, with its connections still open.
 fn is_ending(stat: &str) -> bool {
-    /// The bit of a process that has begun to end, `PF_EXITING` of the kernel.
+    /// The kernel's `PF_EXITING` flag.
     const EXITING: u64 = 4;
     const KILLED: u64 = 1 << (Signal::KILL.as_raw() - 1);
-    // Its name is in parentheses and may contain some.
+    // The command name is parenthesized and may itself contain parentheses.
     let fields = stat.rsplit_once(')').map_or("", |(_, fields)| fields);
     let fields: Vec<&str> = fields.split_whitespace().collect();
-    // proc(5) counts the state, which comes first here, as number 3.
+    // `fields` starts at the state, which is field 3 in proc(5).
     let field = |number: usize| fields.get(number - 3)?.parse::<u64>().ok();
     let (flags, pending, exit_code) = (field(9), field(31), field(52));
     let stops = Signal::STOP.as_raw() as u64..=Signal::TTOU.as_raw() as u64;
     flags.is_some_and(|flags| flags & EXITING != 0)
         || pending.is_some_and(|pending| pending & KILLED != 0)
-        // Newer kernels have it as soon as the signal was sent. A stopped process has one too.
+        // Newer kernels set the exit code as soon as the signal is sent. Stop signals set it too.
         || exit_code.is_some_and(|code| code != 0 && !stops.contains(&code))
 }
 
@@ -84,14 +83,14 @@ pub(super) struct Process {
     pub(super) group: Group,
     pub(super) input: Option<pipe::Sender>,
     pub(super) outputs: Outputs,
-    /// The exit code, once the process has ended.
+    /// Receives the exit code when the process exits.
     pub(super) ended: oneshot::Receiver<u8>,
 }
 
-/// Waits for all children, also for those of children that have ended.
+/// Subreaper that waits for all children, including orphaned descendants.
 #[derive(Debug, Default)]
 pub(super) struct Reaper {
-    /// By process id.
+    /// Exit code channels by PID.
     waiting: RefCell<BTreeMap<i32, oneshot::Sender<u8>>>,
 }
 
@@ -119,11 +118,10 @@ impl Reaper {
         }
     }
 
-    /// Kills orphaned processes: the children of processes that have ended. They may have a session of
-    /// their own, so that no signal to a group reaches them.
+    /// Kills orphaned descendants, which may have escaped their process group.
     pub(super) fn end_orphans(self: Rc<Self>) {
         tokio::task::spawn_local(async move {
-            // Each round finds the children of the one before.
+            // Each round finds the processes orphaned by the previous one.
             for _ in 0..ORPHAN_ROUNDS {
                 let children = std::fs::read_to_string("/proc/thread-self/children");
                 let children = children.unwrap_or_default();
@@ -156,7 +154,8 @@ impl Reaper {
             .spawn()?;
         let pid = Pid::from_child(&child);
         let (sender, ended) = oneshot::channel();
-        // Nothing is reaped before this function returns: there is one thread.
+        // The supervisor is single-threaded, so the child cannot be reaped before this function
+        // returns.
         self.waiting.borrow_mut().insert(pid.as_raw_pid(), sender);
         let (Some(stdout), Some(stderr)) = (child.stdout.take(), child.stderr.take()) else {
             return Err(io::ErrorKind::BrokenPipe.into());
@@ -171,7 +170,7 @@ impl Reaper {
     }
 }
 
-/// As a shell has it: a signal counts as 128 and its number.
+/// Converts a wait status to a shell-style exit code (128 + signal).
 pub(super) fn exit_code(status: WaitStatus) -> u8 {
     let code = status
         .exit_status()
@@ -222,8 +221,7 @@ impl Outputs {
         }
     }
 
-    /// Reads what is in the pipes now. Does not ask the event loop, which may not know yet that there
-    /// is something to read.
+    /// Reads available output without blocking. Bypasses the reactor, whose readiness may be stale.
     pub(super) fn rest(&self, buffer: &mut [u8]) -> Option<(Stream, usize)> {
         for output in self.0.iter().filter(|output| output.is_open.get()) {
             match rustix::io::read(&output.pipe, &mut *buffer) {
@@ -239,7 +237,7 @@ impl Outputs {
 impl Output {
     async fn readable(&self) {
         if self.is_open.get() {
-            // An error is seen when the pipe is read.
+            // Any error will surface on the next read.
             _ = self.pipe.readable().await;
         } else {
             std::future::pending().await
@@ -281,7 +279,7 @@ impl Signals {
         .await
     }
 
-    /// The next one that asks a process to end.
+    /// Waits for a termination signal.
     pub(super) async fn next_end(&mut self) {
         let ends = [Signal::TERM, Signal::INT, Signal::HUP, Signal::QUIT];
         while !ends.contains(&self.next().await) {}
@@ -292,7 +290,7 @@ impl Signals {
 mod tests {
     use super::*;
 
-    /// The line of a process with these flags, pending signals and exit code.
+    /// Builds a `/proc/PID/stat` line.
     fn stat(flags: u64, pending: u64, exit_code: u64) -> String {
         let zeros = |count| "0 ".repeat(count);
         let (first, second, third) = (zeros(5), zeros(21), zeros(20));

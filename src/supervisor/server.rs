@@ -1,4 +1,4 @@
-//! Accepts connections and speaks HTTP/1.1 on them.
+//! Minimal HTTP/1.1 server.
 
 use std::convert::Infallible;
 use std::future::Future;
@@ -17,20 +17,20 @@ use tokio::sync::Semaphore;
 use super::body::{AnswerBody, Incomplete};
 use super::peer;
 
-/// Open connections. The node has one for each event and some that only look whether the port is
-/// open; a function has a few of its own.
+/// Maximum open connections: one per event, plus probes and a few from the function.
 const CONNECTIONS_MAX: usize = 512;
 
-/// The largest head of a request. Runtime clients send stack traces of up to 1 MiB in a header.
+/// Maximum request head size. Runtime clients send stack traces of up to 1 MiB in a header.
 const HEAD_MAX: usize = 2 * 1024 * 1024;
 
-/// The most headers of one message, as many as the node passes on.
+/// Maximum headers per message; matches the node's limit.
 const FIELDS_MAX: usize = 512;
 
-/// How long nothing is accepted after a failure, such as too many open files.
+/// Backoff after an accept error such as `EMFILE`.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// Runs `connection` for each connection, for ever. With `user`, those of other users than that one and root are closed.
+/// Accept loop that runs `connection` for each client. If `user` is set, only that UID and root are
+/// admitted.
 pub(super) async fn accept<F>(
     listener: TcpListener,
     user: Option<u32>,
@@ -68,8 +68,8 @@ where
     }
 }
 
-/// Answers the requests of a connection until it is closed. There is no time limit: a runtime
-/// client waits for its next event as long as none comes.
+/// Serves a connection until it closes. There is no timeout, since runtime clients long-poll
+/// indefinitely.
 pub(super) async fn serve<F>(
     stream: impl AsyncRead + AsyncWrite + Unpin,
     keep_alive: bool,
@@ -77,7 +77,7 @@ pub(super) async fn serve<F>(
 ) where
     F: Future<Output = Result<Response<AnswerBody>, Incomplete>>,
 {
-    // An error means that the connection broke, which each side of an exchange sees for itself.
+    // Ignore connection errors; both sides of an exchange observe them directly.
     _ = http1::Builder::new()
         .keep_alive(keep_alive)
         .max_buf_size(HEAD_MAX)

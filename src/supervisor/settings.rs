@@ -1,5 +1,4 @@
-//! What the node tells the supervisor, in one variable, and the exit code that it leaves to the
-//! node in a file.
+//! Supervisor configuration, passed in one environment variable, and the exit code file.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -8,55 +7,54 @@ use serde::Deserialize;
 
 use super::{SupervisorError, log};
 
-/// The variable with the settings. Children do not get it.
+/// Environment variable holding the settings. Not passed to children.
 pub const VARIABLE: &str = "MAELSTROM_SUPERVISOR";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(super) enum Kind {
-    /// One process for one event.
+    /// One process per event.
     Job,
-    /// A function made for AWS Lambda.
+    /// An AWS Lambda function.
     Function,
-    /// Nothing: a node finds out whether its machine allows what the other settings ask for.
+    /// Runs nothing; only checks that the host permits the other settings.
     Check,
-    /// A service or a worker, which takes the place of this process. With a user it has the second name, so that
-    /// an older supervisor fails and does not run the program as root.
+    /// Execs a service or worker. The `exec_as` alias is used when a user is set, so that older
+    /// supervisors fail instead of running it as root.
     #[serde(alias = "exec_as")]
     Exec,
-    /// The keeper of such an instance. Its argument is the folder of [`Calls`].
+    /// Socket holder for a service or worker. Its argument is the directory from [`Calls`].
     Keeper,
 }
 
-/// Unknown fields are ignored: the node may be newer than the supervisor of an instance.
+/// Supervisor configuration. Unknown fields are ignored, since the node may be newer.
 #[derive(Debug, Deserialize)]
 pub(super) struct Settings {
     pub(super) kind: Kind,
-    /// Where the node sends events.
+    /// Address on which to receive events.
     #[serde(default = "nowhere")]
     pub(super) listen: SocketAddr,
-    /// Whether standard input is a socket that listens there already. The node can then send the
-    /// event while this program starts.
+    /// Whether stdin is a socket already listening on `listen`, so the node can send the event
+    /// during startup.
     #[serde(default)]
     pub(super) is_listening: bool,
-    /// Where the exit code is stored. A node that was restarted meanwhile is not the parent and
-    /// cannot wait for the supervisor.
+    /// File for the exit code. A restarted daemon is no longer the parent and cannot `wait` for it.
     #[serde(default)]
     pub(super) exit_file: Option<PathBuf>,
-    /// The size of a `/tmp` that is the instance's own. Otherwise it has that of its machine or image.
+    /// Size in bytes of a private `/tmp`, if any.
     #[serde(default)]
     pub(super) own_tmp: Option<u64>,
     #[serde(default)]
     pub(super) function: FunctionSettings,
     #[serde(default)]
     pub(super) calls: Option<Calls>,
-    /// The name by which the program of [`Kind::Exec`] is called, if not by its path.
+    /// `argv[0]` override for [`Kind::Exec`].
     #[serde(default)]
     pub(super) arg0: Option<String>,
-    /// The user of the program of [`Kind::Exec`], if it is not that of this process.
+    /// User to switch to for [`Kind::Exec`].
     #[serde(default)]
     pub(super) user: Option<super::user::Account>,
-    /// The user of the node, if other users of its machine can reach `listen`.
+    /// The daemon's UID, set if other local users can reach `listen`.
     #[serde(default)]
     pub(super) node_user: Option<u32>,
 }
@@ -65,38 +63,38 @@ fn nowhere() -> SocketAddr {
     ([127, 0, 0, 1], 0).into()
 }
 
-/// What an instance needs to call other components.
+/// Service mesh configuration.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub(super) struct Calls {
-    /// The folder with the daemon's socket. `None` if the instance needs no keeper, or has one already.
+    /// Directory of the daemon's socket. `None` if no socket holder needs to be started.
     pub(super) folder: Option<PathBuf>,
-    /// The file that takes the place of `/etc/hosts`.
+    /// Replacement for `/etc/hosts`.
     pub(super) hosts: Option<PathBuf>,
-    /// Where a function reaches the Invoke API.
+    /// The address at which a function reaches the Invoke API.
     pub(super) invoke_api: Option<SocketAddr>,
-    /// Whether the program must wait until the daemon has opened the sockets for its names.
+    /// Whether startup must wait for the daemon to bind the mesh sockets.
     pub(super) has_names: bool,
 }
 
-/// What only functions have.
+/// Function-specific settings.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(default)]
 pub(super) struct FunctionSettings {
     pub(super) name: String,
     pub(super) handler: Option<String>,
-    /// For one event, from the moment when the function has it.
+    /// Invocation timeout, measured from delivery to the function.
     pub(super) timeout_ms: u64,
     pub(super) memory_mb: u32,
-    /// Events at once.
+    /// Maximum concurrent invocations.
     pub(super) concurrency: usize,
-    /// The form of events that come from HTTP clients.
+    /// Payload format for HTTP events.
     pub(super) events: EventFormat,
-    /// The processes stand still between events, as on AWS.
+    /// Whether to freeze the processes between invocations, as on AWS.
     pub(super) freeze: bool,
-    /// Bytes of an event or a result.
+    /// Maximum event or result size in bytes.
     pub(super) max_body: usize,
-    /// The folder with the programs of extensions.
+    /// Directory of extension executables.
     pub(super) extensions: Option<PathBuf>,
 }
 
@@ -135,7 +133,7 @@ impl Settings {
         serde_json::from_slice(text.as_encoded_bytes()).map_err(SupervisorError::Settings)
     }
 
-    /// Stores the exit code, so that a reader sees all of it or no file.
+    /// Writes the exit code file atomically.
     pub(super) fn store_exit_code(&self, code: u8) {
         let Some(path) = &self.exit_file else {
             return;

@@ -1,9 +1,9 @@
-//! The keeper: it holds the sockets at which an instance reaches other components, for as long as the
-//! instance runs. So a call waits in the backlog of its socket while the node's daemon is away.
+//! Socket holder: keeps an instance's service mesh listeners open for its lifetime, so calls queue
+//! in the backlog while the daemon is down.
 //!
-//! A socket belongs to the network namespace in which it was made, whoever uses it. So the keeper makes
-//! sockets inside the instance and sends copies to the daemon, which binds them and accepts. Each
-//! message on the unix socket between the two is one byte: see [`Message`].
+//! A socket stays in the network namespace where it was created. The holder creates sockets inside
+//! the instance and passes them to the daemon, which binds and accepts. The two exchange one-byte
+//! messages over a Unix socket; see [`Message`].
 
 use std::io::{self, IoSlice, Read as _};
 use std::mem::MaybeUninit;
@@ -22,45 +22,45 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use super::settings::{Calls, VARIABLE};
 
-/// The name of the unix socket in the folder that the node has made for the instance.
+/// File name of the Unix socket in the instance's directory.
 pub const SOCKET: &str = "socket";
 
-/// The most sockets of one instance: 100 names with several ports each.
+/// Maximum sockets per instance: 100 names with several ports each.
 pub const SOCKETS_MAX: usize = 512;
 
-/// The first and the longest pause while no daemon answers. A daemon needs less than a millisecond for
-/// a new instance, and some seconds for a restart.
+/// Initial and maximum reconnect backoff. The daemon picks up a new instance within a millisecond,
+/// but takes seconds to restart.
 const PAUSES: (Duration, Duration) = (Duration::from_micros(500), Duration::from_millis(50));
 
-/// The stack of the keeper's thread, which calls nothing deep.
+/// Stack size of the socket holder thread.
 const STACK: usize = 64 * 1024;
 
-/// A message between a keeper and a daemon. Their releases may differ, so the values never change.
+/// A message between socket holder and daemon. Values must stay stable across releases.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Message {
-    /// From the keeper, with a socket. It sends all that it holds when it has connected.
+    /// From the holder: a socket is attached. All held sockets are sent on connect.
     Socket = b'S',
-    /// From the keeper: no further socket follows.
+    /// From the holder: no more sockets follow.
     End = b'E',
-    /// From the daemon: make another socket.
+    /// From the daemon: create a socket.
     New = b'N',
-    /// From the daemon: the program may begin.
+    /// From the daemon: the command may start.
     Go = b'G',
 }
 
-/// A path for the unix socket in a folder, which is valid while the returned file is open. The real
-/// path may be longer than the 108 bytes that an address has.
+/// Returns a short path to the Unix socket in `folder`, valid while the returned descriptor is
+/// open. Avoids the 108-byte `sun_path` limit.
 ///
 /// # Errors
-/// The folder cannot be opened.
+/// The directory cannot be opened.
 pub fn socket_path(folder: &Path) -> io::Result<(PathBuf, OwnedFd)> {
     let folder = rustix::fs::open(folder, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
     let path = format!("/proc/self/fd/{}/{SOCKET}", folder.as_raw_fd());
     Ok((path.into(), folder))
 }
 
-/// Starts the keeper as a thread of this process. Returns when the program may begin.
+/// Starts the socket holder as a thread. Returns once the command may start.
 pub(super) fn start_thread(folder: &Path, calls: &Calls) -> io::Result<()> {
     let invoke_api = calls.invoke_api.map(TcpListener::bind).transpose()?;
     let held = invoke_api.into_iter().map(OwnedFd::from).collect();
@@ -73,10 +73,10 @@ pub(super) fn start_thread(folder: &Path, calls: &Calls) -> io::Result<()> {
     Ok(())
 }
 
-/// Starts the keeper as a process that outlives the `exec` of this one. Returns when the program may
-/// begin.
+/// Starts the socket holder as a process, so that it survives `exec`. Returns once the command may
+/// start.
 pub(super) fn start_process(folder: &Path) -> io::Result<()> {
-    // Through a process that ends at once: some programs wait until all their children have ended.
+    // Double-fork, because some programs wait for all their children.
     let mut parent = command(folder)
         .arg("detach")
         .stdout(Stdio::piped())
@@ -92,13 +92,14 @@ fn command(folder: &Path) -> Command {
     keeper
         .env(VARIABLE, r#"{"kind":"keeper"}"#)
         .current_dir("/");
-    // The signal that stops a program must not end its calls.
+    // Use a separate process group so that mesh calls survive the stop signal.
     keeper.process_group(0);
     keeper.stdin(Stdio::null()).stderr(Stdio::null());
     keeper
 }
 
-/// The processes of [`start_process`]. The keeper ends with its instance.
+/// Entry point for the processes spawned by [`start_process`]. The holder runs until its instance
+/// exits.
 pub(super) fn run_process(folder: &Path, detaches: bool) -> io::Result<()> {
     if detaches {
         return command(folder).spawn().map(drop);
@@ -115,17 +116,17 @@ pub(super) fn run_process(folder: &Path, detaches: bool) -> io::Result<()> {
     ] {
         drop(signal(kind)?);
     }
-    // After the first time nobody reads, and the write fails.
+    // Only the first write has a reader; later ones fail harmlessly.
     let go = || _ = rustix::io::write(io::stdout(), &[Message::Go as u8]);
     keep(folder, Vec::new(), go)
 }
 
-/// Serves one daemon after the other.
+/// Serves the daemon, reconnecting across restarts.
 fn keep(folder: &Path, mut held: Vec<OwnedFd>, mut go: impl FnMut()) -> ! {
     let mut pause = PAUSES.0;
     loop {
         let daemon = socket_path(folder).and_then(|(path, _folder)| UnixStream::connect(path));
-        // Whatever failed, the daemon is gone, and the next one gets all sockets again.
+        // On any error, reconnect and resend all sockets.
         let _ = daemon.and_then(|daemon| serve(&daemon, &mut held, &mut go));
         std::thread::sleep(pause);
         pause = PAUSES.1.min(pause * 2);

@@ -1,4 +1,4 @@
-//! Keeps the end of an output that may be long.
+//! Bounded buffer that retains the tail of an output stream.
 
 use bytes::Bytes;
 
@@ -21,7 +21,7 @@ impl Tail {
 
     pub(super) fn push(&mut self, bytes: &[u8]) {
         self.bytes.extend_from_slice(bytes);
-        // Not each time, because all that is kept moves.
+        // Trim lazily to amortize the copy.
         if self.bytes.len() > self.max.saturating_mul(2) {
             self.cut();
         }
@@ -37,7 +37,7 @@ impl Tail {
         self.bytes.drain(..excess);
     }
 
-    /// What is kept begins with a whole character.
+    /// Takes the tail, aligned to a UTF-8 character boundary.
     pub(super) fn take(&mut self) -> Bytes {
         self.cut();
         let bytes = Bytes::from(std::mem::take(&mut self.bytes));
@@ -46,7 +46,7 @@ impl Tail {
         bytes.slice(if self.is_cut { inside } else { 0 }..)
     }
 
-    /// What is kept begins with a whole line, if it has more than one.
+    /// Takes the tail, dropping a truncated first line unless it is the only one.
     pub(super) fn take_lines(&mut self) -> Bytes {
         let bytes = self.take();
         let first = bytes.iter().position(|byte| *byte == b'\n');

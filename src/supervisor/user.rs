@@ -1,7 +1,7 @@
-//! The step from root to the user of a program.
+//! Drops privileges from root to the component's user.
 //!
-//! Until then this process must not obey the variables of the component: `LD_PRELOAD` would run its code as root. So
-//! each has a prefix, which is removed for the program.
+//! Until then, the component's environment must have no effect: `LD_PRELOAD` would run its code as
+//! root. Its variables therefore carry a prefix, which is stripped on exec.
 
 use std::ffi::OsStr;
 use std::io;
@@ -15,7 +15,7 @@ use rustix::process::{Gid, Uid};
 use rustix::thread::{self, CapabilitySet};
 use serde::{Deserialize, Serialize};
 
-/// Begins the names of the variables that are meant for the program.
+/// Prefix of environment variables intended for the child.
 pub const PREFIX: &str = "MAELSTROM_FOR_";
 
 /// A user of this machine.
@@ -24,12 +24,12 @@ pub struct Account {
     pub name: String,
     pub uid: u32,
     pub gid: u32,
-    /// Further groups.
+    /// Supplementary groups.
     pub groups: Vec<u32>,
 }
 
 impl Account {
-    /// Makes this process one of that user for good. Must be called before there is a second thread.
+    /// Permanently switches to this user. Must be called while single-threaded.
     pub(super) fn enter(&self, program: &Path) -> io::Result<()> {
         let folder = std::env::current_dir()?;
         let (uid, gid) = (Uid::from_raw(self.uid), Gid::from_raw(self.gid));
@@ -39,7 +39,7 @@ impl Account {
         thread::set_thread_res_gid(gid, gid, gid)?;
         thread::set_thread_res_uid(uid, uid, uid)?;
         thread::set_no_new_privs(true)?;
-        // Root has entered the folder, perhaps through one that is closed to this user.
+        // The working directory was entered as root and may have an inaccessible ancestor.
         let is_closed =
             |path: &Path| access(path, Access::EXEC_OK) == Err(rustix::io::Errno::ACCESS);
         let program = program
@@ -51,7 +51,7 @@ impl Account {
         closed.map_or(Ok(()), |path| Err(io::Error::other(self.refusal(path))))
     }
 
-    /// Says that this user cannot use a file or folder, and what to do.
+    /// Formats a permission error for `path`, with a hint.
     pub fn refusal(&self, path: &Path) -> String {
         let (owner, mode) = path
             .metadata()
@@ -78,7 +78,7 @@ pub fn may_change() -> bool {
         && thread::capabilities(None).is_ok_and(|sets| sets.effective.contains(needed))
 }
 
-/// The first part of a path, from the root on, that is closed.
+/// Returns the outermost inaccessible ancestor.
 pub fn first_closed(path: &Path, is_closed: impl Fn(&Path) -> bool) -> Option<&Path> {
     Vec::from_iter(path.ancestors())
         .into_iter()
@@ -86,7 +86,7 @@ pub fn first_closed(path: &Path, is_closed: impl Fn(&Path) -> bool) -> Option<&P
         .find(|part| is_closed(part))
 }
 
-/// Gives a command the variables that are meant for it, and no others.
+/// Sets a command's environment to the prefixed variables only, with the prefix stripped.
 pub(super) fn pass_variables(command: &mut Command) {
     command.env_clear();
     for (name, value) in std::env::vars_os() {

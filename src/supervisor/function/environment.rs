@@ -1,4 +1,4 @@
-//! The variables that a function finds on AWS.
+//! AWS Lambda environment variables.
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
@@ -9,7 +9,8 @@ use crate::supervisor::settings::FunctionSettings;
 
 use super::id;
 
-/// Those that only a function's settings may change. Others may be set by the user.
+/// Builds the function's environment. Reserved variables are always set; the rest are defaults that
+/// the user can override.
 pub(super) fn variables(
     function: &FunctionSettings,
     command: &[OsString],
@@ -71,7 +72,7 @@ pub(super) fn variables(
     variables
 }
 
-/// Where the function believes to be.
+/// Returns the AWS region reported to the function.
 pub(super) fn region() -> String {
     let set = |name| std::env::var(name).ok().filter(|region| !region.is_empty());
     set("AWS_REGION")
@@ -79,7 +80,7 @@ pub(super) fn region() -> String {
         .unwrap_or_else(|| "us-east-1".to_owned())
 }
 
-/// Older clients for Java and .NET send even calls of the Runtime API through a proxy.
+/// Older Java and .NET clients send even Runtime API calls through a proxy.
 fn no_proxy(variable: impl Fn(&str) -> Option<OsString>) -> Vec<(OsString, OsString)> {
     let has_proxy = variable("HTTP_PROXY")
         .or_else(|| variable("http_proxy"))

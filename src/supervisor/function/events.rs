@@ -1,4 +1,4 @@
-//! Takes events of the node and turns what the function makes of them into HTTP answers.
+//! Receives events from the node and converts invocation results to HTTP responses.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -43,7 +43,7 @@ async fn answer(
             "the event is too large\n",
         ));
     };
-    // All tries of an event have the same run id, but each has a request id of its own.
+    // Prefer the run ID, which unlike the request ID is stable across retries.
     let key = text("maelstrom-run-id").or_else(|| text("maelstrom-request-id"));
     let id = key.map_or_else(id::random_uuid, id::request_id);
     let kind = text("maelstrom-event").unwrap_or("http");
@@ -54,7 +54,7 @@ async fn answer(
         _ if body.is_empty() => Bytes::from_static(b"{}"),
         _ => body,
     };
-    // Headers of the Invoke API mean nothing if any HTTP client can send them.
+    // Ignore Invoke API headers from untrusted HTTP clients.
     let of_caller = |name| text(name).filter(|_| !is_http);
     let left = text("maelstrom-deadline-ms").and_then(|left| left.parse().ok());
     let (sender, answer) = oneshot::channel();
@@ -89,8 +89,8 @@ async fn answer(
     Ok(response)
 }
 
-/// The answer to whoever is not an HTTP client: the JSON as it is. An error has a status that makes
-/// the source of the event try again.
+/// Builds the response to a non-HTTP event from the raw result. Errors map to 500 so that the
+/// source retries.
 fn plain_response(outcome: Outcome) -> Response<AnswerBody> {
     let json = HeaderValue::from_static("application/json");
     let (status, kind, body) = match outcome {
@@ -121,7 +121,7 @@ fn refusal(status: StatusCode, text: &'static str) -> Response<AnswerBody> {
     response
 }
 
-/// Callers send it in base64, functions get it as it is.
+/// Decodes the base64 client context for the function.
 fn client_context(base64: &str) -> Option<HeaderValue> {
     let json = BASE64_STANDARD.decode(base64).ok()?;
     HeaderValue::from_bytes(&json)
@@ -129,7 +129,7 @@ fn client_context(base64: &str) -> Option<HeaderValue> {
         .filter(|context| !context.is_empty())
 }
 
-/// What AWS sends for a schedule without an event of its own.
+/// Builds the default EventBridge "Scheduled Event" payload.
 fn scheduled(headers: &HeaderMap, id: &str) -> Bytes {
     let text = |name| {
         headers

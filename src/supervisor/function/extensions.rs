@@ -1,5 +1,6 @@
-//! Extensions: programs beside the function, or parts of its process, that hear of each event. Those
-//! of their own are the executables of one folder and start before the function.
+//! Lambda extensions, which are notified of each invocation. Internal ones run in the function's
+//! process; external ones are executables in the extensions directory and start before the
+//! function.
 
 use std::collections::VecDeque;
 use std::os::unix::fs::PermissionsExt;
@@ -27,9 +28,9 @@ pub(super) struct Extension {
     wants_invoke: bool,
     wants_shutdown: bool,
     events: VecDeque<Bytes>,
-    /// Its call for the next event is open.
+    /// Whether a `/next` request is pending.
     is_waiting: bool,
-    /// The request that it heard of last and may still work on.
+    /// ID of the last invocation sent to the extension, which it may still be processing.
     request: Option<String>,
 }
 
@@ -55,13 +56,13 @@ impl Extension {
         self.is_waiting && self.events.is_empty()
     }
 
-    /// It has not finished the last event.
+    /// Whether the extension is still processing the last invocation.
     pub(super) fn is_busy(&self) -> bool {
         self.request.is_some() && !self.is_idle()
     }
 
     pub(super) fn invoke(&mut self, id: &str, deadline: Timestamp, arn: &str, trace: &str) {
-        // One that did not finish the last event hears of no other before.
+        // Skip extensions still busy with the previous invocation.
         if !self.wants_invoke || self.is_busy() || !self.events.is_empty() {
             return;
         }
@@ -73,7 +74,7 @@ impl Extension {
         self.events.push_back(event.to_string().into());
     }
 
-    /// The time for this request is over: others need not wait for the extension.
+    /// Stops waiting for the extension after invocation `id` timed out.
     pub(super) fn give_up(&mut self, id: &str) {
         if self.request.as_deref() == Some(id) {
             self.request = None;
@@ -101,7 +102,7 @@ pub(super) fn register(instance: &Instance, name: &str, events: &[String]) -> St
     id
 }
 
-/// Waits for the next event of an extension. Returns none if nobody has this identifier.
+/// Waits for an extension's next event. `None` if `id` is unknown.
 pub(super) async fn next(instance: &Instance, id: &str) -> Option<Bytes> {
     let set_waiting = |is_waiting| {
         instance.update(|state| {
@@ -131,7 +132,7 @@ impl<F: Fn()> Drop for OnDrop<F> {
     }
 }
 
-/// Starts the extensions that are programs and waits until all are registered.
+/// Starts external extensions and waits for all to register.
 pub(super) async fn start(
     instance: &Rc<Instance>,
     reaper: &Rc<Reaper>,
@@ -162,7 +163,7 @@ pub(super) async fn start(
     Ok(true)
 }
 
-/// Accompanies an extension to its end, which is the end of the instance.
+/// Monitors an extension process. An unexpected exit fails the instance.
 async fn attend(instance: Rc<Instance>, name: String, process: Process) {
     let log = ProcessLog::new(process.outputs, Source::Extension, Rc::clone(&instance.log));
     let code = tokio::select! {

@@ -1,5 +1,5 @@
-//! The names of headers as the client wrote them. REST APIs pass them on like this, so functions look
-//! for `Authorization`; the HTTP library knows them in lower case only.
+//! Recovers the original case of header names, which hyper lowercases. REST API events preserve
+//! case, so functions look up names like `Authorization`.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -11,17 +11,17 @@ use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 
-/// Names in lower case, each with the name that the client wrote.
+/// Maps lowercase header names to their original spelling.
 pub(super) type HeaderNames = BTreeMap<String, String>;
 
-/// What was read from a connection since the last event; `None` while that is a body.
+/// Raw bytes of the current request head; `None` while reading a body.
 ///
-/// The node sends the next event after the answer to the last one, so each begins with a read.
+/// The node does not pipeline, so each request starts at a read boundary.
 #[derive(Debug, Clone)]
 pub(super) struct Head(Rc<RefCell<Option<Vec<u8>>>>);
 
 impl Head {
-    /// The names in the head that was just read. What follows until [`Self::expect_next`] is a body.
+    /// Returns the header names just read, and pauses recording until [`Self::expect_next`].
     pub(super) fn names(&self) -> HeaderNames {
         let head = self.0.take().unwrap_or_default();
         let lines = head.split(|byte| *byte == b'\n').skip(1);
@@ -38,7 +38,7 @@ impl Head {
     }
 }
 
-/// A connection that remembers the heads of its requests.
+/// A stream that records raw request heads.
 #[derive(Debug)]
 pub(super) struct Recorded {
     stream: TcpStream,

@@ -1,5 +1,5 @@
-//! Turns the result of a function into the answer to an HTTP client. The client never learns why a
-//! function failed; the log does.
+//! Converts a function result to an HTTP response. Failure details are logged, never sent to the
+//! client.
 
 use std::borrow::Cow;
 
@@ -16,7 +16,7 @@ use crate::supervisor::settings::EventFormat;
 
 use super::invocation::Outcome;
 
-/// Headers that describe the connection or the length, which are ours to set.
+/// Hop-by-hop and framing headers, which functions may not set.
 const OURS: [HeaderName; 5] = [
     header::CONNECTION,
     header::CONTENT_LENGTH,
@@ -77,7 +77,7 @@ fn from_result(
             from_head(format, &answer, AnswerBody::Whole(body))?
         }
         Ok(Json::String(text)) => Response::new(AnswerBody::Whole(text.into())),
-        // As a body it would show the client what is meant for us.
+        // Do not leak a malformed response envelope as the body.
         Err(error) if is_meant_as_answer(&result) => return Err(InvalidResponse::Json(error)),
         _ => Response::new(AnswerBody::Whole(result)),
     };
@@ -88,14 +88,14 @@ fn from_result(
     Ok(response)
 }
 
-/// Whether text that cannot be read as JSON looks like an object with a status.
+/// Whether invalid JSON looks like an object with a `statusCode`.
 fn is_meant_as_answer(text: &[u8]) -> bool {
     let status = b"\"statusCode\"";
     text.trim_ascii_start().starts_with(b"{") && text.windows(status.len()).any(|at| at == status)
 }
 
-/// Replaces each half of a character that is written as `\uD83D` without its other half. JavaScript and
-/// Python write one if a text was cut there, and JSON for Rust has no such characters.
+/// Replaces unpaired UTF-16 surrogate escapes such as `\uD83D` with U+FFFD. JavaScript and Python
+/// emit them for truncated strings, and serde_json rejects them.
 fn whole_characters(json: &[u8]) -> Cow<'_, [u8]> {
     let unit = |at: usize| {
         let digits = json.get(at..at + 6)?.strip_prefix(b"\\u")?;
@@ -198,7 +198,7 @@ fn fields<'a>(
         .flatten()
 }
 
-/// A number, or its text. 1xx are no answers.
+/// Parses a numeric or string status code, rejecting 1xx.
 fn status_code(value: &Json) -> Option<StatusCode> {
     let code = match value.as_str() {
         Some(text) => text.trim().parse().ok()?,
@@ -224,7 +224,8 @@ fn insert(
         .map_or_else(|| value.to_string(), str::to_owned);
     let header = HeaderName::from_bytes(name.as_bytes()).map_err(|_| fault())?;
     let value = HeaderValue::from_bytes(text.as_bytes()).map_err(|_| fault())?;
-    // Where an answer has each header once, libraries write the cookies as `Set-Cookie`, `sEt-cookie`...
+    // With single-value headers, libraries vary the case (`Set-Cookie`, `sEt-cookie`) to send
+    // several cookies.
     let is_cookie = header == header::SET_COOKIE;
     if is_cookie && headers.get_all(&header).iter().any(|known| known == value) {
         return Ok(());

@@ -30,7 +30,7 @@ struct Sent<'a> {
     is_base64: bool,
 }
 
-/// `names`: how the client wrote the names of its headers.
+/// Builds the event payload. `names` holds the original spelling of the header names.
 pub(super) fn event(
     format: EventFormat,
     head: &request::Parts,
@@ -38,7 +38,7 @@ pub(super) fn event(
     body: &[u8],
     id: &str,
 ) -> Bytes {
-    // A REST API takes every body for text, unless it is told which types are not.
+    // REST APIs treat all bodies as text unless binary media types are configured.
     let is_text = format == EventFormat::V1 || is_text(&head.headers);
     let (body, is_base64) = encode(body, is_text);
     let headers = &head.headers;
@@ -169,7 +169,7 @@ impl Sent<'_> {
         let headers = headers(self.head).into_iter();
         headers
             .map(|(name, value)| match name.strip_prefix("x-forwarded-") {
-                // AWS writes these itself.
+                // AWS sets these itself, in canonical case.
                 Some("for") => ("X-Forwarded-For".to_owned(), value),
                 Some("port") => ("X-Forwarded-Port".to_owned(), value),
                 Some("proto") => ("X-Forwarded-Proto".to_owned(), value),
@@ -189,7 +189,7 @@ impl Sent<'_> {
 
 type Pairs = Vec<(String, String)>;
 
-/// The headers of the client. Those of Maelstrom describe the event to this program.
+/// Returns the client's headers, excluding internal `maelstrom-*` ones.
 fn headers(head: &request::Parts) -> Pairs {
     let clients = head
         .headers
@@ -221,7 +221,7 @@ fn decode(text: &str) -> String {
     percent_decode_str(&spaced).decode_utf8_lossy().into_owned()
 }
 
-/// Values of one name with commas between them.
+/// Joins the values of each name with commas.
 fn joined(pairs: Pairs) -> Json {
     let mut object = Map::new();
     for (name, value) in pairs {
@@ -270,7 +270,7 @@ fn first(headers: &HeaderMap, name: &str) -> Option<String> {
     Some(String::from_utf8_lossy(value.as_bytes()).into_owned())
 }
 
-/// The node has removed this header if it came from somebody who is not a trusted proxy.
+/// Returns the client IP from `X-Forwarded-For`. The node strips values from untrusted senders.
 fn source_ip(headers: &HeaderMap) -> String {
     let chain = first(headers, "x-forwarded-for").unwrap_or_default();
     let client = chain.split(',').next().unwrap_or_default().trim();
@@ -295,7 +295,7 @@ fn is_text(headers: &HeaderMap) -> bool {
     is_text && !headers.contains_key(header::CONTENT_ENCODING)
 }
 
-/// The body as it is if it is text, else in base64; and whether it is.
+/// Returns the body, base64-encoded unless it is text, and whether it was encoded.
 fn encode(body: &[u8], is_text: bool) -> (Option<String>, bool) {
     match std::str::from_utf8(body) {
         Ok("") => (None, false),

@@ -1,10 +1,10 @@
-//! Makes the identifiers that functions see.
+//! Request and trace ID generation.
 
 use std::hash::{BuildHasher, DefaultHasher, Hash, Hasher, RandomState};
 
-/// A number that nobody can foresee. Not for secrets.
+/// Returns a non-cryptographic random number.
 pub(super) fn random() -> u64 {
-    // The hasher has random keys of its own.
+    // `RandomState` supplies the randomness through its keys.
     RandomState::new().hash_one(0)
 }
 
@@ -18,8 +18,8 @@ fn uuid(high: u64, low: u64) -> String {
     format!("{a:08x}-{b:04x}-4{c:03x}-{d:04x}-{e:012x}")
 }
 
-/// The request id of an event: the same for the same key, so that all tries of an event have one. A
-/// UUID stays as it is.
+/// Derives a deterministic request UUID from `key`, stable across retries. A UUID is returned
+/// unchanged.
 pub(super) fn request_id(key: &str) -> String {
     if is_uuid(key) {
         return key.to_owned();
@@ -40,7 +40,8 @@ fn is_uuid(text: &str) -> bool {
         })
 }
 
-/// The trace of an event, continued if the client sent a valid one. A malformed one breaks tracers.
+/// Builds the X-Ray trace header, keeping the client's root ID if valid. Malformed IDs break
+/// tracers.
 pub(super) fn trace(sent: Option<&str>) -> String {
     let fields = sent.into_iter().flat_map(|sent| sent.split(';'));
     let root = fields

@@ -1,6 +1,6 @@
-//! Brings events to the function and results back, and holds the time limit.
+//! Invocation lifecycle: queues events for the function, returns results and enforces timeouts.
 //!
-//! Knows nothing of HTTP. Everything that waits for something waits for a change of the state.
+//! All waiters block on changes to the shared state.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -23,8 +23,8 @@ use super::invocation::{Answer, FunctionError, Invocation, Outcome};
 use super::log_lines::{FunctionLog, Report};
 use super::state::{Failure, Running, Runtime, State};
 
-/// Events that wait for the function. The node sends as many as the function takes at once; a few
-/// more come while it is started anew. Each may have some megabytes.
+/// Maximum queued invocations, each up to several megabytes. The node respects the function's
+/// concurrency, but a few extra arrive during a restart.
 const WAITING_MAX: usize = 32;
 
 #[derive(Debug)]
@@ -36,7 +36,7 @@ pub(super) struct Instance {
     changed: Notify,
 }
 
-/// What the function gets of an event.
+/// The invocation data passed to the function.
 #[derive(Debug)]
 pub(super) struct Event {
     pub(super) id: String,
@@ -46,11 +46,11 @@ pub(super) struct Event {
     pub(super) client_context: Option<HeaderValue>,
 }
 
-/// An event that is over.
+/// A completed invocation.
 struct Finished {
     id: String,
     duration: Duration,
-    /// How long the start of the function took, if this was its first event.
+    /// Init duration, on the first invocation only.
     init: Option<Duration>,
     error: Option<FunctionError>,
 }
@@ -70,7 +70,7 @@ impl Instance {
         }
     }
 
-    /// Changes the state, freezes the function if it is idle now, and wakes all that wait.
+    /// Updates the state, freezes the function if it is now idle, and wakes all waiters.
     pub(super) fn update<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
         let mut state = self.state.borrow_mut();
         let result = change(&mut state);
@@ -84,7 +84,7 @@ impl Instance {
         result
     }
 
-    /// Waits until `check` finds what it looks for.
+    /// Waits until `check` returns `Some`.
     pub(super) async fn until<T>(&self, mut check: impl FnMut(&mut State) -> Option<T>) -> T {
         loop {
             let changed = self.changed.notified();
@@ -113,8 +113,7 @@ impl Instance {
         self.update(|state| _ = state.failure.get_or_insert(failure));
     }
 
-    /// Hands an event to the function as soon as it takes one. Returns false if too many wait, or if
-    /// the function is about to end.
+    /// Enqueues an invocation. Returns false if the queue is full or the function is shutting down.
     pub(super) fn push(&self, invocation: Invocation) -> bool {
         self.update(|state| {
             state.waiting.retain(|waiting| !waiting.answer.is_closed());
@@ -131,7 +130,8 @@ impl Instance {
         (!state.waiting.is_empty()).then_some(())
     }
 
-    /// Waits for the next event. Returns none if the function has not answered the last one yet.
+    /// Waits for the next invocation. `None` if a single-concurrency function has not responded to
+    /// the previous one.
     pub(super) async fn next(self: &Rc<Self>) -> Option<Event> {
         let is_alone = self.settings.concurrency <= 1;
         let generation = self.update(|state| {
@@ -155,7 +155,7 @@ impl Instance {
             if state.generation != generation || state.is_ending || is_busy {
                 return None;
             }
-            // Its end may not have been noticed yet. The event is for the next process then.
+            // If the process has exited unnoticed, leave the invocation for its replacement.
             let has_ended = |runtime: &Runtime| runtime.group.has_ended();
             if state.waiting.is_empty() || state.runtime.as_ref().is_none_or(has_ended) {
                 return None;
@@ -185,9 +185,9 @@ impl Instance {
         let limit = Duration::from_millis(self.settings.timeout_ms);
         let limit = expires.map_or(limit, |expires| limit.min(expires - started));
         let deadline = Timestamp(Timestamp::now().0 + limit.as_millis() as u64);
-        // Not by `update`, which would freeze a function that seems to have no event.
+        // Bypass `update`, which would freeze the seemingly idle function.
         let mut state = self.state.borrow_mut();
-        // An earlier attempt of the same event may still be answered.
+        // An earlier attempt with the same ID may still respond.
         if state.running.contains_key(&id) || state.overrun.contains(&id) {
             id = id::random_uuid();
         }
@@ -232,8 +232,8 @@ impl Instance {
         }
     }
 
-    /// Takes the way to whoever waits for the answer, to stream it, and whether that is an HTTP
-    /// client. The event runs until [`Self::finish`].
+    /// Takes the reply channel for streaming, along with whether the caller is an HTTP client. The
+    /// invocation stays active until [`Self::finish`].
     pub(super) fn stream(&self, id: &str) -> Option<(oneshot::Sender<Answer>, bool)> {
         let mut state = self.state.borrow_mut();
         let running = state.running.get_mut(id)?;
@@ -245,7 +245,7 @@ impl Instance {
             .await;
     }
 
-    /// Ends an event. Returns false if it does not run, for example because it took too long.
+    /// Completes an invocation. Returns false if it is not running, for example after a timeout.
     pub(super) fn finish(self: &Rc<Self>, id: &str, outcome: Outcome) -> bool {
         let found = self.update(|state| {
             state.overrun.remove(id);
@@ -270,7 +270,7 @@ impl Instance {
             },
         };
         let answer = |log| {
-            // Whoever waited may have gone away.
+            // The receiver may have been dropped.
             _ = event
                 .answer
                 .map(|answer| answer.send(Answer { outcome, log }));
@@ -280,14 +280,14 @@ impl Instance {
             answer(self.log.take_tail());
         } else {
             answer(Bytes::new());
-            // In a task of its own, so that the answer goes out first.
+            // Report in a separate task so that the response is sent first.
             let instance = Rc::clone(self);
             tokio::task::spawn_local(async move { instance.report(&finished) });
         }
         true
     }
 
-    /// Writes to the log and tells extensions how an event ended.
+    /// Reports an invocation's outcome to the log and telemetry subscribers.
     fn report(&self, finished: &Finished) {
         let memory_used = self.update(State::measure_memory);
         if let Some(runtime) = &self.state.borrow().runtime {
@@ -331,12 +331,12 @@ impl Instance {
         });
     }
 
-    /// The time for an event is over. `generation`: the process that had it.
+    /// Handles an invocation timeout. `generation` identifies the runtime process that received it.
     fn time_out(self: &Rc<Self>, id: &str, limit: Duration, generation: u64) {
         let seconds = limit.as_secs_f64();
         let message = format!("RequestId: {id} Error: Task timed out after {seconds:.2} seconds");
         let error = FunctionError::new("Sandbox.Timedout", message);
-        // It is killed before the event is reported.
+        // Measure now: the process is killed before the report is written.
         self.update(State::measure_memory);
         let has_run = self.finish(id, Outcome::Error(error));
         self.update(|state| {
@@ -349,7 +349,7 @@ impl Instance {
             if is_stuck {
                 log::note("the function is ended: it did not ask for its next event in time");
             }
-            // One of several events does not end the others, unless none can run any more.
+            // Spare concurrent invocations unless timed-out ones occupy every slot.
             if is_stuck || state.overrun.len() >= self.settings.concurrency {
                 state.kill_runtime();
             }
@@ -357,7 +357,7 @@ impl Instance {
     }
 }
 
-/// An open call for the next event.
+/// Guard for a pending `/next` request.
 struct Asking<'a> {
     instance: &'a Instance,
     generation: u64,

@@ -1,4 +1,4 @@
-//! An event on its way to the function, and what comes back.
+//! Function invocations and their results.
 
 use std::time::Instant;
 
@@ -13,16 +13,16 @@ use crate::supervisor::body::AnswerBody;
 #[derive(Debug)]
 pub(super) struct Invocation {
     pub(super) id: String,
-    /// JSON.
+    /// JSON payload.
     pub(super) event: Bytes,
-    /// The node gives up then.
+    /// The node's request deadline.
     pub(super) expires: Option<Instant>,
-    /// The event came from an HTTP client, who gets the status and headers that the function wants.
+    /// Whether the caller is an HTTP client, which receives the function's status and headers.
     pub(super) is_http: bool,
     pub(super) trace: String,
-    /// JSON that the caller of the function sent beside the event.
+    /// Caller-supplied client context (JSON).
     pub(super) client_context: Option<HeaderValue>,
-    /// The caller wants the end of the log of this event.
+    /// Whether the caller requested the log tail.
     pub(super) wants_log: bool,
     pub(super) answer: oneshot::Sender<Answer>,
 }
@@ -30,13 +30,13 @@ pub(super) struct Invocation {
 #[derive(Debug)]
 pub(super) struct Answer {
     pub(super) outcome: Outcome,
-    /// Empty if nobody wants it.
+    /// The log tail; empty unless requested.
     pub(super) log: Bytes,
 }
 
 #[derive(Debug)]
 pub(super) enum Outcome {
-    /// Usually JSON.
+    /// A buffered result, usually JSON.
     Result(Bytes),
     Stream {
         content_type: HeaderValue,
@@ -47,12 +47,12 @@ pub(super) enum Outcome {
     Error(FunctionError),
 }
 
-/// Why an event failed, in the words of AWS.
+/// An invocation error in AWS Lambda's format.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct FunctionError {
     pub(super) kind: String,
     pub(super) message: String,
-    /// All that the runtime client told.
+    /// The full error payload.
     pub(super) json: Bytes,
 }
 
@@ -66,7 +66,7 @@ impl FunctionError {
         }
     }
 
-    /// What a runtime client posted.
+    /// Parses an error posted by the runtime client.
     pub(super) fn posted(kind: Option<&str>, json: Bytes) -> Self {
         #[derive(Default, Deserialize)]
         #[serde(default, rename_all = "camelCase")]

@@ -13,10 +13,10 @@ use crate::supervisor::tail::Tail;
 
 use super::telemetry::{Source, Telemetry};
 
-/// The end of the log of an event that its caller may get, as on AWS.
+/// Maximum log tail returned to callers, in bytes, as on AWS.
 const TAIL_MAX: usize = 4096;
 
-/// The log of the instance, and who hears of it.
+/// The instance's log and its telemetry subscribers.
 #[derive(Debug)]
 pub(super) struct FunctionLog {
     pub(super) telemetry: Telemetry,
@@ -33,7 +33,7 @@ impl Default for FunctionLog {
 }
 
 impl FunctionLog {
-    /// All goes to one output, so that the lines stay in order.
+    /// Writes to stdout only, to preserve line order.
     pub(super) fn write(&self, text: &[u8]) {
         log::write(Stream::Stdout, text);
         self.tail.borrow_mut().push(text);
@@ -45,7 +45,7 @@ impl FunctionLog {
         self.write(line.as_bytes());
     }
 
-    /// The end of what was written since the last start of an event.
+    /// Takes the log tail of the latest invocation.
     pub(super) fn take_tail(&self) -> Bytes {
         self.tail.borrow_mut().take()
     }
@@ -57,9 +57,9 @@ pub(super) struct ProcessLog {
     outputs: Outputs,
     source: Source,
     log: Rc<FunctionLog>,
-    /// The last byte of each output was a carriage return.
+    /// Per stream, whether the last byte was a carriage return.
     after_return: [Cell<bool>; 2],
-    /// The last line of each output has no end yet.
+    /// Per stream, whether the last line is unterminated.
     is_open: [Cell<bool>; 2],
 }
 
@@ -74,7 +74,7 @@ impl ProcessLog {
         }
     }
 
-    /// Copies for ever.
+    /// Copies output until cancelled.
     pub(super) async fn copy(&self) {
         let mut buffer = vec![0; CHUNK];
         loop {
@@ -83,8 +83,8 @@ impl ProcessLog {
         }
     }
 
-    /// Copies what was written until now, so that it stands before what follows. Python's client does
-    /// not end the last line of an error.
+    /// Flushes pending output to preserve ordering, and terminates partial lines, which Python's
+    /// client leaves after errors.
     pub(super) fn catch_up(&self) {
         let mut buffer = [0; CHUNK];
         for _ in 0..REST_MAX {
@@ -114,8 +114,7 @@ fn index(stream: Stream) -> usize {
     usize::from(stream == Stream::Stderr)
 }
 
-/// A carriage return ends a line too: Python's client writes a stack trace as one line with them
-/// between its parts.
+/// Normalizes CR and CRLF to LF. Python's client separates stack trace lines with CR.
 fn without_returns(bytes: &[u8], after_return: &Cell<bool>) -> Vec<u8> {
     let mut text = Vec::with_capacity(bytes.len());
     for byte in bytes {
@@ -127,14 +126,14 @@ fn without_returns(bytes: &[u8], after_return: &Cell<bool>) -> Vec<u8> {
     text
 }
 
-/// What the last line about an event says.
+/// Contents of an invocation's `REPORT` log line.
 #[derive(Debug)]
 pub(super) struct Report<'a> {
     pub(super) id: &'a str,
     pub(super) duration: Duration,
     pub(super) memory_size: u32,
     pub(super) memory_used: u64,
-    /// How long the start took, for the first event.
+    /// Init duration, on the first invocation only.
     pub(super) init: Option<Duration>,
     pub(super) status: &'a str,
 }

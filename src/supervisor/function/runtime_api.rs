@@ -1,5 +1,4 @@
-//! The Runtime API, over which a function gets its events, and those of extensions: paths, headers
-//! and status codes.
+//! HTTP handlers for the Lambda Runtime, Extensions and Telemetry APIs.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -20,10 +19,10 @@ use super::instance::{Event, Instance};
 use super::invocation::{FunctionError, Outcome};
 use super::stream;
 
-/// Bodies of all calls but results.
+/// Body size limit for all calls except invocation responses.
 const BODY_MAX: usize = 1024 * 1024;
 
-/// How long a process may live after it has reported that it cannot start.
+/// How long a process may keep running after reporting an init error.
 const INIT_ERROR_EXIT_MAX: Duration = Duration::from_secs(1);
 
 const ERROR_TYPE: HeaderName = HeaderName::from_static("lambda-runtime-function-error-type");
@@ -127,7 +126,7 @@ async fn next(instance: &Rc<Instance>) -> Response<AnswerBody> {
             headers.insert(name, value);
         }
     }
-    // Some clients fail at an empty one.
+    // Omit the header if unset; some clients fail on an empty value.
     if let Some(context) = client_context {
         headers.insert("lambda-runtime-client-context", context);
     }
@@ -141,7 +140,7 @@ async fn response(
     body: Incoming,
 ) -> Result<Response<AnswerBody>, Incomplete> {
     let content_type = headers.get(header::CONTENT_TYPE).cloned();
-    // Go does not send the mode.
+    // The Go runtime client omits the response mode header.
     let is_stream = text_of(headers, RESPONSE_MODE).is_some_and(|mode| mode == "streaming")
         || content_type
             .as_ref()
@@ -216,7 +215,7 @@ async fn subscribe(
     Ok(match instance.log.telemetry.subscribe(&json) {
         Ok(subscriber) => {
             let instance = Rc::clone(instance);
-            // The function may be frozen now.
+            // Re-evaluate whether the function can be frozen.
             let idle = move || instance.update(|_| ());
             tokio::task::spawn_local(subscriber.deliver(idle));
             json_response(StatusCode::OK, "OK")

@@ -1,4 +1,4 @@
-//! Starts the process of the function, and starts it anew after its end.
+//! Starts the function's runtime process and restarts it on exit.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -19,17 +19,16 @@ use super::log_lines::ProcessLog;
 use super::state::{Failure, Runtime};
 use super::telemetry::Source;
 
-/// How long a new process may take until it asks for an event, besides the time limit of the function
-/// itself. The node limits the first start.
+/// Init timeout for restarts, added to the function's timeout. The node enforces that of the first
+/// start.
 const RESTART_MAX: Duration = Duration::from_secs(10);
 
-/// Begins the line of the log that says why a function cannot start, with the type of the error and
-/// its message.
+/// Log prefix for init failures, followed by the error type and message.
 pub const NOT_STARTED: &str = "the function did not start: ";
 
 pub(super) type Variables = BTreeMap<OsString, OsString>;
 
-/// Keeps the function running until it cannot start.
+/// Restarts the function whenever it exits, until a start fails.
 pub(super) async fn keep_running(
     instance: Rc<Instance>,
     reaper: Rc<Reaper>,
@@ -52,7 +51,7 @@ pub(super) async fn keep_running(
             return;
         }
         if let Ok(false) = result {
-            // It ended without any event. The next one starts it, so that it does not start for ever.
+            // It exited without handling an event. Restart on demand to avoid a crash loop.
             instance.until(Instance::has_waiting).await;
         }
     }
@@ -75,7 +74,7 @@ pub(super) fn spawn(
     reaper.spawn(&mut process, false)
 }
 
-/// Accompanies the function to its end. Returns whether it had any event.
+/// Monitors the runtime process until it exits. Returns whether it received any invocation.
 async fn attend(
     instance: &Rc<Instance>,
     process: Process,
@@ -129,7 +128,7 @@ async fn attend(
     }
 }
 
-/// The end of a process in the words of AWS.
+/// Formats an exit code as AWS Lambda does.
 pub(super) fn exit_text(code: u8) -> String {
     let signal = match code {
         0 => return "Runtime exited without providing a reason".to_owned(),

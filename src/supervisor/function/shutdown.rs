@@ -1,4 +1,4 @@
-//! Ends a function and its extensions with the notice that AWS gives.
+//! Graceful shutdown of a function and its extensions, with AWS Lambda's grace periods.
 
 use std::time::Duration;
 
@@ -8,14 +8,14 @@ use crate::supervisor::clock::Timestamp;
 
 use super::instance::Instance;
 
-/// How long the processes may take to end, as on AWS: a function with extensions in its own process,
-/// one with others, and those others.
+/// AWS grace periods, in order: for a runtime with internal extensions, for one with external
+/// extensions, and for the external extensions.
 const END_MAX: Duration = Duration::from_millis(500);
 const END_BESIDE_EXTENSIONS_MAX: Duration = Duration::from_millis(300);
 const END_OF_EXTENSIONS_MAX: Duration = Duration::from_millis(1700);
 
 impl Instance {
-    /// Asks all processes to end. Events that run may finish: each has its time limit.
+    /// Shuts down gracefully after in-flight invocations finish or time out.
     pub(super) async fn shut_down(&self) {
         self.update(|state| state.is_ending = true);
         self.until(|state| state.running.is_empty().then_some(()))
@@ -52,7 +52,7 @@ impl Instance {
         }
     }
 
-    /// Ends what is left.
+    /// Kills all remaining processes.
     pub(super) fn kill(&self) {
         self.update(|state| {
             state.is_ending = true;

@@ -1,5 +1,4 @@
-//! What the supervisor knows of a function: events that wait or run, and processes. Decides when
-//! these are frozen.
+//! Function state: queued and running invocations, processes, and the idle condition for freezing.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
@@ -18,14 +17,14 @@ use super::log_lines::ProcessLog;
 #[derive(Debug, Default)]
 pub(super) struct State {
     pub(super) waiting: VecDeque<Invocation>,
-    /// By request id.
+    /// Running invocations by request ID.
     pub(super) running: BTreeMap<String, Running>,
-    /// Events that took too long, and that the function may still work on.
+    /// Timed-out invocations that the function may still be processing.
     pub(super) overrun: BTreeSet<String>,
     pub(super) runtime: Option<Runtime>,
-    /// Counts the processes of the function. A call of an earlier one gets no event.
+    /// Runtime process generation. Requests from earlier generations receive no events.
     pub(super) generation: u64,
-    /// Open calls for the next event.
+    /// Number of pending `/next` requests.
     pub(super) asking: usize,
     pub(super) extensions: Vec<Extension>,
     /// The processes of extensions, by their names.
@@ -33,12 +32,12 @@ pub(super) struct State {
     pub(super) is_frozen: bool,
     pub(super) is_ending: bool,
     pub(super) failure: Option<Failure>,
-    /// The time limit of the last event, if that is answered: until then the function and its
-    /// extensions must ask for the next one.
+    /// Timer of the last completed invocation. The function and its extensions must call `/next`
+    /// before it fires.
     pub(super) last_timer: Option<AbortHandle>,
-    /// How long the start took, until an event has reported it.
+    /// Init duration, until first reported.
     pub(super) init: Option<Duration>,
-    /// The most memory that the function had so far, in MB.
+    /// Peak memory usage in MB.
     pub(super) memory_used: u64,
 }
 
@@ -48,16 +47,16 @@ pub(super) struct Runtime {
     pub(super) group: Group,
     pub(super) log: Rc<ProcessLog>,
     pub(super) started: Instant,
-    /// It asked for an event, so its start is complete.
+    /// Whether the process has called `/next`, completing init.
     pub(super) has_asked: bool,
     pub(super) had_event: bool,
     pub(super) init_error: Option<FunctionError>,
 }
 
-/// An event that the function has.
+/// An invocation in progress.
 #[derive(Debug)]
 pub(super) struct Running {
-    /// Empty once the answer is streamed.
+    /// Reply channel; `None` once the response is streaming.
     pub(super) answer: Option<oneshot::Sender<Answer>>,
     pub(super) wants_log: bool,
     pub(super) is_http: bool,
@@ -65,7 +64,7 @@ pub(super) struct Running {
     pub(super) timer: AbortHandle,
 }
 
-/// Why the supervisor gives up.
+/// A fatal error that terminates the supervisor.
 #[derive(Debug, Clone)]
 pub(super) struct Failure {
     pub(super) exit_code: u8,
@@ -73,8 +72,8 @@ pub(super) struct Failure {
 }
 
 impl State {
-    /// The function and its extensions have nothing to do and have said so. One that takes several
-    /// events has as many calls for the next one open, unless it still starts.
+    /// Whether the function and all extensions are blocked in `/next` with no work queued. An
+    /// initialized function has `concurrency` such requests pending.
     pub(super) fn is_idle(&self, concurrency: usize) -> bool {
         let is_quiet = self.waiting.is_empty() && self.running.is_empty();
         self.asking >= concurrency.max(1)
@@ -119,7 +118,8 @@ impl State {
         }
     }
 
-    /// Replaces the process of the function. Returns the earlier one and the events that it had.
+    /// Replaces the runtime process. Returns the previous one and the IDs of its in-flight
+    /// invocations.
     pub(super) fn set_runtime(&mut self, next: Option<Runtime>) -> (Option<Runtime>, Vec<String>) {
         self.generation += 1;
         self.asking = 0;

@@ -1,5 +1,4 @@
-//! Passes on a result that the function sends in parts. One that fails on its way never looks
-//! complete.
+//! Lambda response streaming. A stream that fails midway never appears complete.
 
 use std::rc::Rc;
 
@@ -16,15 +15,15 @@ use crate::supervisor::body::{AnswerBody, Part};
 use super::instance::Instance;
 use super::invocation::{Answer, FunctionError, Outcome};
 
-/// The type of a stream that begins with status and headers.
+/// Content type of a stream with a status and header prelude.
 pub(super) const WITH_HEAD: &str = "application/vnd.awslambda.http-integration-response";
 
-/// What separates them from the body.
+/// Delimiter between the prelude and the body.
 const HEAD_END: [u8; 8] = [0; 8];
 
 const HEAD_MAX: usize = 1024 * 1024;
 
-/// Returns false if no such event runs.
+/// Forwards a streamed response. Returns false if the invocation is not running.
 pub(super) async fn forward(
     instance: &Rc<Instance>,
     id: &str,
@@ -44,7 +43,7 @@ pub(super) async fn forward(
         } else {
             (None, Bytes::new())
         };
-        // Whoever waits for the answer may have gone away. The function goes on.
+        // The function continues even if the receiver was dropped.
         let outcome = Outcome::Stream {
             content_type,
             head,
@@ -64,10 +63,10 @@ pub(super) async fn forward(
     };
     let result = tokio::select! {
         result = transfer => Some(result),
-        // It took too long, or its process has ended.
+        // The invocation timed out or its process exited.
         () = instance.finished(id) => None,
     };
-    // Without any answer the event would be sent again, although the function has had it.
+    // Always respond, or the already delivered event would be retried.
     let error = match &result {
         Some(Err(error)) => error.clone(),
         Some(Ok(())) | None => broken(),
@@ -84,7 +83,7 @@ pub(super) async fn forward(
     instance.finish(id, outcome)
 }
 
-/// Does nothing if the answer was sent already.
+/// Sends the response unless it was already sent.
 fn send(to: Option<oneshot::Sender<Answer>>, outcome: Outcome) {
     let log = Bytes::new();
     _ = to.map(|to| to.send(Answer { outcome, log }));
@@ -120,7 +119,7 @@ fn broken() -> FunctionError {
     )
 }
 
-/// The error that a function met after the first part.
+/// Extracts a mid-stream error from the trailers.
 fn error_in(trailers: Option<&HeaderMap>) -> Result<(), FunctionError> {
     let text = |name| trailers?.get(name)?.to_str().ok();
     let Some(kind) = text("lambda-runtime-function-error-type") else {

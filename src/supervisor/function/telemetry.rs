@@ -1,5 +1,5 @@
-//! Tells extensions what happens: the Telemetry API. Many extensions do not finish an event before
-//! they have heard of its end here.
+//! Lambda Telemetry API. Many extensions wait for its completion record before finishing an
+//! invocation.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -19,15 +19,15 @@ use tokio::sync::Notify;
 
 use crate::supervisor::clock::Timestamp;
 
-/// Records that wait for a subscriber. The oldest are dropped if it is too slow.
+/// Maximum buffered records per subscriber. The oldest are dropped on overflow.
 const RECORDS_MAX: usize = 1000;
 
 const SUBSCRIBERS_MAX: usize = 10;
 
-/// How long a subscriber may take for a delivery. The function is not frozen before.
+/// Delivery timeout. The function is not frozen during a delivery.
 const DELIVERY_MAX: Duration = Duration::from_secs(1);
 
-/// Whose output it is, as subscriptions name it.
+/// Origin of log output, as named in subscriptions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Source {
     Function,
@@ -73,7 +73,8 @@ struct Destination {
 }
 
 impl Telemetry {
-    /// The new subscriber is served by [`Subscriber::deliver`]. An error is a sentence.
+    /// Adds a subscriber, to be driven by [`Subscriber::deliver`]. Returns a message if validation
+    /// fails.
     pub(super) fn subscribe(&self, request: &[u8]) -> Result<Rc<Subscriber>, SubscribeError> {
         let subscription: Subscription = serde_json::from_slice(request)?;
         let uri: Uri = subscription
@@ -85,14 +86,14 @@ impl Telemetry {
             return Err(SubscribeError::NotHttp);
         }
         let mut subscribers = self.0.borrow_mut();
-        // Of an earlier process of the function. Its task ends.
+        // Replace any subscription from a previous runtime process and stop its task.
         let earlier = subscribers.extract_if(.., |one| one.uri == uri);
         earlier.for_each(|one| one.added.notify_one());
         if subscribers.len() >= SUBSCRIBERS_MAX {
             return Err(SubscribeError::TooMany);
         }
         let subscriber = Rc::new(Subscriber {
-            // Extensions listen on names that lead to this machine, in AWS and in containers.
+            // Destination hostnames resolve to localhost, both on AWS and in containers.
             address: (Ipv4Addr::LOCALHOST, uri.port_u16().unwrap_or(80)).into(),
             uri,
             types: subscription.types,
@@ -104,7 +105,7 @@ impl Telemetry {
         Ok(subscriber)
     }
 
-    /// Everything was delivered.
+    /// Whether all records have been delivered.
     pub(super) fn is_idle(&self) -> bool {
         let subscribers = self.0.borrow();
         let is_idle =
@@ -152,8 +153,8 @@ impl Subscriber {
         self.types.iter().any(|wanted| wanted == kind)
     }
 
-    /// Delivers until another subscriber takes this place. Calls `idle` whenever everything was
-    /// delivered.
+    /// Delivers records until the subscriber is replaced. Calls `idle` whenever the buffer is
+    /// drained.
     pub(super) async fn deliver(self: Rc<Self>, idle: impl Fn()) {
         while Rc::strong_count(&self) > 1 {
             let records: Vec<Json> = self.records.borrow_mut().drain(..).collect();
@@ -164,7 +165,7 @@ impl Subscriber {
                 continue;
             }
             self.is_sending.set(true);
-            // What cannot be delivered is lost, as on AWS.
+            // Delivery is best effort, as on AWS.
             _ = tokio::time::timeout(DELIVERY_MAX, self.post(Json::from(records).to_string()))
                 .await;
         }

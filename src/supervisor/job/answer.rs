@@ -1,7 +1,7 @@
-//! Makes the answer out of what a job writes and of its exit code.
+//! Builds a job's response from its output and exit code.
 //!
-//! A client that takes trailers gets the output as it comes and the exit code at the end. Others get
-//! the output of a job that succeeded, so it is collected first: the status must be known.
+//! Callers that accept trailers get streamed output followed by the exit code. For others the
+//! output is buffered, because the status depends on the exit code.
 
 use std::time::Duration;
 
@@ -16,40 +16,38 @@ use crate::supervisor::tail::Tail;
 
 const EXIT_CODE: HeaderName = HeaderName::from_static("maelstrom-exit-code");
 
-/// Both outputs in one body, in frames that say which is which.
+/// Content type for multiplexed stdout and stderr.
 const FRAMES: &str = "application/vnd.docker.multiplexed-stream";
 
-/// The number of the last frame, which has the exit code as text. Docker has no such frame.
+/// Type of the final frame, which carries the exit code as text. An extension of Docker's format.
 const EXIT_FRAME: u8 = 3;
 
-/// Output that is collected for an HTTP client, as much as AWS Lambda takes. A longer one is
-/// streamed.
+/// Output buffer limit for HTTP clients, matching AWS Lambda. Longer output is streamed.
 const COLLECTED_MAX: usize = 6 * 1024 * 1024;
 
-/// The part of the output that is the result of an event from a schedule or a queue, which is stored.
+/// Bytes of trailing output kept as the result of a cron or queue event.
 const RESULT_MAX: usize = 64 * 1024;
 
-/// The part of both outputs that says why a job failed.
+/// Bytes of trailing stdout and stderr kept as the failure reason.
 const REASON_MAX: usize = 8 * 1024;
 
-/// How long a client may read nothing before its connection is broken, so that it does not stop the
-/// job for ever.
+/// Write stall timeout, so that a client that stops reading cannot block the job forever.
 const STALLED_MAX: Duration = Duration::from_secs(60);
 
 #[derive(Debug)]
 pub(super) struct Answer {
     form: Form,
-    /// Empty once the head of the answer was sent.
+    /// `None` once the response head is sent.
     head: Option<oneshot::Sender<Response<AnswerBody>>>,
-    /// Set while the answer is streamed and somebody reads it.
+    /// Set while streaming to a connected client.
     parts: Option<mpsc::Sender<Part>>,
     /// Standard output.
     output: Tail,
-    /// The end of both outputs.
+    /// Tail of stdout and stderr combined.
     reason: Tail,
 }
 
-/// An answer whose body is sent at once.
+/// A job's buffered result.
 #[derive(Debug, Clone)]
 pub(super) struct Outcome {
     status: StatusCode,
@@ -58,7 +56,7 @@ pub(super) struct Outcome {
 }
 
 impl Outcome {
-    /// With the end of the body, as much as others may ask for later.
+    /// Truncates the body to the tail retained for later queries.
     fn kept(self) -> Self {
         let from = self.body.len().saturating_sub(RESULT_MAX);
         Self {
@@ -79,15 +77,15 @@ impl Outcome {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Form {
-    /// An HTTP client, which gets the output and no reason of a failure.
+    /// An HTTP client; failure details are withheld.
     Client,
-    /// Somebody who calls the component by hand. Gets the reason of a failure too.
+    /// A manual invocation; failure details are included.
     Caller,
-    /// Another source of events.
+    /// Any other event source.
     Result,
     /// Streamed, with the exit code as a trailer.
     Trailers,
-    /// The same with both outputs.
+    /// Streamed, with stdout and stderr multiplexed.
     Frames,
 }
 
@@ -100,8 +98,8 @@ impl Form {
         };
         let event = headers.get("maelstrom-event");
         if event.is_none_or(|event| event == "http") {
-            // Whatever it accepts: errors are not for its eyes, and browsers take trailers but show
-            // none.
+            // Ignore `Accept` and `TE`: clients must not see stderr, and browsers accept trailers
+            // but hide them.
             Self::Client
         } else if has(ACCEPT, FRAMES) {
             Self::Frames
@@ -116,7 +114,7 @@ impl Form {
 }
 
 impl Answer {
-    /// `headers` are those of the event.
+    /// Selects the response mode from the event's `headers`.
     pub(super) fn new(headers: &HeaderMap, head: oneshot::Sender<Response<AnswerBody>>) -> Self {
         let form = Form::of(headers);
         let mut answer = Self {
@@ -125,7 +123,7 @@ impl Answer {
             parts: None,
             output: Tail::new(match form {
                 Form::Result => RESULT_MAX,
-                // Streamed before it is full.
+                // No cap needed: large output switches to streaming.
                 Form::Client | Form::Caller | Form::Trailers | Form::Frames => usize::MAX,
             }),
             reason: Tail::new(REASON_MAX),
@@ -142,7 +140,7 @@ impl Answer {
         answer
     }
 
-    /// Sends the head of an answer whose body follows in parts.
+    /// Sends the head of a streaming response.
     fn stream(&mut self, kind: HeaderValue, more: Option<(HeaderName, HeaderValue)>) {
         let (parts, body) = AnswerBody::parts();
         let mut response = Response::new(body);
@@ -159,7 +157,7 @@ impl Answer {
         }
     }
 
-    /// Adds output. Waits while a client reads slowly.
+    /// Appends output, with backpressure from a slow client.
     pub(super) async fn push(&mut self, stream: Stream, bytes: &[u8]) {
         self.reason.push(bytes);
         match self.form {
@@ -203,8 +201,8 @@ impl Answer {
         }
     }
 
-    /// Ends the answer. One that is streamed without trailers breaks off if the job failed. Returns
-    /// the result for somebody who asks for it later.
+    /// Completes the response. A stream without trailers is aborted if the job failed. Returns the
+    /// result for later queries.
     pub(super) async fn finish(mut self, code: u8) -> Outcome {
         let (status, body) = match code {
             0 => (StatusCode::OK, self.output.take()),
@@ -242,11 +240,11 @@ fn frame(number: u8, bytes: &[u8]) -> Bytes {
     frame.freeze()
 }
 
-/// The type of output whose end may be missing.
+/// Detects the content type of possibly truncated output.
 fn text_or_bytes(output: &[u8]) -> HeaderValue {
     let is_text = match std::str::from_utf8(output) {
         Ok(_) => true,
-        // A character that is cut at the end has no length.
+        // `error_len` is `None` for a truncated final UTF-8 sequence.
         Err(error) => error.error_len().is_none() && output.len() > COLLECTED_MAX,
     };
     HeaderValue::from_static(if is_text {

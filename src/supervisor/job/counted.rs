@@ -1,4 +1,4 @@
-//! A connection that counts what it sends, which tells a slow reader from one that has stopped.
+//! A stream that counts written bytes, to distinguish slow readers from stalled ones.
 
 use std::cell::Cell;
 use std::io;

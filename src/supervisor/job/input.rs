@@ -13,11 +13,10 @@ use tokio::net::unix::pipe;
 use crate::supervisor::log;
 use crate::supervisor::process::Group;
 
-/// Writes the body into the pipe and closes it at the end of the body. A body that breaks off never
-/// looks complete: the job is killed and `incomplete` is set.
+/// Pipes the body to the job's stdin. If the body is truncated, kills the job and sets
+/// `incomplete`.
 ///
-/// What the job does not want is read and dropped: a client that cannot send all may miss the
-/// answer.
+/// Unread input is drained, since a client blocked on sending may miss the response.
 pub(super) async fn feed(
     mut body: Incoming,
     pipe: pipe::Sender,
@@ -27,7 +26,7 @@ pub(super) async fn feed(
     let mut pipe = Some(pipe);
     while let Some(frame) = body.frame().await {
         let Ok(frame) = frame else {
-            // The pipe stays open until the job is killed: its end would look like that of the body.
+            // Kill the job before closing the pipe, which would look like a clean EOF.
             if pipe.as_ref().is_some_and(has_reader) {
                 group.signal(Signal::KILL);
                 incomplete.set(true);
