@@ -1,10 +1,8 @@
-//! The transport moves bytes between the nodes of a cluster, over QUIC on one UDP port, without
-//! reading them.
+//! QUIC transport between cluster nodes, on a single UDP port.
 //!
-//! Probes are datagrams, every other message has its own stream, and requests use separate data
-//! connections. Each pair of nodes uses one control connection, whoever dialled it. Everything that
-//! arrives comes out of one bounded queue. Knows nothing of membership, rows or requests: the
-//! daemon decides who is a member and what a message means.
+//! Probes are datagrams, other messages get a stream each, and forwarded requests use separate data
+//! connections. Each pair of nodes shares one control connection. Inbound messages are delivered
+//! through one bounded queue. Payloads are opaque, and membership is up to the daemon.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -57,12 +55,10 @@ use crate::base::time::Wall;
 /// headers and tag, as quinn reports it right after a handshake.
 pub const DATAGRAM_MIN: usize = 1162;
 
-/// How many reports may wait for the daemon. A thousand probes are what a cluster of a thousand nodes
-/// sends in a second.
+/// Inbound queue capacity: one second of probes in a 1,000-node cluster.
 const QUEUE: usize = 1024;
 
-/// How often a stopping transport checks whether everything has been sent. A round trip on a LAN is
-/// shorter.
+/// Flush poll interval during shutdown; longer than a LAN round trip.
 const SENT_EVERY: Duration = Duration::from_millis(2);
 
 /// A handle to the transport; clones share it. The transport runs until [`Transport::goodbye`] or
@@ -90,8 +86,8 @@ struct Inner {
     /// When this process started.
     began: tokio::time::Instant,
     events: mpsc::Sender<Incoming>,
-    /// How many nodes this one is asking whether they let it in. Until they have answered, it must not
-    /// send away another process with its ID.
+    /// Number of pending identity checks with peers. Until they complete, this node must not reject
+    /// another process with its ID as a duplicate.
     asking: AtomicUsize,
     table: Mutex<Table>,
     data_links: Mutex<Vec<DataLink>>,
@@ -101,11 +97,11 @@ struct Inner {
     peer_streams: TaskTracker,
     joins: mpsc::Sender<join::JoinRequest>,
     joins_arrived: tokio::sync::Mutex<mpsc::Receiver<join::JoinRequest>>,
-    /// A permit for each machine that asks to join.
+    /// Limits concurrent join requests.
     joining: Semaphore,
-    /// The budget for relayed questions, of all peers together.
+    /// Memory budget for relayed calls, shared by all peers.
     relayed: Arc<Semaphore>,
-    /// Held while a relay is looked for.
+    /// Serializes relay discovery.
     searching: tokio::sync::Mutex<()>,
     limiter: Limiter,
     rejecting: probe::Rejecting,
@@ -113,7 +109,7 @@ struct Inner {
     watch_path: &'static str,
 }
 
-/// Counts the questions of [`Transport::introduce`] that are under way.
+/// Guard that counts an in-flight [`Transport::introduce`] call.
 struct Asking<'a>(&'a AtomicUsize);
 
 impl<'a> Asking<'a> {
@@ -134,7 +130,7 @@ impl Inner {
         self.hello.lock().clone()
     }
 
-    /// Logs why there is no connection, each message at most once a minute.
+    /// Logs a connection failure, at most once a minute per distinct message.
     fn log_failure(&self, address: SocketAddr, what: &str, error: &DialError) {
         let line = format!("{what} {address}: {error}");
         if self.limiter.allows((self.clock)(), &line) {
@@ -146,19 +142,19 @@ impl Inner {
         }
     }
 
-    /// A random number that spreads pauses. Without randomness they are not spread.
+    /// Returns a random number for backoff jitter. There is no jitter if the RNG fails.
     fn random(&self) -> u64 {
         let mut bytes = [0; 8];
         let _ = ring::rand::SystemRandom::new().fill(&mut bytes);
         u64::from_le_bytes(bytes)
     }
 
-    /// Whether there is no direct way to a node. If so, it is dialled again in the background.
+    /// Whether a node is unreachable directly. If so, redials it in the background.
     fn is_cut_off(self: &Arc<Self>, node: NodeId, address: SocketAddr) -> bool {
         let mut table = self.table.lock();
         let is_cut_off = table.is_out_of_reach(node);
         if is_cut_off {
-            // If it fails, a later caller tries again.
+            // If the dial fails, a later caller retries.
             let _ = self.start_dial(&mut table, node, address);
         }
         is_cut_off
@@ -254,11 +250,10 @@ impl Transport {
         self.0.hello.lock().address = address;
     }
 
-    /// Connects to an address without knowing which node is there. There is no pause after
-    /// failures: the caller decides how often to try.
+    /// Connects to an address whose node ID is unknown. Applies no backoff.
     ///
     /// # Errors
-    /// Why there is no connection, as a sentence.
+    /// The connection could not be established.
     pub async fn dial(
         &self,
         address: SocketAddr,
@@ -271,11 +266,11 @@ impl Transport {
         dialled.unwrap_or(Err(DialError::TimedOut))
     }
 
-    /// Introduces this process to the node at an address, and nothing more. [`DialError::Copied`] says
-    /// that another process with the ID of this node is alive.
+    /// Performs only a handshake with the node at `address`. [`DialError::Copied`] means that
+    /// another live process has this node's ID.
     ///
     /// # Errors
-    /// Why the node did not let it in, as a sentence.
+    /// The peer is unreachable or rejected this node.
     pub async fn introduce(
         &self,
         address: SocketAddr,
@@ -290,8 +285,8 @@ impl Transport {
         Ok(())
     }
 
-    /// Sets which nodes are alive, with the start and the address of each. A process that comes with
-    /// the ID of one of them is only let in if that one does not answer.
+    /// Sets the live members, with their incarnations and addresses. A process claiming one of
+    /// their IDs is admitted only if the incumbent does not respond.
     pub fn set_members(&self, members: BTreeMap<NodeId, (u64, SocketAddr)>) {
         self.0.table.lock().members = members;
     }
@@ -342,10 +337,10 @@ impl Transport {
         Ok(())
     }
 
-    /// Sends a message and waits for the answer, through a third node if there is no direct way.
+    /// Sends a request and awaits the response, via a relay if there is no direct route.
     ///
     /// # Errors
-    /// There is no connection or no answer, or the deadline has passed.
+    /// There is no connection or response, or the deadline passed.
     pub async fn call(
         &self,
         node: NodeId,
@@ -384,7 +379,7 @@ impl Transport {
             .unwrap_or(Err(CallError::Deadline))
     }
 
-    /// Refuses a node from now on and closes its connections, with the reason.
+    /// Bans a node and closes its connections with that reason.
     pub fn ban(&self, node: NodeId) {
         self.0.table.lock().banned.insert(node);
         self.close_banned(node);
@@ -436,8 +431,8 @@ impl Transport {
         self.close_data(node, Code::Unused);
     }
 
-    /// Watches the processes of exactly these nodes, so that the end of one is noticed at once
-    /// where the network allows it. Meant for the few nodes that this node has to watch.
+    /// Sets the nodes to keep watch connections to, which detect process exits immediately where
+    /// the network allows. Intended for a small set.
     pub fn watch(&self, nodes: &BTreeSet<NodeId>) {
         let mut watches = self.0.watches.lock();
         watches.retain(|node, task| {
@@ -498,11 +493,11 @@ impl Transport {
         views
     }
 
-    /// Opens a stream to a node, through a third one if there is no direct way. The peer learns of it
-    /// with the first byte. If that never comes, it was only asked whether it can be reached.
+    /// Opens a stream to a node, via a relay if there is no direct route. The peer sees it only
+    /// after the first write; an empty stream acts as a reachability probe.
     ///
     /// # Errors
-    /// Why there is no connection, as a sentence.
+    /// The connection could not be established.
     pub async fn open_data(
         &self,
         node: NodeId,
@@ -517,7 +512,7 @@ impl Transport {
         self.0.data_arrived.lock().await.recv().await
     }
 
-    /// The next machine that shows a join token.
+    /// Waits for the next join request.
     pub async fn accept_join(&self) -> Option<join::JoinRequest> {
         self.0.joins_arrived.lock().await.recv().await
     }
@@ -529,8 +524,8 @@ impl Transport {
         self.0.peer_streams.clone()
     }
 
-    /// Sends everything that was accepted, tells all peers that this node leaves, and waits until
-    /// they know or `deadline` has passed. Nothing is sent afterwards.
+    /// Flushes pending messages, notifies all peers of the shutdown, and waits for acknowledgement
+    /// or `deadline`. Nothing is sent afterwards.
     pub async fn goodbye(&self, deadline: Duration) {
         self.0.table.lock().stopping = true;
         let sent = async {
@@ -538,21 +533,22 @@ impl Transport {
                 tokio::time::sleep(SENT_EVERY).await;
             }
         };
-        // Half of the time is reserved for the goodbye itself: one peer that reads nothing must not
-        // keep it from the others.
+        // Cap the flush at half the deadline, so one stalled peer cannot block notifying the
+        // others.
         let _ = tokio::time::timeout(deadline / 2, sent).await;
         self.0.endpoint.close(Code::Goodbye.number(), b"goodbye");
-        // Peers that do not acknowledge in time find out by themselves.
+        // Peers that miss the close rely on failure detection.
         let _ = tokio::time::timeout(deadline, self.0.endpoint.wait_idle()).await;
     }
 
-    /// Stops reading from the UDP socket after [`Transport::goodbye`], although parts of this
-    /// transport are still in use. What arrives from now on is for whoever else has the socket.
+    /// Stops reading the UDP socket after [`Transport::goodbye`], even while handles remain, so
+    /// that another process can take it over.
     ///
     /// # Errors
-    /// The system provides no other socket to replace it.
+    /// A placeholder socket could not be created.
     pub fn release_port(&self) -> std::io::Result<()> {
-        // quinn keeps the previous socket until something arrives on the new one, hence twice.
+        // Rebind twice, because quinn keeps the previous socket until a packet arrives on the new
+        // one.
         for _ in 0..2 {
             self.0
                 .endpoint
@@ -592,7 +588,7 @@ impl Transport {
     }
 }
 
-/// Sends a message, and a second time if the connection was replaced by another one meanwhile.
+/// Sends a message, retrying once if the connection was replaced meanwhile.
 async fn push(inner: &Arc<Inner>, node: NodeId, address: SocketAddr, bytes: &Bytes) -> bool {
     for _ in 0..2 {
         let Ok(link) = inner.link(node, address).await else {

@@ -1,6 +1,4 @@
-//! How connections end: the codes that both sides understand, and the sentences that people read.
-//!
-//! Knows nothing of the peer.
+//! Connection close codes, close reasons and dial errors.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -9,8 +7,7 @@ use quinn::{ConnectionError, VarInt};
 
 use crate::base::id::NodeId;
 
-/// Why a side closed a connection, as sent in the closing packet. A number is never reused for
-/// another reason.
+/// QUIC application close code. Values are never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, strum::FromRepr)]
 pub(super) enum Code {
     /// The process shuts down.
@@ -23,9 +20,9 @@ pub(super) enum Code {
     Myself = 4,
     /// Another process uses the same node id.
     Copied = 5,
-    /// It sent something that this release does not accept.
+    /// The peer violated the protocol.
     Misbehaved = 6,
-    /// It read nothing for too long.
+    /// The peer stopped reading.
     Stalled = 7,
     /// The connection is no longer needed.
     Unused = 8,
@@ -47,17 +44,17 @@ pub(super) fn is_duplicate(error: &ConnectionError) -> bool {
     matches!(error, ConnectionError::ApplicationClosed(close) if Code::of(close.error_code) == Some(Code::Duplicate))
 }
 
-/// How the last connection to a node ended.
+/// Reason that the last connection to a node closed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Ending {
-    /// The node announced that it leaves.
+    /// The node shut down gracefully.
     Goodbye,
     /// Nothing was received for the idle timeout.
     TimedOut,
     /// The process is gone: its port is closed, or a new process at its address does not know the
     /// connection. A live process also resets a connection that it has dropped while this node was paused.
     Reset,
-    /// Any other reason, as a sentence.
+    /// Any other reason, as a message.
     Failed(String),
 }
 
@@ -92,7 +89,7 @@ impl Ending {
     }
 }
 
-/// Why there is no connection to an address. Nothing was sent but the attempt itself.
+/// Failure to establish a connection. No payload was sent.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DialError {
     /// The host reports that the port is closed.
@@ -100,7 +97,7 @@ pub enum DialError {
     NobodyThere,
     #[error("no answer: the host is down, or UDP does not reach it")]
     TimedOut,
-    /// Its certificate comes from another authority.
+    /// The peer's certificate was issued by a different CA.
     #[error("it belongs to another cluster: one of the two was started with the wrong join token")]
     OtherCluster,
     /// The cluster id is the same, but not the secret.
@@ -108,7 +105,8 @@ pub enum DialError {
         "it has another secret of the same cluster: one of the two has missed a rotation, and needs `maelstromd join` with a new token"
     )]
     OtherSecret,
-    /// The peer has proved that it had a secret of this node, and no longer accepts any of them.
+    /// The peer proved that it once shared a secret with this node, but has since rotated past all
+    /// of them.
     #[error("the secret of the cluster was rotated while this node was away")]
     SecretEnded,
     /// A certificate is expired or not valid yet.
@@ -125,12 +123,12 @@ pub enum DialError {
     BannedThere(NodeId),
     #[error("the address is that of this node itself")]
     Myself,
-    /// Whoever has an ID and answers keeps it.
+    /// Duplicate node ID. A responsive incumbent keeps its ID.
     #[error("another process with the same node ID is alive: the data directory was copied")]
     Copied,
     #[error("node {found} answers there instead of node {expected}")]
     OtherNode { expected: NodeId, found: NodeId },
-    /// Its hello contradicts its certificate or cannot be read.
+    /// The peer's hello is malformed or contradicts its certificate.
     #[error("its first message cannot be read: {0}")]
     Introduction(String),
     #[error("it uses another version of the protocol: upgrade the older of the two nodes")]
@@ -142,7 +140,7 @@ pub enum DialError {
         local: SocketAddr,
         why: String,
     },
-    /// Earlier attempts failed, and the pause after them is not over.
+    /// Backing off after earlier failures.
     #[error("the last attempts failed; the next one follows within a minute")]
     Backoff,
     /// There is a connection, but the peer acknowledges nothing.
@@ -155,7 +153,7 @@ pub enum DialError {
 }
 
 impl DialError {
-    /// Whether the peer is there and will refuse again until a person changes something.
+    /// Whether the peer is reachable but the failure will persist until an operator intervenes.
     pub(super) fn is_refusal(&self) -> bool {
         match self {
             Self::OtherCluster
@@ -179,7 +177,7 @@ impl DialError {
         }
     }
 
-    /// Whether the node may still be reached from elsewhere.
+    /// Whether the failure is specific to the network path, so a relay may succeed.
     pub(super) fn concerns_the_path(&self) -> bool {
         match self {
             Self::NobodyThere

@@ -1,8 +1,5 @@
-//! Data connections: byte streams between two nodes, separate from the control connection so that a
-//! large answer never delays a probe. They are closed when idle, and their end says nothing about
-//! the peer's health.
-//!
-//! Knows nothing of what a stream carries.
+//! Data connections: byte streams between nodes, separate from the control connection so that large
+//! responses never delay probes. They close when idle, which implies nothing about peer health.
 
 use std::future::Future;
 use std::net::SocketAddr;
@@ -30,7 +27,7 @@ pub struct DataStream {
     pub(super) usage: Arc<Usage>,
 }
 
-/// Reads what the peer writes.
+/// Read half of a data stream.
 pub type DataIncoming = Box<dyn AsyncRead + Send + Unpin>;
 
 impl DataStream {
@@ -46,7 +43,7 @@ impl DataStream {
     /// direction.
     #[must_use]
     pub fn into_halves(self) -> (DataIncoming, Box<dyn AsyncWrite + Send + Unpin>) {
-        // The functions only hold the usage: the stream is in use while either half is there.
+        // The closures only keep the usage guard alive while either half exists.
         let (one, other) = (Arc::clone(&self.usage), self.usage);
         (
             Box::new(InspectReader::new(self.receive, move |_: &[u8]| _ = &one)),
@@ -61,8 +58,8 @@ impl DataStream {
         async move { drop(stopped.await) }
     }
 
-    /// True while the peer does not even acknowledge what it was sent. It may recover; after some
-    /// seconds without a packet the connection ends with all its streams.
+    /// Watches whether the peer has stopped acknowledging packets. It may recover; after a few
+    /// seconds of silence the connection and its streams close.
     #[must_use]
     pub fn silence(&self) -> watch::Receiver<bool> {
         self.usage.silence()
@@ -73,13 +70,13 @@ impl DataStream {
 #[derive(Debug)]
 pub(super) struct DataLink {
     pub(super) node: NodeId,
-    /// Not control.
+    /// `Data` or `Relay`.
     pub(super) kind: Kind,
     pub(super) connection: Connection,
     usage: Arc<Usage>,
 }
 
-/// Opens a stream for a request: directly, or else through a third node.
+/// Opens a request stream, directly or via a relay.
 pub(super) async fn open(
     inner: &Arc<Inner>,
     node: NodeId,
@@ -98,8 +95,8 @@ pub(super) async fn open(
     tokio::time::timeout(deadline, opened)
         .await
         .unwrap_or_else(|_| {
-            // Let the next callers fail at once: they can try another node instead of waiting here
-            // too. If there is a connection, it only had no room for another stream.
+            // Make later callers fail fast so that they can try another node. If a connection
+            // exists, it merely hit its stream limit.
             if find(inner, node, Kind::Data).is_none() {
                 dials(inner, node, Kind::Data)
                     .is_unreachable
@@ -143,8 +140,7 @@ pub(super) async fn open_direct(
     Ok(DataStream::new(halves, &usage))
 }
 
-/// Dials again without making anyone wait. Called whenever a stream is wanted from a node that
-/// could not be reached.
+/// Redials in the background. Triggered by each stream request to an unreachable node.
 fn dial_in_background(
     inner: &Arc<Inner>,
     dials: &Arc<Dials>,
@@ -168,7 +164,7 @@ fn dial_in_background(
     });
 }
 
-/// The dials to one node for connections of one kind.
+/// Dial state for one node and connection kind.
 #[derive(Debug, Default)]
 pub(super) struct Dials {
     lock: Mutex<()>,
@@ -178,7 +174,7 @@ pub(super) struct Dials {
     is_dialling: AtomicBool,
     /// Notified when the node is known to be gone.
     gone: Notify,
-    /// The way to the node where it cannot be reached directly.
+    /// Relay policy, used when the node is not directly reachable.
     pub(super) detour: Arc<Mutex<Detour>>,
 }
 
@@ -191,7 +187,7 @@ pub(super) fn dials(inner: &Inner, node: NodeId, kind: Kind) -> Arc<Dials> {
 pub(super) fn give_up(inner: &Inner, node: NodeId) {
     for kind in [Kind::Data, Kind::Relay] {
         let dials = dials(inner, node, kind);
-        // If the node returns, it is as another process or over another network.
+        // Reset the flag, because a returning node is a new process or on a different network.
         dials.is_unreachable.store(false, Ordering::Relaxed);
         dials.gone.notify_waiters();
     }
@@ -239,8 +235,8 @@ async fn dial(
         // connection.
         return Err(DialError::Backoff);
     }
-    // Packets of the control connection pass in both directions, whoever opened it, also through a
-    // router that forwards no port. The advertised address may be wrong, or out of reach from here.
+    // Prefer the control connection's address, which is known to work even through NAT. The
+    // advertised one may be wrong or unreachable.
     let proven = inner
         .table
         .lock()
@@ -254,8 +250,8 @@ async fn dial(
     Ok((connection, usage))
 }
 
-/// The latest connection of a kind to a node. It does not check whether that has ended, because the check
-/// waits for a lock that the connection's own work needs.
+/// Returns the latest connection of `kind` to a node. Skips the liveness check to avoid contending
+/// on the connection's lock.
 fn find(inner: &Inner, node: NodeId, kind: Kind) -> Option<(Connection, Arc<Usage>)> {
     let links = inner.data_links.lock();
     links
@@ -265,14 +261,14 @@ fn find(inner: &Inner, node: NodeId, kind: Kind) -> Option<(Connection, Arc<Usag
         .map(|link| (link.connection.clone(), Arc::clone(&link.usage)))
 }
 
-/// Registers a connection, which is not for control, and accepts its streams.
+/// Registers a data or relay connection and accepts its streams.
 pub(super) fn register(
     inner: &Arc<Inner>,
     node: NodeId,
     kind: Kind,
     connection: Connection,
 ) -> Arc<Usage> {
-    // The accepting side learns only now what the connection is for.
+    // The accepting side knows the connection kind only after the handshake.
     let mut streams = match kind {
         Kind::Control | Kind::Data => settings::DATA_STREAMS_OPEN,
         Kind::Relay => settings::RELAYED_OPEN,
@@ -298,7 +294,7 @@ pub(super) fn register(
     telemetry::spawn("peer data", async move {
         while let Ok(halves) = connection.accept_bi().await {
             let stream = DataStream::new(halves, &own);
-            // Each open stream holds the usage once or twice.
+            // Each open stream holds one or two references to the usage tracker.
             if Arc::strong_count(&own) > streams as usize / 2 && streams < most {
                 streams *= 2;
                 connection.set_max_concurrent_bi_streams(VarInt::from_u32(streams));

@@ -1,7 +1,5 @@
-//! Makes connections: dials, accepts, keeps one per pair of nodes, and reports the first and the
-//! end of the last one to the daemon.
-//!
-//! Knows nothing of what a connection carries.
+//! Connection establishment: dials, accepts, deduplicates per node pair, and reports peer connects
+//! and disconnects to the daemon.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -31,22 +29,22 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// cluster of a thousand nodes starts at once, all get in within a few tries.
 const HANDSHAKES_MAX: usize = 256;
 
-/// When to check for the first time whether the port of an address that does not answer is closed:
-/// later than any answer on a LAN.
+/// Delay before the first closed-port probe of an unresponsive address; longer than any LAN round
+/// trip.
 const PROBE_FIRST: Duration = Duration::from_millis(60);
 
-/// How often to repeat the check.
+/// Interval between closed-port probes.
 const PROBE_EVERY: Duration = Duration::from_secs(1);
 
 /// How long a redundant connection stays open for messages in transit. Only the slowest messages
 /// take longer; they are sent again.
 const LINGER: Duration = Duration::from_secs(5);
 
-/// How long a process may take to answer when another one comes with its ID: nearly as long as
-/// membership trusts a silent node, and less than a starting node waits for the answers of its peers.
+/// Time for the incumbent to respond when another process claims its ID. Just under the failure
+/// detection timeout, and shorter than a starting node's wait for its peers.
 const HOLDER_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// The result of a dial, for all that wait for it.
+/// Broadcasts a dial's result to all waiters.
 type Outcome = watch::Sender<Option<Result<(), DialError>>>;
 
 impl Inner {
@@ -76,8 +74,7 @@ impl Inner {
             .ok_or_else(|| DialError::Failed("the connection ended at once".to_owned()))
     }
 
-    /// Dials in the background, unless a dial to the node is running or the pause after failures is
-    /// not over.
+    /// Dials in the background, unless a dial is in progress or backing off.
     pub(super) fn start_dial(
         self: &Arc<Self>,
         table: &mut super::Table,
@@ -169,7 +166,7 @@ impl Inner {
                 .map_err(unusable)?;
             let connection = connecting.await.map_err(|error| DialError::of(&error))?;
             match hello::greet(&connection, &self.hello(), expected, &*self.clock).await {
-                // Anybody on the path can forge the refusal, but not the certificates.
+                // An on-path attacker can forge the rejection, but not the certificates.
                 Err(DialError::OtherSecret) if self.is_ended_for(&connection) => {
                     Err(DialError::SecretEnded)
                 }
@@ -191,7 +188,7 @@ impl Inner {
         trust.is_ended_for(&hello::chain(connection), (self.clock)())
     }
 
-    /// Tells the daemon of a refusal after which this node may have to stop.
+    /// Notifies the daemon of a rejection that may require this node to stop.
     fn report_refusal(&self, error: &DialError, by: SocketAddr) {
         let report = if *error == DialError::Copied {
             Incoming::Copied { by }
@@ -200,7 +197,7 @@ impl Inner {
         } else {
             return;
         };
-        // If the queue is full, the next attempt says it again.
+        // If the queue is full, the next attempt reports it again.
         let _ = self.events.try_send(report);
     }
 
@@ -213,8 +210,7 @@ impl Inner {
     ) -> Result<(), DialError> {
         let link = Arc::new(Link::new(connection, peer, dialled));
         let node = link.peer.node;
-        // Reserve room first, so that reports are queued in the same order as the changes to the
-        // table.
+        // Reserve queue capacity first, so that events are ordered like the table updates.
         let mut room = self.events.reserve_many(2).await.ok();
         let mut report = |incoming| {
             if let Some(permit) = room.as_mut().and_then(Iterator::next) {
@@ -313,15 +309,14 @@ impl Inner {
         let mut guard = telemetry::TaskGuard::critical("transport");
         let room = Arc::new(Semaphore::new(HANDSHAKES_MAX));
         while let Some(incoming) = self.endpoint.accept().await {
-            // Clients with a forged source address must not take all places, so from here on the
-            // address is verified first.
+            // Under load, require address validation (QUIC Retry) so that spoofed clients cannot
+            // exhaust the handshake slots.
             if room.available_permits() < HANDSHAKES_MAX / 2 && incoming.may_retry() {
-                // No state is kept until the client answers, so it does not matter whether this was
-                // sent.
+                // Retry is stateless, so a failed send is harmless.
                 let _ = incoming.retry();
                 continue;
             }
-            // An ignored client tries again by itself, because it repeats its first packet.
+            // An ignored client retransmits its Initial packet.
             let Ok(permit) = Arc::clone(&room).try_acquire_owned() else {
                 incoming.ignore();
                 continue;
@@ -354,14 +349,14 @@ impl Inner {
         }
     }
 
-    /// Whether another process with the ID of this one is alive: whoever has an ID and answers keeps
-    /// it. So a copy of a data directory never takes the place of the original, and a node that was
-    /// started again, or on another machine, is let in when its last process is gone.
+    /// Whether another live process holds the claimant's node ID. A responsive incumbent keeps it,
+    /// so a cloned data directory never displaces the original, while a restarted or moved node is
+    /// admitted once its old process is gone.
     async fn is_taken(self: &Arc<Self>, claimant: &PeerInfo) -> bool {
         let Some(address) = self.table.lock().holder(claimant) else {
             return false;
         };
-        // Any node answers it, also one of another release.
+        // An empty call is a ping that every release supports.
         let question = bytes::Bytes::new();
         let transport = Transport(Arc::clone(self));
         let answer = transport.call(claimant.node, address, question, HOLDER_TIMEOUT);
@@ -372,7 +367,7 @@ impl Inner {
         is_alive && answering.is_none_or(|link| link.peer.start != claimant.start)
     }
 
-    /// Completes the handshake of an accepted connection. `None` for a machine that has only asked to join.
+    /// Completes the handshake of an accepted connection. `None` for a join request.
     async fn introduce(
         self: &Arc<Self>,
         incoming: quinn::Incoming,

@@ -1,8 +1,7 @@
-//! The format of a message on a stream: four bytes of length, the message, and the end of the
-//! stream.
+//! Message framing: a 4-byte length prefix, the payload, then end of stream.
 //!
-//! Because the length comes first, a reader can refuse a message or wait before it allocates
-//! memory, and can detect one that was cut short. Knows nothing of what a message contains.
+//! The prefix lets readers reject a message or apply backpressure before allocating, and detect
+//! truncation.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,15 +14,15 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 /// parts below this limit.
 pub const MESSAGE_MAX: usize = 4 << 20;
 
-/// How long the transfer of a message may take. 4 MiB in 10 s are 3.4 Mbit/s: less than the slowest
-/// link that a cluster runs on.
+/// Transfer timeout of a message. 4 MiB in 10 s is 3.4 Mbit/s, below the slowest link a cluster
+/// runs on.
 pub(super) const MESSAGE_TIME: Duration = Duration::from_secs(10);
 
 /// The unit of budgets in bytes. It keeps them within the 32 bits of a semaphore permit, and each
 /// small message counts as one unit.
 pub(super) const PIECE: usize = 1 << 10;
 
-/// What was wrong with a message.
+/// Error reading or writing a framed message.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(super) enum FrameError {
     #[error("a message of {0} bytes; the limit is {MESSAGE_MAX}")]
@@ -44,9 +43,9 @@ pub(super) fn pieces(bytes: usize) -> u32 {
     u32::try_from(bytes.div_ceil(PIECE).max(1)).unwrap_or(u32::MAX)
 }
 
-/// Reads a message. It waits for room in `budget` before it allocates memory, and keeps that room
-/// until the bytes are dropped. So if this side is slow, the sender waits and is not blamed.
-/// `patience` limits only the wait for the first bytes.
+/// Reads a message. Acquires `budget` permits before allocating and holds them until the bytes are
+/// dropped, so a slow receiver applies backpressure without penalizing the sender. `patience`
+/// bounds only the wait for the length prefix.
 pub(super) async fn read(
     stream: &mut RecvStream,
     limit: usize,
@@ -110,7 +109,7 @@ fn ended(error: &quinn::ReadExactError) -> FrameError {
     }
 }
 
-/// The bytes of a message, with their share of the budget.
+/// Message bytes that hold their memory budget permit.
 struct Budgeted {
     bytes: BytesMut,
     _room: OwnedSemaphorePermit,

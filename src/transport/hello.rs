@@ -1,7 +1,7 @@
-//! The hello: the first message on every connection, in both directions.
+//! The hello exchange that opens every connection.
 //!
-//! The certificate proves which node it is, and the hello tells the rest. If the two contradict
-//! each other, the connection is closed. Knows nothing of what is sent afterwards.
+//! The certificate authenticates the node ID, and the hello carries the remaining metadata. A
+//! mismatch closes the connection.
 
 use std::net::SocketAddr;
 use std::ops::Deref;
@@ -27,33 +27,32 @@ const HELLO_MAX: usize = 1024;
 /// The maximum length of a version in bytes: a release, a commit and a date fit.
 const VERSION_MAX: usize = 64;
 
-/// How a node introduces itself.
+/// Handshake message describing a node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hello {
-    /// The same id as in its certificate.
+    /// The node ID, which must match the certificate.
     pub node: NodeId,
     pub name: NodeName,
-    /// Where other nodes reach it. Port 0 is replaced by the port that is bound.
+    /// Advertised address. Port 0 is replaced by the bound port.
     pub address: SocketAddr,
-    /// The incarnation of the node: another number means another process.
+    /// The node's incarnation, which differs for each process.
     pub start: u64,
-    /// The release that it runs: 1 to 64 printable ASCII characters without spaces, since people
-    /// read it.
+    /// The node's software version, for display: 1 to 64 printable ASCII characters without spaces.
     pub version: String,
     /// The TCP port of its HTTP listener, to which watch connections are made
     /// ([`super::Transport::watch`]); 0 if it cannot be reached there.
     pub http: u16,
-    /// Its wall clock when the message was sent; the transport fills it in.
+    /// The sender's wall clock at send time, set by the transport.
     pub wall: Wall,
 }
 
-/// A peer's hello and what was measured. Dereferences to its [`Hello`].
+/// A peer's hello plus locally measured values. Dereferences to its [`Hello`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PeerInfo {
     pub hello: Hello,
-    /// Where its packets come from; differs from the advertised address behind NAT.
+    /// Observed source address; differs from the advertised one behind NAT.
     pub seen: SocketAddr,
-    /// How far its wall clock is ahead of this node's, in milliseconds: see [`clock_offset_ms`].
+    /// The peer's clock skew in milliseconds, positive if ahead. See [`clock_offset_ms`].
     pub clock_offset_ms: i64,
 }
 
@@ -75,7 +74,7 @@ pub fn clock_offset_ms(sent: Wall, began: Wall, received: Wall) -> i64 {
     i64::try_from(offset).unwrap_or(if offset < 0 { i64::MIN } else { i64::MAX })
 }
 
-/// Sends the hello to the node that was dialled and reads its answer.
+/// Sends our hello on an outbound connection and reads the peer's.
 pub(super) async fn greet(
     connection: &Connection,
     own: &Hello,
@@ -101,9 +100,9 @@ pub(super) async fn greet(
     Ok(info(connection, hello, began, clock()))
 }
 
-/// Waits for the hello of a node that dialled. Returns also the stream for the answer
-/// ([`welcome`]). A banned node only gets the reason. `is_asking`: whether this node does not know
-/// yet if the others let it in. `began`: the time before the TLS handshake.
+/// Reads the hello on an inbound connection, and returns the reply stream for [`welcome`]. Banned
+/// nodes get only a close reason. `is_asking` is set while this node's own identity check is
+/// pending; `began` is the time before the TLS handshake.
 pub(super) async fn hear(
     connection: &Connection,
     own: &Hello,
@@ -135,7 +134,7 @@ pub(super) async fn hear(
     Ok((info(connection, hello, began, received), send))
 }
 
-/// Answers the hello of a node that dialled, which lets it in.
+/// Replies to an inbound hello, admitting the peer.
 pub(super) async fn welcome(
     connection: &Connection,
     mut send: SendStream,
@@ -145,14 +144,14 @@ pub(super) async fn welcome(
     write(connection, &mut send, own, clock()).await
 }
 
-/// Refuses a process because another one with its ID is alive.
+/// Rejects a process whose node ID is held by another live process.
 pub(super) fn refuse_copy(connection: &Connection) -> DialError {
     let error = DialError::Copied;
     connection.close(Code::Copied.number(), error.to_string().as_bytes());
     error
 }
 
-/// The certificates that the peer has shown, its own first.
+/// Returns the peer's certificate chain, leaf first.
 pub(super) fn chain(connection: &Connection) -> Vec<CertificateDer<'static>> {
     let chain = connection
         .peer_identity()
@@ -214,8 +213,7 @@ fn info(connection: &Connection, hello: Hello, began: Wall, received: Wall) -> P
     }
 }
 
-/// Where the packets of a connection come from. An IPv4 address is returned as such even if the
-/// socket serves both address families.
+/// Returns the remote address, converting IPv4-mapped addresses to IPv4.
 pub(super) fn seen(connection: &Connection) -> SocketAddr {
     let address = connection.remote_address();
     SocketAddr::new(address.ip().to_canonical(), address.port())

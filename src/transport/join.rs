@@ -1,8 +1,8 @@
-//! The join token, and how a machine trades it for the secret of the cluster.
+//! Join tokens and their exchange for the cluster secret.
 //!
-//! The token names the authority of the nodes, so the machine knows whom it talks to before it shows anything. Its
-//! ticket is signed with the secret, so any node can check it without having heard of it. Whether a signed ticket still
-//! counts is the matter of the daemon.
+//! A token pins the cluster's CA, so the joining node authenticates the server before revealing
+//! anything. Its ticket is signed with the secret, so any node can verify it statelessly. The
+//! daemon checks expiry and revocation.
 
 use std::fmt;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -25,19 +25,19 @@ use crate::model::authority::Authority;
 
 const PREFIX: &str = "mael2-";
 
-/// The bytes of a ticket: three numbers, a flag and the signature.
+/// Encoded ticket size: three `u64`s, a flag and the signature.
 const TICKET: usize = 3 * 8 + 1 + 32;
 
-/// The longest answer in bytes: a secret or a sentence.
+/// Maximum response size in bytes: a secret or an error message.
 const ANSWER_MAX: usize = 1024;
 
-/// How many machines may ask at once. Nobody has vouched for them, and each may fill a receive window.
+/// Maximum concurrent join requests. They are unauthenticated, and each can fill a receive window.
 pub(super) const JOINS_MAX: usize = 8;
 
-/// For one node to answer: a handshake whose first packets are lost, and a write to its disk.
+/// Per-node response timeout; allows for handshake retransmissions and a disk write.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What lets a machine join for a while. `Display` shows the text to hand out.
+/// A time-limited credential for joining a cluster. `Display` yields its text form.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct JoinToken {
     pub cluster: ClusterId,
@@ -47,14 +47,14 @@ pub struct JoinToken {
     pub seeds: Vec<String>,
 }
 
-/// The part of a [`JoinToken`] that is shown to a node.
+/// The part of a [`JoinToken`] that is presented to a node.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Ticket {
-    /// A random number.
+    /// Random ticket ID.
     pub id: u64,
     pub issued: Wall,
     pub expires: Wall,
-    /// Whether only one machine may use it.
+    /// Whether the token is valid for only one join.
     pub is_single_use: bool,
     signature: [u8; 32],
 }
@@ -77,7 +77,7 @@ impl Ticket {
         }
     }
 
-    /// Whether a node with this secret has issued it.
+    /// Verifies the ticket's signature against `secret`.
     pub fn is_signed(&self, secret: &Secret) -> bool {
         key(secret).is_ok_and(|key| hmac::verify(&key, &self.content(), &self.signature).is_ok())
     }
@@ -108,18 +108,18 @@ fn key(secret: &Secret) -> Result<hmac::Key, TrustError> {
     Ok(hmac::Key::new(hmac::HMAC_SHA256, &key))
 }
 
-/// Why a machine did not get the secret.
+/// Failure to redeem a join token.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum JoinError {
-    /// A node of the cluster has said no, and so would all others.
+    /// The token was rejected; other nodes would reject it too.
     #[error("{0}; print a new one with `maelstromd token` on a node of the cluster")]
     Refused(String),
-    /// Another attempt may succeed.
+    /// A transient failure; retrying may succeed.
     #[error("{0}")]
     Unreachable(String),
 }
 
-/// The reason for a token whose secret is not the newest one.
+/// Rejection message for a token issued before the last rotation.
 pub const OUTDATED: &str = "the secret of the cluster was rotated since the join token was printed";
 
 impl JoinToken {
@@ -138,10 +138,10 @@ impl JoinToken {
         })
     }
 
-    /// Asks the node at an address for the secret. Must be called inside the runtime.
+    /// Exchanges the token for the cluster secret at `address`. Requires a tokio runtime.
     ///
     /// # Errors
-    /// The node does not answer, is of another cluster, or refuses the token.
+    /// The node is unreachable, belongs to another cluster, or rejects the token.
     pub async fn redeem(&self, address: SocketAddr) -> Result<Secret, JoinError> {
         let failed = |error: &dyn fmt::Display| JoinError::Unreachable(error.to_string());
         let own: SocketAddr = match address {
@@ -190,7 +190,7 @@ impl fmt::Display for JoinToken {
     }
 }
 
-/// What a machine is given to join a cluster.
+/// Either kind of credential for joining a cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum AnyToken {
     Join(JoinToken),
@@ -220,16 +220,16 @@ impl FromStr for AnyToken {
     }
 }
 
-/// A machine that asks for the secret.
+/// A joining node's request for the cluster secret.
 #[derive(Debug)]
 pub struct JoinRequest {
     pub ticket: Ticket,
     pub from: SocketAddr,
-    /// Takes the secret, or why the ticket does not count. If it is dropped, the machine asks again.
+    /// Reply channel for the secret or a rejection reason. If dropped, the client retries.
     pub reply: oneshot::Sender<Result<Secret, String>>,
 }
 
-/// Passes the request on a connection to the daemon, and sends its answer. The caller limits the time.
+/// Forwards a join request to the daemon and sends its response. The caller enforces a timeout.
 pub(super) async fn answer(
     connection: &quinn::Connection,
     requests: &mpsc::Sender<JoinRequest>,

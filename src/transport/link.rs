@@ -1,7 +1,4 @@
-//! A control connection: receives what the peer sends, within limits, and notices when its process
-//! is gone.
-//!
-//! Knows nothing of other connections; the table decides who is told of its end.
+//! A control connection: receives peer messages within resource limits and detects peer crashes.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -23,8 +20,7 @@ use super::settings::DATAGRAMS;
 use super::usage::Usage;
 use crate::base::telemetry;
 
-/// How many received bytes of one peer the daemon may hold before it drops them: four messages of
-/// maximum length.
+/// Per-peer limit on received bytes still held by the daemon: four maximum-size messages.
 pub(super) const BUDGET: usize = 4 * MESSAGE_MAX;
 
 /// After this many datagrams in a row that found the queue full, the peer counts as flooding. A
@@ -32,8 +28,7 @@ pub(super) const BUDGET: usize = 4 * MESSAGE_MAX;
 /// second.
 const FLOOD_LIMIT: u32 = 10_000;
 
-/// How long after sending a packet something must come back: the delay of an acknowledgement (25
-/// ms) and as much again for a busy host. Two round trips are added.
+/// ACK timeout: the ACK delay (25 ms), doubled for busy hosts. Two RTTs are added.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// A control connection and the peer at its other end.
@@ -48,7 +43,7 @@ pub(super) struct Link {
     /// Whether this side closed the connection because another one to the same peer is in use.
     retired: AtomicBool,
     budget: Arc<Semaphore>,
-    /// Whether a packet was sent and the answer is still awaited.
+    /// Whether a sent packet awaits acknowledgement.
     awaits_answer: AtomicBool,
     /// The number of packets received when that packet was sent.
     received: AtomicU64,
@@ -114,7 +109,7 @@ impl Link {
                 .is_some_and(is_duplicate)
     }
 
-    /// Must be called before anything is sent: from now on the peer has to respond.
+    /// Arms the ACK timeout. Must be called before sending.
     pub(super) fn expect_answer(&self) {
         if !self.awaits_answer.swap(true, Ordering::AcqRel) {
             self.received.store(self.packets(), Ordering::Release);
@@ -137,7 +132,7 @@ impl Link {
         }
     }
 
-    /// Sends a request and waits up to `patience` for the first byte of the answer.
+    /// Sends a request and waits up to `patience` for the first response byte.
     pub(super) async fn call(
         &self,
         bytes: &Bytes,
@@ -150,7 +145,7 @@ impl Link {
             .await
             .map_err(|_| FrameError::Ended)?;
         frame::write(&mut send, bytes).await?;
-        // The caller waits for this answer, so it does not count towards the peer's budget.
+        // Solicited responses do not count against the peer's budget.
         let room = Arc::new(Semaphore::new(MESSAGE_MAX / PIECE));
         frame::read(&mut receive, MESSAGE_MAX, &room, patience).await
     }
@@ -290,7 +285,7 @@ async fn take_call(
     }
 }
 
-/// Sends the answer to a call. If it is dropped without one, the caller is told that there is none.
+/// Reply handle for a call. Dropping it resets the stream, failing the call.
 #[derive(Debug)]
 pub struct Reply {
     stream: Option<SendStream>,
@@ -301,12 +296,12 @@ pub struct Reply {
 #[derive(Debug)]
 enum Carrier {
     Link(Arc<Link>),
-    /// That of a relay.
+    /// A relay connection.
     Relay(#[expect(dead_code, reason = "held, so that the connection is in use")] Arc<Usage>),
 }
 
 impl Reply {
-    /// The answer to a call that a third node has relayed.
+    /// Creates the reply handle for a relayed call.
     pub(super) fn relayed(stream: SendStream, usage: Arc<Usage>) -> Self {
         Self {
             stream: Some(stream),
@@ -314,7 +309,7 @@ impl Reply {
         }
     }
 
-    /// Sends the answer in the background. An answer longer than [`MESSAGE_MAX`] counts as none.
+    /// Sends the response in the background. One longer than [`MESSAGE_MAX`] fails the call.
     pub fn send(mut self, bytes: Bytes) {
         if bytes.len() > MESSAGE_MAX {
             return;

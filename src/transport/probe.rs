@@ -1,11 +1,9 @@
-//! Checks whether a process still listens on a UDP port, by sending a byte from a connected socket.
+//! Detects closed UDP ports by sending a byte from a connected socket.
 //!
-//! An unconnected UDP socket, such as that of QUIC, is not told that a port is closed. A connected
-//! one is: the ICMP message becomes `ECONNREFUSED`. The byte is not a valid QUIC packet, so a
-//! living endpoint ignores it. Knows nothing of QUIC.
+//! Unlike QUIC's unconnected socket, a connected one reports ICMP port unreachable as
+//! `ECONNREFUSED`. Live endpoints ignore the byte as invalid QUIC.
 //!
-//! Some routers reject packets that belong to no connection, and so call every port closed. Their
-//! answers prove nothing.
+//! Some routers reject all unsolicited packets, so their ICMP errors are ignored.
 
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
@@ -15,24 +13,24 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::net::UdpSocket;
 
-/// How long to wait for the host's answer. On loopback it is there when `send` returns, on a LAN
-/// within a millisecond.
+/// Timeout for the ICMP error, which is immediate on loopback and takes under a millisecond on a
+/// LAN.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// How many addresses are remembered at most: more than a cluster has.
+/// Maximum tracked addresses; exceeds any cluster size.
 const REJECTING_MAX: usize = 10_000;
 
-/// How often to send the byte during that time. The UDP port of a dying process may stay open a
-/// moment longer than the connection whose end was noticed, and a byte that arrives then is never
-/// answered.
+/// Probe retransmit interval. A dying process's UDP port may briefly outlive its other connections
+/// and swallow a probe.
 const SEND_EVERY: Duration = Duration::from_millis(10);
 
-/// Open ports that such routers call closed. Nothing that they say of their other ports counts either.
+/// Closed-port detector that tracks false positives: open ports that a router reports as closed.
+/// Results for those IP addresses are ignored.
 #[derive(Debug, Default)]
 pub(super) struct Rejecting(Mutex<BTreeSet<(IpAddr, u16)>>);
 
 impl Rejecting {
-    /// Asks about a port that is known to be open.
+    /// Probes a known-open port to detect false positives.
     pub(super) async fn learn(&self, open: SocketAddr) {
         let is_rejecting = is_closed(open).await;
         let port = (open.ip().to_canonical(), open.port());
@@ -63,8 +61,8 @@ impl Rejecting {
     }
 }
 
-/// True only if the host reports that the port is closed. No answer proves nothing: the process may
-/// be alive, the host dead, or a firewall silent.
+/// True only if the host reports the port as closed. Silence is inconclusive: the process may be
+/// alive, the host down, or a firewall dropping packets.
 async fn is_closed(address: SocketAddr) -> bool {
     let any: IpAddr = match address {
         SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
@@ -105,7 +103,7 @@ mod tests {
     async fn a_router_that_rejects_is_not_believed_even_if_it_forwards_one_port() {
         let [rejected, forwarded] = [(); 2].map(|()| std::net::UdpSocket::bind("127.0.0.1:0"));
         let forwarded = forwarded.expect("loopback");
-        // The port of a node that is alive, which the router calls closed.
+        // A live node's port that the router reports as closed.
         let rejected = rejected.and_then(|socket| socket.local_addr());
         let rejected = rejected.expect("bound");
         let rejecting = Rejecting::default();

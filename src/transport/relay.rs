@@ -1,14 +1,12 @@
-//! Relays: where two nodes cannot reach each other, a third one that reaches both passes the bytes of
-//! their streams on.
+//! Relays streams through a third node when two nodes cannot connect directly.
 //!
-//! The node that opens a stream asks some of its peers for a way and uses the first that has one. A
-//! relay connects only to nodes that it reaches directly, so a stream is relayed at most once. The
-//! node at the other end sees the relay as its peer: which member of the cluster sends a request
-//! makes no difference to it.
+//! The initiator probes several peers and uses the first with a route. Relays use only direct
+//! connections, so there is at most one relay per stream. The destination sees the relay as its
+//! peer, which is irrelevant for forwarded requests.
 //!
-//! A call is relayed as a whole, with the id of the caller, because votes and status depend on it. A
-//! relay could name another node, and read what it passes on. Every node of a cluster can do so anyway:
-//! the secret that all share signs their certificates.
+//! Calls are relayed whole with the caller's ID, since votes and status depend on it. A relay could
+//! spoof that ID or read the traffic, but any member already can: all certificates derive from the
+//! shared secret.
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
@@ -29,31 +27,30 @@ use crate::base::id::NodeId;
 use crate::base::telemetry;
 use crate::gossip::relay_policy::{Detour, Traffic, Way};
 
-/// How many peers are asked for a way at once. The next search asks others.
+/// Number of peers probed per relay search, chosen at a random offset.
 const ASKED: usize = 8;
 
-/// How long a search may take: two handshakes, also over long distances. Requests do not wait that
-/// long, but the next ones find its result.
+/// Relay search timeout; allows two WAN handshakes. Requests do not wait this long, but later ones
+/// reuse the result.
 const SEARCH_TIME: Duration = Duration::from_secs(3);
 
-/// The limit for the first bytes of a stream, which come in one packet.
+/// Timeout for a stream's header, which fits in one packet.
 const HEAD_TIME: Duration = Duration::from_secs(5);
 
-/// How long the third node may take to answer a call. The caller has its own deadline.
+/// Response timeout for a relayed call. The caller has its own deadline.
 const ANSWER_TIME: Duration = Duration::from_secs(60);
 
-/// The length of what each stream begins with: its purpose, the id of a node, and the IPv6 address and
-/// port of that node.
+/// Stream header size: type, node ID, IPv6 address and port.
 const HEAD: usize = 1 + 8 + 16 + 2;
 
-/// What a stream on a relay connection is for.
+/// Type of a stream on a relay connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Purpose {
-    /// The rest is for this node.
+    /// Forward the remaining bytes to the named node.
     Stream = 0,
-    /// A call to this node follows.
+    /// Forward the following call to the named node.
     CallTo = 1,
-    /// A call of this node follows, which the sender passes on.
+    /// The following call was relayed from the named node.
     CallOf = 2,
 }
 
@@ -70,7 +67,7 @@ fn head(purpose: Purpose, node: NodeId, address: SocketAddr) -> Vec<u8> {
     head
 }
 
-/// `None` if a later release has another purpose.
+/// Parses a stream header. `None` for an unknown type from a newer release.
 fn read_head(mut head: &[u8]) -> Option<(Purpose, NodeId, SocketAddr)> {
     let purpose = match head.get_u8() {
         0 => Purpose::Stream,
@@ -83,15 +80,15 @@ fn read_head(mut head: &[u8]) -> Option<(Purpose, NodeId, SocketAddr)> {
     Some((purpose, node, SocketAddr::new(ip, head.get_u16())))
 }
 
-/// Whether requests to a node go through another one now. Its control connection may take a minute to
-/// end.
+/// Whether requests to a node are currently relayed. Its control connection may take a minute to
+/// time out.
 pub(super) fn is_in_use(inner: &Inner, node: NodeId) -> bool {
     let dials = data::dials(inner, node, Kind::Data);
     let detour = dials.detour.try_lock();
     detour.is_ok_and(|detour| detour.is_in_use(inner.began.elapsed()))
 }
 
-/// Opens a stream to a node through another one, if any peer has a way to it.
+/// Opens a relayed stream to a node, if any peer can reach it.
 pub(super) async fn open(
     inner: &Arc<Inner>,
     node: NodeId,
@@ -100,7 +97,7 @@ pub(super) async fn open(
     through(inner, Traffic::Request, node, address).await
 }
 
-/// Calls a node through another one.
+/// Calls a node via a relay.
 pub(super) async fn ask(
     inner: &Arc<Inner>,
     node: NodeId,
@@ -122,7 +119,7 @@ async fn through(
         Traffic::Call => Purpose::CallTo,
     };
     let detour = &data::dials(inner, node, Kind::Data).detour;
-    // If a relay is lost, another one may be there.
+    // Retry once with a new relay if the current one fails.
     for _ in 0..2 {
         let relay = {
             let known = Arc::clone(detour).lock_owned().await;
@@ -130,7 +127,7 @@ async fn through(
                 Way::Through(relay) => relay,
                 Way::None => return None,
                 Way::Search => {
-                    // A task of its own: the search goes on when nobody waits for it any more.
+                    // Spawn the search so that it survives cancellation of the caller.
                     let search = search(Arc::clone(inner), node, address, known);
                     telemetry::spawn("peer detour", search).await.ok()??
                 }
@@ -144,7 +141,7 @@ async fn through(
     None
 }
 
-/// Asks peers whether they reach a node. The first that does becomes its relay.
+/// Queries peers for connectivity to a node, and picks the first that can reach it as the relay.
 async fn search(
     inner: Arc<Inner>,
     node: NodeId,
@@ -163,7 +160,7 @@ async fn search(
         .map(|peer| asks(&inner, peer, node, address))
         .collect();
     let mut reached = answers.filter_map(std::future::ready);
-    // One after the other: when many nodes start at once, none of them is reached for a moment.
+    // Serialize searches: during a mass startup, many nodes are briefly unreachable.
     let first = async {
         let _searching = inner.searching.lock().await;
         reached.next().await
@@ -180,7 +177,7 @@ async fn search(
     relay
 }
 
-/// Sends an empty stream to the node. It comes back empty only if the node itself has ended it.
+/// Probes a relay with an empty stream. A clean EOF proves that the destination was reached.
 async fn asks(
     inner: &Arc<Inner>,
     relay: NodeId,
@@ -216,7 +213,7 @@ async fn begin(
     Some(stream)
 }
 
-/// Sends a message and waits for the answer.
+/// Sends a request and awaits the response.
 async fn exchange(mut stream: DataStream, bytes: &Bytes) -> Option<Bytes> {
     frame::write(&mut stream.send, bytes).await.ok()?;
     let room = Arc::new(Semaphore::new(MESSAGE_MAX / PIECE));
@@ -263,7 +260,7 @@ async fn relay(inner: Arc<Inner>, peer: NodeId, mut from: DataStream) {
     }
 }
 
-/// Tells the peer that there is no way. Otherwise the end of the stream would look like an answer.
+/// Resets the stream to signal that there is no route. A clean EOF would look like success.
 fn refuse(mut from: DataStream) {
     // Fails only if the peer has given up.
     let _ = from.send.reset(Code::Unused.number());
@@ -297,7 +294,7 @@ async fn take_call(inner: &Inner, caller: NodeId, mut from: DataStream) {
     }
 }
 
-/// Passes on all bytes of one direction, and how it ends on either side.
+/// Copies one direction, propagating finish, reset and stop.
 async fn pass_on(mut from: RecvStream, mut to: SendStream) {
     let stopped = to.stopped();
     tokio::pin!(stopped);

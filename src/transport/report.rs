@@ -1,7 +1,4 @@
-//! What the transport reports to the daemon: what arrived, what failed, and which connections are
-//! open.
-//!
-//! Only values; knows nothing of how they come about.
+//! Event, error and status types that the transport exposes to the daemon.
 
 use std::io;
 use std::net::SocketAddr;
@@ -16,11 +13,11 @@ use super::link::Reply;
 use super::trust::TrustError;
 use crate::base::id::NodeId;
 
-/// What arrives. The bytes of a push or a call count towards the sender's budget until they are
-/// dropped, so copy what is kept.
+/// An inbound transport event. Push and call payloads count against the sender's budget until
+/// dropped, so copy any bytes to be retained.
 #[derive(Debug)]
 pub enum Incoming {
-    /// The first connection to this process of a peer.
+    /// The first connection to this incarnation of a peer was established.
     Connected {
         peer: PeerInfo,
     },
@@ -35,25 +32,25 @@ pub enum Incoming {
         from: NodeId,
         bytes: Bytes,
     },
-    /// A message that needs no answer.
+    /// A one-way message.
     Push {
         from: NodeId,
         bytes: Bytes,
     },
-    /// A message that needs an answer.
+    /// A request that expects a response.
     Call {
         from: NodeId,
         bytes: Bytes,
         reply: Reply,
     },
-    /// A node refused this one with [`DialError::SecretEnded`].
+    /// A peer rejected this node with [`DialError::SecretEnded`].
     SecretEnded {
-        /// The address of the node that refused it.
+        /// Address of the rejecting peer.
         by: SocketAddr,
     },
-    /// A node refused this one, because another process with the same ID is alive.
+    /// A peer rejected this node because another live process has its ID.
     Copied {
-        /// The address of the node that refused it.
+        /// Address of the rejecting peer.
         by: SocketAddr,
     },
     /// A message accepted by [`super::Transport::push`] did not arrive, or it is unknown whether it
@@ -85,7 +82,7 @@ pub enum PushError {
     Dial(#[from] DialError),
 }
 
-/// A call got no answer. The peer may have acted on it, except after `TooLong` and `Dial`.
+/// A call received no response. The peer may have processed it, except for `TooLong` and `Dial`.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CallError {
     #[error("the request has {0} bytes; the limit is {MESSAGE_MAX}")]
@@ -94,7 +91,7 @@ pub enum CallError {
     Dial(#[from] DialError),
     #[error("no answer before the deadline")]
     Deadline,
-    /// The peer gave no answer, or the connection ended.
+    /// The peer dropped the call, or the connection closed.
     #[error("there is no answer: {0}")]
     NoAnswer(String),
 }
@@ -105,15 +102,15 @@ pub enum Kind {
     Control,
     /// Streams of forwarded requests.
     Data,
-    /// Streams and calls that one of the two nodes passes on for a third.
+    /// Streams and calls relayed on behalf of a third node.
     Relay,
 }
 
-/// An open connection, for people to look at.
+/// Diagnostic view of an open connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConnectionView {
     pub node: NodeId,
-    /// Where the peer's packets come from.
+    /// The peer's observed address.
     pub address: SocketAddr,
     /// The measured round-trip time.
     pub rtt: Duration,

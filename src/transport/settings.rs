@@ -1,7 +1,5 @@
-//! The QUIC settings: windows, timeouts and limits. They determine what an idle connection costs
-//! and how soon a failure is noticed.
-//!
-//! Knows nothing of peers.
+//! QUIC windows, timeouts and limits, which determine idle connection cost and failure detection
+//! time.
 
 use std::collections::BTreeMap;
 use std::net::UdpSocket;
@@ -19,7 +17,7 @@ use super::report::Kind;
 use super::trust::{CONTROL, DATA, RELAY, TlsClock, Trust, TrustError};
 use crate::base::time::Wall;
 
-/// How many streams of each kind a peer may have open. Each costs a task and at most one message.
+/// Maximum concurrent streams of each kind per peer. Each costs a task and at most one message.
 const STREAMS: u32 = 64;
 
 /// How many streams a peer may have open on a new data connection, each for a request or a WebSocket:
@@ -31,7 +29,8 @@ pub(super) const DATA_STREAMS_OPEN: u32 = 4096;
 /// may open to the third node, so most are left for its own requests.
 pub(super) const RELAYED_OPEN: u32 = DATA_STREAMS_OPEN / 4;
 
-/// By how much both limits grow when a peer needs more: TCP connections between components stay open.
+/// Maximum growth factor of both stream limits, needed for long-lived TCP connections between
+/// components.
 pub(super) const STREAMS_GROWTH: u32 = 8;
 
 /// Flow control window of a stream in bytes: 256 KiB at a round trip of 1 ms allow 250 MB/s. Data
@@ -41,14 +40,14 @@ const STREAM_WINDOW: u32 = 256 << 10;
 /// Flow control window of all streams of a connection, in each direction.
 const WINDOW: u32 = 4 << 20;
 
-/// The same for a data connection: a thousand clients that read nothing must not block the others.
+/// Receive window of a data connection, sized so that 1,000 stalled clients cannot block the rest.
 pub(super) const DATA_WINDOW: u32 = STREAM_WINDOW * 1024;
 
-/// How many bytes of datagrams a connection buffers in each direction: two hundred of the largest.
+/// Datagram buffer size per connection and direction, enough for about 200 maximum-size datagrams.
 pub(super) const DATAGRAMS: usize = 256 << 10;
 
-/// The round trip that is assumed before it is measured. quinn's 333 ms are meant for the internet;
-/// with 100 ms a lost first packet is sent again after 0.3 s.
+/// The initial RTT estimate. quinn's default of 333 ms targets the internet; with 100 ms, a lost
+/// first packet is retransmitted after 0.3 s.
 const INITIAL_RTT: Duration = Duration::from_millis(100);
 
 /// The minimum interval between two stateless resets. With quinn's 20 ms, twenty peers of a
@@ -58,17 +57,15 @@ const RESET_EVERY: Duration = Duration::from_millis(2);
 /// How long a data connection without streams stays open.
 pub(super) const DATA_IDLE: Duration = Duration::from_secs(30);
 
-/// After this time without a packet a data connection is closed, and everything that waits for it
-/// fails. Long enough for four lost packets in a row. Without this limit, a request sent just as
-/// the network failed would wait for its own deadline or, once the network has recovered, for the
-/// next of the ever rarer retransmissions.
+/// QUIC idle timeout for data connections; tolerates four consecutive lost packets. Without it, a
+/// request sent during a network failure would wait for its deadline or an exponentially backed-off
+/// retransmission.
 pub(super) const DATA_SILENCE: Duration = Duration::from_secs(5);
 
-/// How often a data connection is kept alive by a packet, even if its streams are silent: a request
-/// may take long to be answered.
+/// Keepalive interval for data connections, since responses can take a long time.
 const DATA_KEEP_ALIVE: Duration = Duration::from_secs(1);
 
-/// How many new data streams of peers may wait to be accepted.
+/// The accept backlog for incoming data streams.
 pub(super) const DATA_STREAMS: usize = 64;
 
 /// The requested size of the socket buffers; the system may grant less (`net.core.rmem_max`).
@@ -78,20 +75,18 @@ const SOCKET_BUFFER: usize = 4 << 20;
 /// depends on it.
 const ID_LENGTH: usize = 8;
 
-/// How many log lines are remembered to suppress repetitions. If there are more, the oldest is
-/// forgotten.
+/// Capacity of the cache that deduplicates log lines. The oldest entry is evicted first.
 const LOG_LINES_MAX: usize = 256;
 
-/// How long a log line is not repeated, in milliseconds.
+/// Suppression window for duplicate log lines, in milliseconds.
 const LOG_REPEAT_MS: u64 = 60_000;
 
 /// A control connection without any packet for this long is closed. Probes find dead hosts long
 /// before; this limit frees the memory.
 const IDLE: Duration = Duration::from_secs(60);
 
-/// How often an idle control connection is kept alive by a packet. Less than the 30 s after which
-/// many NATs forget a connection. In clusters below some 50 nodes probes are more frequent than
-/// this, so it costs nothing.
+/// Keepalive interval for control connections; below the common 30 s NAT timeout. In clusters under
+/// about 50 nodes, probes are more frequent, so it adds no traffic.
 const KEEP_ALIVE: Duration = Duration::from_secs(25);
 
 /// The QUIC configurations that use one certificate.
@@ -195,7 +190,7 @@ pub(super) fn enlarge_buffers(socket: &UdpSocket) {
     let _ = rustix::net::sockopt::set_socket_send_buffer_size(socket, SOCKET_BUFFER);
 }
 
-/// The log lines that were written recently.
+/// Rate limiter for duplicate log lines.
 #[derive(Debug, Default)]
 pub(super) struct Limiter(Mutex<BTreeMap<String, u64>>);
 

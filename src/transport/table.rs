@@ -1,8 +1,8 @@
-//! Which nodes are connected, being dialled or banned: plain state behind one lock, without IO.
+//! Connection table: connected, dialling and banned peers. Sans-IO state behind one lock.
 //!
-//! If two nodes have several connections, both choose the same one: the newest of those that the
-//! node with the lower id dialled, or else the newest of all. A node closes only connections that
-//! it dialled itself, so neither closes the one that the other uses.
+//! With duplicate connections, both nodes select the same one: the newest dialled by the lower node
+//! id, or else the newest overall. A node closes only connections it dialled, so neither closes the
+//! one the other is using.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
@@ -20,30 +20,28 @@ use crate::base::id::NodeId;
 use crate::base::time::Backoff;
 use crate::gossip::is_another;
 
-/// How many bytes may be in flight to one peer by `push`: two messages of maximum length.
+/// Per-peer in-flight budget of `push`, in units of `PIECE`: two maximum-length messages.
 const IN_FLIGHT: usize = 2 * MESSAGE_MAX / PIECE;
 
-/// How many datagrams are kept for a peer that is being dialled. They are probes, and older ones
-/// are useless.
+/// Maximum datagrams buffered for a peer during a dial. They are probes, so older ones are useless.
 const DATAGRAMS_KEPT: usize = 4;
 
-/// The pauses if there was no answer. A peer that was dead is dialled at most 5 s late, unless it
-/// dials first.
+/// Backoff for unreachable peers. A recovered peer is redialled within 5 s, unless it dials first.
 const UNREACHABLE: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
 
-/// The pauses after a refusal: a person must act before the answer changes.
+/// Backoff after a rejection, which needs operator action to resolve.
 const REFUSED: Backoff = Backoff::new(Duration::from_secs(5), Duration::from_secs(60));
 
 /// The result of a dial; `None` while it is running.
 pub(super) type Dial = watch::Receiver<Option<Result<(), DialError>>>;
 
-/// The state of one node.
+/// Connection state of one peer.
 #[derive(Debug)]
 pub(super) struct Peer {
     /// Open connections, the oldest first.
     pub(super) links: Vec<Arc<Link>>,
     pub(super) dial: Option<Dial>,
-    /// The pause after failed dials is not over.
+    /// Whether the backoff after a failed dial is still running.
     pub(super) backing_off: bool,
     failures: u32,
     waiting: VecDeque<Bytes>,
@@ -56,7 +54,7 @@ pub(super) struct Table {
     me: NodeId,
     pub(super) peers: BTreeMap<NodeId, Peer>,
     pub(super) banned: BTreeSet<NodeId>,
-    /// The nodes that membership takes for alive: the start and the address of each.
+    /// Start id and address of each node that membership considers alive.
     pub(super) members: BTreeMap<NodeId, (u64, SocketAddr)>,
     pub(super) stopping: bool,
 }
@@ -64,11 +62,11 @@ pub(super) struct Table {
 /// The effects of a new connection.
 #[derive(Debug)]
 pub(super) struct Added {
-    /// There was no other connection to this process.
+    /// Whether this is the only connection to the peer's process.
     pub(super) first: bool,
     /// Connections to an earlier process of the node, which were removed from the table.
     pub(super) stale: Vec<Arc<Link>>,
-    /// Datagrams that waited for the connection.
+    /// Datagrams buffered while connecting.
     pub(super) waiting: VecDeque<Bytes>,
 }
 
@@ -125,8 +123,8 @@ impl Table {
         self.current(node).is_none() && self.peers.get(&node).is_some_and(|peer| peer.failures > 0)
     }
 
-    /// The address of the process that had this node id before `claimant`, to ask whether it is still
-    /// alive. `None` if no such process is known, or if `claimant` uses its port, so that it must be gone.
+    /// Address of the previous process with the node id of `claimant`, for a liveness probe. `None`
+    /// if there is none, or if `claimant` uses its port, which proves that it has exited.
     pub(super) fn holder(&self, claimant: &PeerInfo) -> Option<SocketAddr> {
         let link = self.current(claimant.node).map(|link| &link.peer);
         let link = link.map(|peer| (peer.start, peer.seen, peer.address));
@@ -179,7 +177,7 @@ impl Table {
             .all(|peer| peer.room.available_permits() == IN_FLIGHT && links(peer))
     }
 
-    /// Keeps a datagram until the connection is made. If there are too many, the oldest is dropped.
+    /// Buffers a datagram until the connection is established. Drops the oldest when full.
     pub(super) fn wait(&mut self, node: NodeId, bytes: Bytes) {
         let waiting = &mut self.peer(node).waiting;
         if waiting.len() == DATAGRAMS_KEPT {
@@ -188,8 +186,8 @@ impl Table {
         waiting.push_back(bytes);
     }
 
-    /// Records the end of a dial. Returns the pause after a failure; `random` spreads the pauses of
-    /// many nodes.
+    /// Records the result of a dial. After a failure, returns the backoff delay, jittered by
+    /// `random`.
     pub(super) fn dialled(
         &mut self,
         node: NodeId,
@@ -215,7 +213,7 @@ impl Table {
         pause
     }
 
-    /// Ends the pause after failed dials.
+    /// Allows dialling again after a backoff.
     pub(super) fn end_backoff(&mut self, node: NodeId) {
         if let Some(peer) = self.peers.get_mut(&node) {
             peer.backing_off = false;

@@ -1,5 +1,4 @@
-//! What a peer that has the secret but sends nonsense can do: raw QUIC connections against a
-//! transport.
+//! Tests the transport against authenticated but misbehaving peers, using raw QUIC connections.
 
 use quinn::Connection;
 use tokio::io::{AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
@@ -205,13 +204,13 @@ async fn a_connection_that_has_no_room_for_a_stream_does_not_make_its_node_unrea
     assert_eq!(open(SOON).await.err(), None);
 }
 
-/// An address at which nobody listens.
+/// Returns an address with no listener.
 fn nowhere() -> SocketAddr {
     let socket = UdpSocket::bind("127.0.0.1:0").expect("loopback");
     socket.local_addr().expect("bound")
 }
 
-/// The next stream with at least one byte: empty ones only ask whether the node can be reached.
+/// Accepts the next non-empty stream. Empty streams are reachability probes.
 async fn accept(node: &Transport) -> (NodeId, DataIncoming, impl AsyncWrite + Unpin, u8) {
     loop {
         let accepted = tokio::time::timeout(SOON, node.accept_data()).await;
@@ -253,7 +252,7 @@ async fn a_stream_to_a_node_out_of_reach_goes_through_a_third_until_there_is_a_d
     let (served, ()) = tokio::join!(serves, asks);
     assert_eq!(served, (NodeId(3), b'?'));
 
-    // Who no longer reads the answer ends the request also through a relay.
+    // Dropping the response cancels the request through a relay too.
     let opened = one.open_data(NodeId(2), at, SOON).await;
     let (receive, mut send) = opened.expect("a stream").into_halves();
     send.write_all(b"?").await.expect("written");
@@ -302,7 +301,7 @@ async fn a_call_to_a_node_out_of_reach_goes_through_a_third_and_still_names_the_
     let at = nowhere();
     let ask = || one.call(NodeId(2), at, question.clone(), SOON);
     ask().await.expect_err("nobody is there");
-    // A request finds the relay, which calls then use too.
+    // A data stream discovers the relay; calls then reuse it.
     drop(one.open_data(NodeId(2), at, SOON).await.expect("a stream"));
     assert_eq!(ask().await, Ok(question.clone()));
     assert_eq!(asked_by.recv().await, Some(NodeId(1)));

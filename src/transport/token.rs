@@ -1,7 +1,8 @@
-//! The secret of a cluster with its id and some addresses, as one word. A node keeps this in its data directory.
-//! People hand out a `join::JoinToken` instead, which has no secret and ends.
+//! Encodes the cluster secret, cluster id and seed addresses as one string, stored in the node's
+//! data directory. Operators distribute a `join::JoinToken` instead, which expires and omits the
+//! secret.
 //!
-//! Knows nothing of keys, certificates or sockets: it carries the secret and does not use it.
+//! Encoding only; no key derivation or IO.
 
 use std::fmt;
 use std::str::FromStr;
@@ -11,7 +12,7 @@ use ring::rand::{SecureRandom as _, SystemRandom};
 use crate::base::hash::hash64;
 use crate::base::id::ClusterId;
 
-/// The prefix of a [`Token`]. The number tells the layout.
+/// The prefix of a [`Token`]. The digit is the format version.
 const PREFIX: &str = "mael1-";
 
 /// Crockford's base 32 in lower case, which has no look-alikes.
@@ -25,8 +26,8 @@ pub const SEEDS_MAX: usize = 32;
 /// 6. Must fit one byte.
 pub const SEED_MAX: usize = 255;
 
-/// The length of the checksum at the end in bytes. A cut or mistyped token passes with a
-/// probability of 2^-32.
+/// Length of the trailing checksum in bytes. A truncated or mistyped token passes with probability
+/// 2^-32.
 const CHECKSUM: usize = 4;
 
 /// The secret of a cluster. Anyone who has it can join as a node, so it is never logged: `Debug`
@@ -34,7 +35,7 @@ const CHECKSUM: usize = 4;
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secret([u8; 32]);
 
-/// The system provided no random bytes. Nothing was created.
+/// The system random number generator failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("the system returned no random bytes for the secret of the cluster")]
 pub struct NoRandomness;
@@ -71,7 +72,7 @@ impl fmt::Debug for Secret {
     }
 }
 
-/// What a node needs to join a cluster. `Display` shows the secret.
+/// Credentials and seed addresses for joining a cluster. `Display` exposes the secret.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Token {
     pub cluster: ClusterId,
@@ -81,18 +82,18 @@ pub struct Token {
     pub seeds: Vec<String>,
 }
 
-/// Why a text is not a valid join token.
+/// Error parsing a join token.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
-    /// It does not have the prefix.
+    /// The prefix is missing.
     #[error(
         "this is not a join token, which begins with `mael`; print one with `maelstromd token`"
     )]
     NotAToken,
-    /// It has the prefix of a later layout.
+    /// The prefix indicates a newer format version.
     #[error("this join token is from a newer version of Maelstrom: upgrade this machine first")]
     Newer,
-    /// Something after the prefix is missing, added or mistyped.
+    /// The payload is truncated or corrupt.
     #[error(
         "this join token is damaged or cut short: copy the whole line that `maelstromd token` prints"
     )]
@@ -120,7 +121,7 @@ impl FromStr for Token {
     }
 }
 
-/// Makes one word of some bytes, the seeds and a checksum.
+/// Encodes `bytes`, the seeds and a checksum as a token string.
 pub(super) fn pack(prefix: &str, mut bytes: Vec<u8>, seeds: &[String]) -> String {
     for seed in seeds
         .iter()
@@ -191,7 +192,7 @@ fn encode(bytes: &[u8]) -> String {
         .collect()
 }
 
-/// The inverse of [`encode`]. Refuses other characters and padding that is not zero.
+/// The inverse of [`encode`]. Rejects invalid characters and non-zero padding.
 fn decode(text: &str) -> Option<Vec<u8>> {
     let mut bytes = Vec::with_capacity(text.len() * 5 / 8);
     let (mut value, mut bits) = (0_u32, 0_u32);

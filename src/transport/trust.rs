@@ -1,14 +1,13 @@
-//! Derives the certificates and TLS settings of a node from the secret of its cluster.
+//! Derives a node's certificates and TLS configuration from the cluster secret.
 //!
-//! Every node derives the same certificate authority from the secret and uses it to sign its own
-//! certificate. So nobody has to distribute certificates, and nothing is stored. Knows nothing of
-//! peers, messages or addresses.
+//! Every node derives the same certificate authority (CA) and signs its own certificate with it, so
+//! no certificates are distributed or stored.
 //!
-//! During a rotation the authority of the newest secret signs, and each earlier live one signs that authority. So two
-//! nodes accept each other if they share one live secret.
+//! During a rotation the newest secret's CA issues certificates and is cross-signed by each earlier
+//! live CA. Two nodes therefore accept each other if they share a live secret.
 //!
-//! Ended secrets sign that authority too, but are not trusted. So a node that has missed a rotation can verify its peer,
-//! and sees in the peer's certificates that its own secret has ended.
+//! Expired secrets also cross-sign but are not trusted. A node that missed a rotation can thus
+//! verify its peer and detect from the chain that its own secret has expired.
 
 use std::fmt;
 use std::sync::Arc;
@@ -38,12 +37,12 @@ pub(super) const SERVER_NAME: &str = "cluster.maelstrom";
 /// The second name in a certificate is the node id with this suffix.
 const NODE_SUFFIX: &str = ".node.maelstrom";
 
-/// How long before its creation a certificate is valid already. If clocks differ by more than two
-/// days, so much else breaks (logs, schedules) that a refusal is the better answer.
+/// Backdating of certificates, to tolerate clock skew. Beyond two days so much else breaks (logs,
+/// schedules) that rejecting the peer is preferable.
 const VALID_BEFORE: Duration = Duration::from_hours(2 * 24);
 
-/// How long a certificate is valid. It is renewed daily and at every start; 30 days cover a process
-/// whose renewal fails unnoticed.
+/// Certificate lifetime. Certificates are renewed daily and at startup; 30 days cover unnoticed
+/// renewal failures.
 const VALID_AFTER: Duration = Duration::from_hours(30 * 24);
 
 /// The ALPN protocol name of control connections.
@@ -58,7 +57,7 @@ pub(super) const RELAY: &[u8] = b"maelstrom-relay/3";
 /// The ALPN protocol name of a machine that has only a join token.
 pub(super) const JOIN: &[u8] = b"maelstrom-join/1";
 
-/// The serial number of the certificate that an ended secret gives an authority. All others have 1.
+/// Serial number that marks a cross-certificate issued by an expired secret. All others have 1.
 const ENDED_SERIAL: &[u8] = &[2];
 
 /// The DER encoding of an Ed25519 private key (RFC 8410), up to the 32 bytes of its seed.
@@ -82,9 +81,9 @@ fn tls(error: impl fmt::Display) -> TrustError {
 /// The certificate authority of the cluster and the node's own certificate.
 pub struct Trust {
     authority: CertifiedIssuer<'static, KeyPair>,
-    /// For each earlier live secret: the certificate of its authority, and the one that it has given `authority`.
+    /// Root certificate of each earlier live secret, and its cross-certificate for `authority`.
     earlier: Vec<[CertificateDer<'static>; 2]>,
-    /// The certificates that the authorities of ended secrets have given `authority`.
+    /// Cross-certificates for `authority` issued by expired secrets.
     ended: Vec<CertificateDer<'static>>,
     cluster: ClusterId,
     node: NodeId,
@@ -128,8 +127,8 @@ impl Trust {
         })
     }
 
-    /// Also accepts the nodes that have one of the `live` secrets, and is accepted by them. A node with one of the
-    /// `ended` secrets gets [`super::DialError::SecretEnded`] when it dials.
+    /// Adds mutual trust with nodes that hold one of the `live` secrets. A node that dials with one
+    /// of the `ended` secrets gets [`super::DialError::SecretEnded`].
     ///
     /// # Errors
     /// A certificate cannot be created.
@@ -150,7 +149,8 @@ impl Trust {
         Ok(self)
     }
 
-    /// Whether a chain, which the handshake has verified, holds only through secrets that have ended for its node.
+    /// Whether a chain accepted by the handshake verifies only through secrets that the peer has
+    /// expired.
     pub(super) fn is_ended_for(&self, chain: &[CertificateDer<'static>], wall: Wall) -> bool {
         let is_ended = |der: &CertificateDer<'_>| {
             webpki::EndEntityCert::try_from(der).is_ok_and(|one| one.serial() == ENDED_SERIAL)
@@ -178,8 +178,8 @@ impl Trust {
         Ok(())
     }
 
-    /// The key for stateless resets. It is the same after a restart, so that the node can tell its
-    /// peers at once that it no longer knows their connections.
+    /// The QUIC stateless reset key. Stable across restarts, so a restarted node can reset its old
+    /// connections immediately.
     pub(super) fn reset_key(&self) -> hmac::Key {
         hmac::Key::new(hmac::HMAC_SHA256, &self.reset)
     }
@@ -205,7 +205,8 @@ impl Trust {
     /// The TLS configuration for accepting all protocols.
     pub(super) fn server(&self, clock: Arc<TlsClock>) -> Result<Arc<QuicServerConfig>, TrustError> {
         let verifier = WebPkiClientVerifier::builder_with_provider(self.roots()?, provider())
-            // For `JOIN`. All other connections begin with a hello, which needs the certificate.
+            // Unauthenticated clients are allowed for `JOIN`. All other connections start with a
+            // hello, which requires a certificate.
             .allow_unauthenticated()
             .build()
             .map_err(tls)?;
@@ -255,7 +256,7 @@ pub(super) fn node_of(leaf: &CertificateDer<'_>) -> Option<NodeId> {
         .find_map(|name| name.strip_suffix(NODE_SUFFIX)?.parse().ok())
 }
 
-/// The wall clock, as rustls needs it.
+/// Adapts the wall clock to the rustls `TimeProvider`.
 pub(super) struct TlsClock(pub(super) Arc<dyn Fn() -> Wall + Send + Sync>);
 
 impl fmt::Debug for TlsClock {
@@ -332,7 +333,7 @@ fn public_key(authority: &CertifiedIssuer<'static, KeyPair>) -> Result<Authority
         .map_err(tls)
 }
 
-/// The authority of the nodes, for a join token.
+/// Public key of the node CA, for embedding in a join token.
 pub(super) fn node_authority_key(
     cluster: ClusterId,
     secret: &Secret,
@@ -340,7 +341,7 @@ pub(super) fn node_authority_key(
     public_key(&node_authority(cluster, secret)?)
 }
 
-/// The TLS configuration of a machine that knows the cluster only from a join token.
+/// Client TLS configuration for a machine that has only a join token.
 pub(super) fn joining(
     cluster: ClusterId,
     authority: Authority,
@@ -359,11 +360,12 @@ pub(super) fn joining(
     Ok(Arc::new(QuicClientConfig::try_from(config).map_err(tls)?))
 }
 
-/// The authority of the admin API, and a certificate of it with a new key. It is not that of the nodes, so neither
-/// certificate passes for the other. The key is never stored, so the certificate needs no end.
+/// Returns the admin API's CA and a server certificate with a fresh key. The CA is separate from
+/// the node CA, so their certificates are not interchangeable. The key is never stored, so the
+/// certificate needs no expiry.
 ///
 /// # Errors
-/// The system provides no randomness.
+/// The system random number generator fails.
 pub fn api_certificate(secret: &Secret) -> Result<(Authority, CertifiedKey), TrustError> {
     let authority = authority(named::API, &derive(secret, b"maelstrom admin API", &[])?)?;
     let key = KeyPair::generate_for(&PKCS_ED25519)?;

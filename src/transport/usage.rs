@@ -1,9 +1,7 @@
-//! The state of an open data connection: whether streams use it, and whether the peer still sends
-//! packets.
+//! Idle and liveness tracking for an open data connection.
 //!
-//! A host without power or behind a broken network path does not report its end. Other nodes may
-//! still consider it alive, but a request for it need not wait until that is settled. Only counts
-//! streams; `data.rs` opens them.
+//! A power loss or broken network path does not close the connection. Detecting it here spares
+//! requests the wait for membership to converge. Only counts streams; `data.rs` opens them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,14 +12,13 @@ use tokio::sync::{Notify, watch};
 use super::close::Code;
 use super::settings::DATA_IDLE;
 
-/// How often a connection in use is checked.
+/// Liveness check interval for a connection in use.
 const CHECK_EVERY: Duration = Duration::from_millis(100);
 
-/// The peer counts as silent after this many probes without any packet from it. QUIC sends two when
-/// nothing was acknowledged for a round trip plus 25 ms, and two more each time that the timeout
-/// has doubled: after some 30, 90, 190 and 400 ms on a LAN. If one packet in five is lost, a false
-/// alarm needs nine in a row without an answer (one in 10,000) and costs a detour. Processes that
-/// hang for longer than that are rare.
+/// Unanswered probes after which the peer is considered unresponsive. QUIC sends two per probe
+/// timeout (RTT plus 25 ms, doubling each time): after about 30, 90, 190 and 400 ms on a LAN. At 20
+/// % packet loss a false positive needs nine unanswered packets in a row (1 in 10,000) and only
+/// causes rerouting. Longer process stalls are rare.
 const SILENT_PROBES: u64 = 8;
 
 /// References to a [`Usage`] that do not belong to streams: the table of connections, the task that
@@ -42,7 +39,7 @@ impl Usage {
         Arc::clone(self)
     }
 
-    /// True while the peer does not even acknowledge what it was sent.
+    /// Returns a watch that is true while the peer acknowledges no packets.
     pub(super) fn silence(&self) -> watch::Receiver<bool> {
         self.is_silent.subscribe()
     }
@@ -59,8 +56,8 @@ fn counts(connection: &Connection) -> (u64, u64) {
     (stats.udp_rx.datagrams, stats.frame_tx.immediate_ack)
 }
 
-/// Detects silence while a connection is in use, and closes it if no stream was open for a while.
-/// Returns when the connection has ended.
+/// Detects an unresponsive peer while the connection is in use, and closes the connection when
+/// idle. Returns once it is closed.
 pub(super) async fn monitor(connection: Connection, usage: Arc<Usage>) {
     let (mut received, mut probes) = counts(&connection);
     loop {

@@ -1,14 +1,11 @@
-//! Watch connections: idle TCP connections to a few peers, whose end shows that a peer's process
-//! has died.
+//! Fast crash detection through idle TCP connections to a few peers.
 //!
-//! When a process dies, the system closes its TCP connections at once, while a closed UDP port is
-//! noticed only with the next packet to it. So a node keeps a TCP connection to the HTTP port,
-//! which every node has, of the few nodes that it watches. The connection requests the node's
-//! health once, so that the HTTP server treats it as an ordinary idle connection. It is opened
-//! again whenever it ends, which costs some 20 bytes a second. If that fails, the UDP port is
-//! checked ([`super::probe`]), and only a closed port proves that the process is dead. Where no
-//! watch connection is possible, pings notice the death later. Knows nothing of which nodes must be
-//! watched.
+//! The kernel closes a dead process's TCP connections immediately, whereas a closed UDP port is
+//! only detected by the next packet. Each node therefore holds a connection to the HTTP port of the
+//! peers it watches. One health request makes the server treat it as an ordinary keep-alive
+//! connection. It is reopened whenever it closes, at about 20 bytes per second. If that fails, the
+//! UDP port is probed ([`super::probe`]); only a closed port proves the process dead. Without a
+//! watch connection, pings detect the failure later. The caller selects the peers.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -26,18 +23,18 @@ use crate::base::time::Backoff;
 /// again after 1 s.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// The pauses before connecting again. A port behind a firewall need not be tried often.
+/// Reconnect backoff. A firewalled port need not be retried often.
 const RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
 
-/// A connection that ends sooner was not closed because it was idle: the process is dying or
-/// refuses it. The shortest idle timeout of our own HTTP server is 75 s.
+/// A connection that closes sooner did not hit the idle timeout (at least 75 s on our HTTP server):
+/// the process is exiting or rejecting it.
 const SHORT_LIVED: Duration = Duration::from_secs(5);
 
-/// How often to check whether the node is connected. A handshake on a LAN is much shorter.
+/// Poll interval while waiting for the control connection. A LAN handshake is much shorter.
 const LINK_CHECK_EVERY: Duration = Duration::from_millis(200);
 
-/// When to check the UDP port after the connection has ended. A dying process closes its sockets
-/// one after the other, within a millisecond as measured.
+/// Delays before each UDP port probe after the connection closes. An exiting process closes its
+/// sockets sequentially, within a millisecond as measured.
 const CHECK_AFTER: [Duration; 3] = [
     Duration::from_millis(5),
     Duration::from_millis(20),
@@ -64,7 +61,7 @@ pub(super) async fn keep(inner: Arc<Inner>, node: NodeId) {
             tokio::pin!(ended);
             if tokio::time::timeout(SHORT_LIVED, &mut ended).await.is_err() {
                 ended.await;
-                // Connecting again shows whether the process is still there.
+                // Reconnecting shows whether the process is still alive.
                 failures = 0;
                 continue;
             }
@@ -88,7 +85,7 @@ async fn until_ended(stream: &TcpStream) {
     let mut bytes = [0; 256];
     while stream.readable().await.is_ok() {
         match stream.try_read(&mut bytes) {
-            // The answer to the request does not matter.
+            // Discard the response.
             Ok(1..) => {}
             Ok(0) => return,
             Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => {}
@@ -97,7 +94,7 @@ async fn until_ended(stream: &TcpStream) {
     }
 }
 
-/// Checks whether the process is still there, and closes its control connection if not.
+/// Probes the peer process and closes its control connection if it is dead.
 async fn check_process(inner: &Inner, node: NodeId) {
     for wait in CHECK_AFTER {
         tokio::time::sleep(wait).await;
