@@ -79,7 +79,7 @@ pub(crate) struct Global {
 }
 
 impl Global {
-    /// The nodes to ask, and the token for them.
+    /// Resolves the target nodes and API token.
     pub(crate) fn access(&self) -> Result<Access, Failure> {
         Access::choose(self.context.as_deref(), &self.node, self.token.as_deref())
     }
@@ -101,7 +101,7 @@ pub(crate) enum Format {
 }
 
 impl Format {
-    /// Whether scripts get a single document.
+    /// Whether the output is a single machine-readable document.
     pub(crate) fn is_for_scripts(self) -> bool {
         matches!(self, Self::Json | Self::Yaml)
     }
@@ -171,7 +171,7 @@ pub(crate) fn name(text: &str) -> Result<String, NameError> {
     check_name(text).map(|()| text.to_owned())
 }
 
-/// Reads a duration such as `90s`.
+/// Parses a duration such as `90s`.
 pub(crate) fn duration(text: &str) -> Result<std::time::Duration, Refusal> {
     maelstrom::model::units::parse_duration(text)
 }
@@ -216,7 +216,7 @@ mod tests {
                 "{} has no examples",
                 command.get_name()
             );
-            // clap wraps it at the width of the terminal.
+            // clap wraps the text to the terminal width.
             let text = command
                 .get_after_help()
                 .map(ToString::to_string)

@@ -138,7 +138,7 @@ pub(crate) enum Command {
 }
 
 impl Command {
-    /// Whether it must work whatever the current context is.
+    /// Whether the command must work regardless of the current context.
     pub(crate) fn ignores_context(&self) -> bool {
         matches!(
             self,

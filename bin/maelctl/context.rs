@@ -1,6 +1,4 @@
-//! What every command needs: a client for the node, and how to print.
-//!
-//! Knows nothing of any command.
+//! State shared by all commands: the API client and output formatting.
 
 use std::fmt::Display;
 use std::io::{self, IsTerminal as _, Write as _};
@@ -17,7 +15,7 @@ use crate::contexts::Access;
 use crate::exit::{Exit, Failure};
 use crate::output::{Style, Table, age};
 
-/// Data older than this gets a warning. Nodes hear from each other every second.
+/// Staleness above which a warning is printed. Nodes exchange status every second.
 const STALE_MS: u64 = 10_000;
 
 pub(crate) struct Context {
@@ -26,7 +24,7 @@ pub(crate) struct Context {
     pub(crate) format: Format,
     pub(crate) terminal: bool,
     pub(crate) style: Style,
-    /// When the command was started.
+    /// Start time of the command.
     pub(crate) now: Wall,
 }
 
@@ -44,7 +42,7 @@ impl Context {
         let dumb = crate::terminal::is_dumb();
         Ok(Self {
             client: Client::new(nodes, token.as_deref())?
-                // Unique in a cluster, as nobody starts two commands with one number in a nanosecond.
+                // PID plus nanosecond timestamp is unique across the cluster in practice.
                 .with_call(
                     format!("{}-{}", std::process::id(), now.as_nanos())
                         .parse()
@@ -62,13 +60,13 @@ impl Context {
         })
     }
 
-    /// How long ago an RFC 3339 time was, such as `3m12s`.
+    /// Formats the time since an RFC 3339 timestamp, e.g. `3m12s`.
     pub(crate) fn ago(&self, moment: &str) -> String {
         let at = Wall::parse(moment);
         at.map_or_else(|| "?".to_owned(), |at| age(self.now.0.saturating_sub(at.0)))
     }
 
-    /// How long until an RFC 3339 time.
+    /// Formats the time until an RFC 3339 timestamp.
     pub(crate) fn until(&self, moment: &str) -> String {
         let at = Wall::parse(moment);
         at.map_or_else(|| "?".to_owned(), |at| age(at.0.saturating_sub(self.now.0)))
@@ -79,7 +77,7 @@ impl Context {
         let mut stdout = io::stdout().lock();
         match stdout.write_all(bytes).and_then(|()| stdout.flush()) {
             Ok(()) => Ok(()),
-            // The reader has enough, as with `| head`.
+            // The reader closed the pipe, as with `| head`.
             Err(error) if error.kind() == io::ErrorKind::BrokenPipe => {
                 Err(Failure::silent(Exit::Ok))
             }
@@ -90,7 +88,7 @@ impl Context {
         }
     }
 
-    /// Prints a text and a line feed.
+    /// Prints a line to stdout.
     pub(crate) fn print(&self, text: impl Display) -> Result<(), Failure> {
         self.data(format!("{text}\n").as_bytes())
     }
@@ -101,12 +99,12 @@ impl Context {
         let _ = writeln!(io::stderr(), "{}", sanitized(text));
     }
 
-    /// Whether a user can answer questions.
+    /// Whether the session is interactive.
     pub(crate) fn can_ask(&self) -> bool {
         self.terminal && io::stdin().is_terminal()
     }
 
-    /// Asks a question; true if the answer is `y` or `yes`.
+    /// Prompts for confirmation. Returns true for `y` or `yes`.
     pub(crate) fn ask(&self, question: &str) -> Result<bool, Failure> {
         let failed = |error: io::Error| {
             Failure::new(
@@ -125,7 +123,8 @@ impl Context {
         ))
     }
 
-    /// Prints a value: `name` for `-o name`, and `text` for people.
+    /// Prints a value in the selected format: `name` for `-o name`, `text` for human-readable
+    /// output.
     pub(crate) fn show(
         &self,
         value: &impl Serialize,
@@ -143,7 +142,7 @@ impl Context {
         }
     }
 
-    /// Prints one of many values as they come: like `show`, but JSON takes one line.
+    /// Prints one item of a stream. Like `show`, but emits JSON Lines.
     pub(crate) fn stream(
         &self,
         value: &impl Serialize,
@@ -156,7 +155,7 @@ impl Context {
         self.show(value, name, text)
     }
 
-    /// A table without columns. `name` is what `-o name` prints of an item.
+    /// Creates a table with no columns yet. `name` supplies the `-o name` output.
     pub(crate) fn table<'a, T, N: Display>(
         &self,
         items: &'a [T],
@@ -165,7 +164,7 @@ impl Context {
         Table::new(items, self.style, name)
     }
 
-    /// Prints a value whose items are in `table`. `empty` tells people that there are none.
+    /// Prints `value` as `table`, or the `empty` notice if human-readable output has no rows.
     pub(crate) fn show_table<T>(
         &self,
         value: &impl Serialize,
@@ -225,7 +224,7 @@ impl Context {
         }
         match failures[..] {
             [] => Ok(()),
-            // If all failed for the same reason, the exit code is that of the reason.
+            // If all failed with the same exit code, propagate it.
             [first, ..]
                 if failures.len() == names.len() && failures.iter().all(|exit| *exit == first) =>
             {

@@ -1,4 +1,4 @@
-//! The clusters that a user has given names, in a file of that user.
+//! Per-user configuration file of named cluster contexts.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -11,10 +11,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::exit::{Exit, Failure};
 
-/// The context that is always there: the node of this machine.
+/// The built-in context, which targets the local node.
 pub(crate) const DEFAULT: &str = "default";
 
-/// The socket of the installed package, that of a node which was started by hand, and the port of the demo.
+/// Local endpoints: the packaged service's socket, a manually started node's socket and the demo
+/// port.
 pub(crate) fn local_nodes() -> Vec<String> {
     let data_dir =
         std::env::var_os("MAEL_DATA_DIR").map_or_else(maelstrom::admin::default_dir, PathBuf::from);
@@ -29,20 +30,21 @@ pub(crate) fn local_nodes() -> Vec<String> {
         .collect()
 }
 
-/// The nodes that a command asks, and its token.
+/// Target nodes and API token for a command.
 pub(crate) struct Access {
     pub(crate) nodes: Vec<Target>,
     pub(crate) token: Option<String>,
 }
 
 impl Access {
-    /// The first of these that is given names the nodes: a context, nodes, a token with addresses, the current context.
+    /// Resolves the targets in order of precedence: explicit context, explicit nodes, addresses in
+    /// the token, current context.
     pub(crate) fn choose(
         context: Option<&str>,
         nodes: &[Target],
         token: Option<&str>,
     ) -> Result<Self, Failure> {
-        // CI systems leave the variable of a secret empty if that is not set.
+        // CI systems expand an unset secret to an empty variable.
         let token = token.filter(|token| !token.is_empty()).map(str::to_owned);
         let mut nodes = nodes.to_vec();
         if let Some(token) = token.as_ref().filter(|_| nodes.is_empty()) {
@@ -66,16 +68,17 @@ impl Access {
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Contexts {
-    /// `None` for [`DEFAULT`].
+    /// The current context; `None` means [`DEFAULT`].
     pub(crate) current: Option<String>,
-    /// The nodes of each, in the order in which they are tried.
+    /// Node URLs by context, in failover order.
     pub(crate) contexts: BTreeMap<String, Vec<String>>,
-    /// The tokens of the contexts that have one. Only the owner of the file can read it.
+    /// API tokens by context. The file is readable only by its owner.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) tokens: BTreeMap<String, String>,
 }
 
-/// The folder of Maelstrom below that of an XDG variable, or below `usual` in the home folder.
+/// Returns Maelstrom's directory under an XDG variable, falling back to `usual` in the home
+/// directory.
 pub(crate) fn folder(variable: &str, usual: &str) -> Option<PathBuf> {
     let set = |name| {
         std::env::var_os(name)
@@ -134,7 +137,7 @@ impl Contexts {
         })
     }
 
-    /// The nodes of a context, by default of the current one.
+    /// The nodes of the named context, or of the current one by default.
     pub(crate) fn nodes(&self, name: Option<&str>) -> Result<Vec<Target>, Failure> {
         let name = name.or(self.current.as_deref()).unwrap_or(DEFAULT);
         let texts = match self.contexts.get(name) {

@@ -1,6 +1,6 @@
-//! The document of a definition: read from a file, then changed by flags.
+//! Builds a definition document from a file and flag overrides.
 //!
-//! Knows the structure that the API expects. The node checks the values.
+//! Produces the structure the API expects; the node validates the values.
 
 use std::path::Path;
 
@@ -14,14 +14,14 @@ use crate::cli::Precondition;
 use crate::exit::{Exit, Failure};
 use crate::input;
 
-/// Returns the name of an element of a list.
+/// Extracts the merge key of a list element.
 type NameOf = fn(&Value) -> Option<&str>;
 
-/// The lists whose flags change single elements, and what names an element: the host name in `uses`, the
-/// setting of `cfg`, the target of a volume, the label of a constraint.
+/// Lists that flags patch per element, with their merge keys: the host name in `uses`, the setting
+/// in `cfg`, a volume's target, a constraint's label.
 const NAMED: [(&str, NameOf); 5] = [
     ("uses", |item| item.as_str()?.split(['=', ':']).next()),
-    // A port has no name, and the node ignores one that is given twice.
+    // Ports have no merge key; the node ignores duplicates.
     ("expose", |_| None),
     ("cfg", |item| match item.as_str() {
         Some(text) => text.split('=').next(),
@@ -123,7 +123,7 @@ impl Document {
                 "this is not a definition; expected an object such as {\"image\": \"nginx:1\"}";
             return Err(wrong(1, 1, what));
         };
-        // The output of `show -o yaml` also has the state.
+        // Output of `show -o yaml` wraps the definition in status fields.
         if let Some(Value::Object(definition)) = object.get_mut("definition") {
             object = std::mem::take(definition);
         }
@@ -138,10 +138,10 @@ impl Document {
         }
     }
 
-    /// Sets a field of the document, or `field.part`. Pairs, and elements with a name, are added to
-    /// those that it has, and replace those of the same name.
+    /// Sets `field` or `field.part`. Pairs and keyed list elements are merged, replacing those with
+    /// the same key.
     pub(crate) fn set(&mut self, path: &str, value: impl Into<Value>) {
-        // The file may have it under its other name, and the node refuses a second value.
+        // The file may use an alias, and the node rejects duplicate fields.
         for (_, alias) in ALIASES.iter().filter(|(name, _)| *name == path) {
             self.remove(alias);
         }
@@ -165,7 +165,7 @@ impl Document {
         }
     }
 
-    /// Keeps the elements of `current` in those lists that are about to be changed by flags.
+    /// Seeds the `changed` lists from `current`, so that flags merge into them.
     pub(crate) fn keep_lists(&mut self, current: &Value, changed: &[&str]) {
         for list in changed {
             let given = self.0.entry(*list);
@@ -198,7 +198,7 @@ impl Document {
         Value::Object(self.0)
     }
 
-    /// A field as an object; another value is converted.
+    /// Returns a field as an object, converting it if necessary.
     fn object(&mut self, field: &str) -> &mut Map<String, Value> {
         let part = SHORT
             .iter()
@@ -208,7 +208,7 @@ impl Document {
     }
 }
 
-/// Adds elements to a list, in place of those with the same name.
+/// Merges `items` into a list, replacing elements with the same key.
 fn add(list: &mut Value, items: Value, name: NameOf) {
     let before = match list.take() {
         Value::Array(before) => before,
@@ -240,8 +240,8 @@ pub(crate) fn given(flags: &impl Serialize) -> Map<String, Value> {
     flags
 }
 
-/// Converts a list of `NAME=VALUE`, or a single value that stands for `part`, into an object. Any
-/// other item becomes a name without a value, which the node refuses.
+/// Converts a `NAME=VALUE` list, or a scalar shorthand for `part`, into an object. Other items
+/// become valueless keys, which the node rejects.
 fn as_object<'a>(value: &'a mut Value, part: Option<&str>) -> &'a mut Map<String, Value> {
     if !value.is_object() {
         let mut object = Map::new();

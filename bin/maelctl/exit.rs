@@ -1,4 +1,4 @@
-//! How a command ends: the exit code for scripts, and for people what failed, why, and what to do.
+//! Exit codes and user-facing error reporting.
 
 use std::io::Write as _;
 use std::process::ExitCode;
@@ -58,23 +58,23 @@ impl From<Exit> for ExitCode {
     }
 }
 
-/// A command that failed.
+/// A command error, with its exit code and an optional hint.
 #[derive(Debug)]
 pub(crate) struct Failure {
     pub(crate) exit: Exit,
-    /// What failed and why. Empty if it was printed already.
+    /// Error message. Empty if already printed.
     message: String,
     /// One line for each invalid field.
     details: Vec<String>,
     hint: Option<String>,
-    /// The error of the node, for scripts.
+    /// The node's API error, for JSON output.
     refused: Option<Box<ApiError>>,
-    /// The exit code of a program that ran on the cluster, in place of `exit`.
+    /// Exit code of a remote process, overriding `exit`.
     program: Option<u8>,
 }
 
 impl Failure {
-    /// The exit code of a program that Ctrl-C has ended.
+    /// Exit code for termination by Ctrl-C.
     pub(crate) const INTERRUPTED: u8 = 130;
 
     pub(crate) fn new(exit: Exit, message: impl Into<String>) -> Self {
@@ -88,17 +88,17 @@ impl Failure {
         }
     }
 
-    /// The command line is wrong.
+    /// Creates a usage error.
     pub(crate) fn usage(message: impl Into<String>) -> Self {
         Self::new(Exit::Usage, message)
     }
 
-    /// Ends with an exit code and prints nothing.
+    /// Creates a failure that sets the exit code but prints nothing.
     pub(crate) fn silent(exit: Exit) -> Self {
         Self::new(exit, "")
     }
 
-    /// Ends with this exit code, which stands for that of a program.
+    /// Overrides the exit code, e.g. with that of a remote process.
     pub(crate) fn with_code(mut self, code: u8) -> Self {
         self.program = Some(code);
         self
@@ -109,12 +109,12 @@ impl Failure {
         self
     }
 
-    /// Whether the user has ended the command with Ctrl-C.
+    /// Whether the command was interrupted by Ctrl-C.
     pub(crate) fn is_interrupted(&self) -> bool {
         self.program == Some(Self::INTERRUPTED)
     }
 
-    /// What failed and why.
+    /// Returns the error message.
     pub(crate) fn message(&self) -> &str {
         &self.message
     }

@@ -1,4 +1,4 @@
-//! Reads what the command line names: a file, or stdin as `-`.
+//! Reads input from a file, or from stdin for `-`.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -6,7 +6,7 @@ use std::io::{self, Read};
 
 use crate::exit::{Exit, Failure};
 
-/// Reads at most `max` bytes, and refuses a larger file.
+/// Reads the input, failing if it exceeds `max` bytes.
 pub(crate) fn read(path: &str, max: usize) -> Result<Vec<u8>, Failure> {
     let failed = |message| Failure::new(Exit::Failure, message);
     let name = if path == "-" { "stdin" } else { path };
@@ -24,7 +24,7 @@ pub(crate) fn read(path: &str, max: usize) -> Result<Vec<u8>, Failure> {
     Ok(bytes)
 }
 
-/// The variables of the shell that are text.
+/// Returns the environment variables that are valid UTF-8.
 pub(crate) fn environment() -> BTreeMap<String, String> {
     let all = std::env::vars_os();
     all.filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()))

@@ -1,7 +1,7 @@
-//! Ctrl-C while a job runs for this command: the first one ends the job and waits for its result, the
-//! second one leaves at once.
+//! Ctrl-C handling while a job runs: the first cancels the job and awaits its result, the second
+//! exits immediately.
 //!
-//! The first use here takes the signal away from the system for the rest of the command.
+//! The first use replaces the default SIGINT handler for the rest of the process.
 
 use std::time::Duration;
 
@@ -11,10 +11,11 @@ use maelstrom::admin::client::ClientError;
 use crate::context::Context;
 use crate::exit::{Exit, Failure};
 
-/// How long the answer of a job that has ended may be on its way.
+/// Grace period for the in-flight response of a job that just exited.
 const ANSWER_TIME: Duration = Duration::from_millis(500);
 
-/// Waits for `answer`. `at_once` says what becomes of the work if this command leaves before its end.
+/// Awaits `answer`, cancelling the job on Ctrl-C. `at_once` is the message shown if no job could be
+/// cancelled.
 pub(crate) async fn attended<T>(
     answer: impl Future<Output = T>,
     at_once: &str,
@@ -30,7 +31,7 @@ pub(crate) async fn attended<T>(
         match context.client.end_call().await {
             Ok(_) => std::future::pending().await,
             Err(ClientError::Refused(error)) if error.code == Code::NotFound => {
-                // It may have ended a moment ago.
+                // The job may have just exited.
                 tokio::time::sleep(ANSWER_TIME).await;
                 interrupted(at_once)
             }
@@ -50,7 +51,8 @@ pub(crate) async fn attended<T>(
     }
 }
 
-/// Waits for something that goes on without this command, as `goes_on` says.
+/// Awaits an operation that continues server-side after Ctrl-C. `goes_on` is the message for that
+/// case.
 pub(crate) async fn watched<T>(
     answer: impl Future<Output = Result<T, Failure>>,
     goes_on: &str,
@@ -67,7 +69,7 @@ fn interrupted(text: &str) -> Failure {
 
 async fn pressed() {
     if tokio::signal::ctrl_c().await.is_err() {
-        // Then the signal ends this program, as it usually does.
+        // Fall back to the default signal disposition.
         std::future::pending().await
     }
 }

@@ -1,6 +1,6 @@
-//! `maelctl` sends commands to the admin API of a node and prints the answers.
+//! `maelctl`, the command-line client of the admin API.
 //!
-//! Knows nothing of the daemon. Data goes to stdout, everything else to stderr.
+//! Does not depend on the daemon. Data goes to stdout, everything else to stderr.
 
 #![cfg_attr(not(test), warn(clippy::too_many_lines, clippy::allow_attributes))]
 

@@ -1,4 +1,4 @@
-//! A time as people write it in `--since` and `--until`: a duration before now, a time of day, or a date.
+//! Parses `--since` and `--until`: a relative duration, a time of day or a date.
 
 use std::str::FromStr;
 use std::time::Duration;
@@ -60,7 +60,7 @@ impl Moment {
     }
 }
 
-/// The times of `--since` and `--until`.
+/// Resolves `--since` and `--until` to timestamps.
 pub(crate) fn range(
     since: Option<Moment>,
     until: Option<Moment>,
@@ -75,7 +75,7 @@ pub(crate) fn range(
     }
 }
 
-/// The time zone of this machine, as `date` finds it.
+/// Resolves the local time zone as `date` does.
 fn local_zone() -> TimeZone {
     let named = std::env::var("TZ").ok().and_then(|name| {
         let name = name.trim_start_matches(':');

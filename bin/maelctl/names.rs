@@ -1,5 +1,4 @@
-//! Completion of names: asks the node while the user types, and offers none if it does not answer
-//! quickly.
+//! Shell completion of resource names. Queries the node, and offers nothing on timeout.
 
 use std::time::Duration;
 
@@ -9,10 +8,10 @@ use maelstrom::admin::client::{Client, ClientError, Target};
 
 use crate::contexts::Access;
 
-/// The variable with which a shell requests completions.
+/// Environment variable through which a shell requests completions.
 pub(crate) const VARIABLE: &str = "MAELCTL_COMPLETE";
 
-/// The longest wait for the node: a slower key press feels broken.
+/// Query timeout; slower completion feels unresponsive.
 const PATIENCE: Duration = Duration::from_millis(300);
 
 pub(crate) fn components() -> ArgValueCandidates {
@@ -77,7 +76,7 @@ fn ask<T>(list: impl AsyncFn(&Client) -> Result<List<T>, ClientError>) -> Option
         .map(|target| target.parse().ok())
         .collect();
     let Access { nodes, token } = Access::choose(None, &nodes?, token.as_deref()).ok()?;
-    // A login takes too long, and may ask for a password.
+    // An ssh login is too slow and may prompt for a password.
     if nodes.iter().any(|one| matches!(one, Target::Ssh { .. })) {
         return None;
     }

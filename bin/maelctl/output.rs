@@ -1,4 +1,4 @@
-//! Formats output for people: tables, the details of one object, ages and sizes.
+//! Human-readable formatting: tables, detail views, ages and sizes.
 
 use std::fmt::{self, Display};
 
@@ -13,7 +13,7 @@ pub(crate) use details::Details;
 /// The space between two columns.
 const GAP: &str = "  ";
 
-/// What the user wants of a table.
+/// Table rendering options.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Style {
     pub(crate) wide: bool,
@@ -25,10 +25,10 @@ pub(crate) struct Style {
 #[derive(Debug)]
 pub(crate) struct Table<'a, T> {
     items: &'a [T],
-    /// What `-o name` prints.
+    /// Item names for `-o name`.
     pub(crate) names: Vec<String>,
     style: Style,
-    /// The header, if it is wanted, and a line for each item.
+    /// The optional header, then one line per item.
     lines: Vec<String>,
 }
 
@@ -68,7 +68,7 @@ impl<'a, T> Table<'a, T> {
         self
     }
 
-    /// Adds a column that only a wide table has.
+    /// Adds a column shown only with `-o wide`.
     pub(crate) fn wide<C: Display>(self, title: &str, cell: impl Fn(&'a T) -> C) -> Self {
         if self.style.wide {
             self.column(title, cell)
@@ -77,7 +77,7 @@ impl<'a, T> Table<'a, T> {
         }
     }
 
-    /// Adds a column of long texts. Only a wide table has more than `max` characters of them.
+    /// Adds a column truncated to `max` characters unless `-o wide` is set.
     pub(crate) fn long<C: Display>(
         self,
         title: &str,
@@ -108,7 +108,7 @@ pub(crate) fn transfer_bar(total: Option<u64>) -> ProgressBar {
     bar.with_style(style.unwrap_or_else(|_| ProgressStyle::default_bar()))
 }
 
-/// The text of a value, empty if there is none.
+/// Formats an optional value, with `None` as an empty string.
 pub(crate) fn optional(value: Option<impl Display>) -> String {
     value.map(|value| value.to_string()).unwrap_or_default()
 }
@@ -124,7 +124,7 @@ fn painted(state: &str) -> String {
     format!("\u{1b}[{code}m{state}\u{1b}[0m")
 }
 
-/// A span of milliseconds by its two largest units: `45s`, `3m12s`, `5h2m`, `12d3h`.
+/// Formats milliseconds using the two largest units: `45s`, `3m12s`, `5h2m`, `12d3h`.
 pub(crate) fn age(ms: u64) -> String {
     let seconds = ms / 1000;
     let (days, hours, minutes) = (seconds / 86_400, seconds / 3600 % 24, seconds / 60 % 60);
@@ -140,7 +140,7 @@ pub(crate) fn age(ms: u64) -> String {
     }
 }
 
-/// A text of at most `max` characters; a longer one loses its end.
+/// Truncates text to `max` characters, with an ellipsis.
 fn cut(text: &str, max: usize) -> String {
     match text.char_indices().nth(max) {
         None => text.to_owned(),

@@ -1,11 +1,11 @@
-//! The terminal of the user: what it can do, and its raw mode.
+//! Terminal capabilities and raw mode.
 
 use std::io;
 
 use maelstrom::model::session::TerminalSize;
 use rustix::termios::{OptionalActions, Termios, tcgetattr, tcgetwinsize, tcsetattr};
 
-/// The size of the terminal, or the usual one if there is none.
+/// Returns the terminal size, or 80x24 without a terminal.
 pub(crate) fn size() -> TerminalSize {
     let size = tcgetwinsize(io::stdout()).or_else(|_| tcgetwinsize(io::stdin()));
     let size = size.ok().filter(|size| size.ws_row > 0 && size.ws_col > 0);
@@ -13,17 +13,17 @@ pub(crate) fn size() -> TerminalSize {
     TerminalSize { rows, columns }
 }
 
-/// Whether the terminal knows neither colours nor how to move the cursor.
+/// Whether the terminal lacks colour and cursor control (`TERM=dumb`).
 pub(crate) fn is_dumb() -> bool {
     std::env::var_os("TERM").is_some_and(|term| term == "dumb")
 }
 
-/// Until this is dropped, the terminal passes on every key at once, Ctrl-C included.
+/// Guard that keeps the terminal in raw mode until dropped. Ctrl-C arrives as input.
 #[derive(Debug)]
 pub(crate) struct RawMode(Termios);
 
 impl RawMode {
-    /// `None` if standard input is no terminal.
+    /// Enters raw mode. Returns `None` if stdin is not a terminal.
     pub(crate) fn enter() -> Option<Self> {
         let before = tcgetattr(io::stdin()).ok()?;
         let mut raw = before.clone();
@@ -35,7 +35,7 @@ impl RawMode {
 
 impl Drop for RawMode {
     fn drop(&mut self) {
-        // It fails if the terminal was closed.
+        // This fails if the terminal was closed.
         let _ = tcsetattr(io::stdin(), OptionalActions::Now, &self.0);
     }
 }

@@ -1,13 +1,11 @@
-//! Waits until the nodes have carried out a change, or until a timeout. The timeout ends only the
-//! waiting, not the change.
+//! Polls until a change has been applied. A timeout does not cancel the change.
 
 use std::time::Duration;
 
 use crate::cli;
 use crate::exit::{Exit, Failure};
 
-/// Time between two requests: short enough for a user who watches, and only five small answers a
-/// second for the node.
+/// Poll interval: responsive for the user, yet only five small requests per second.
 const PAUSE: Duration = Duration::from_millis(200);
 
 #[derive(Debug, Clone, Copy, clap::Args)]
@@ -18,8 +16,7 @@ pub(crate) struct WaitOptions {
 }
 
 impl WaitOptions {
-    /// Asks until there is an answer. After the timeout, `problem` says what is not done yet, and
-    /// `hint` what happens to it now.
+    /// Polls `ask` until it returns a value. On timeout, fails with `problem` and `hint`.
     pub(crate) async fn until<T>(
         self,
         problem: &str,

@@ -26,14 +26,13 @@ const STOP: &str = "60s";
 /// The schedule of the demo: rare enough that the sample component stops in between.
 const SCHEDULE: &str = "@every 2m";
 
-/// The pause before a killed node starts again, so that users can see how the others react.
+/// Delay before restarting a killed node, so that users can watch the others react.
 const AWAY: Duration = Duration::from_secs(10);
 
-/// The longest time for a node to start. It takes some 10 ms, and a hundred times that on a busy
-/// machine.
+/// Node startup timeout. Startup takes about 10 ms, or a hundred times that under load.
 const START: Duration = Duration::from_secs(20);
 
-/// The time between two checks of the nodes.
+/// Interval for polling the node processes.
 const LOOK: Duration = Duration::from_millis(100);
 
 /// The demo's data directories, removed when dropped.
@@ -53,7 +52,7 @@ struct Node {
     api: SocketAddr,
     dir: PathBuf,
     child: Child,
-    /// The number of checks until it is started again; `None` while it runs.
+    /// Polls remaining until restart; `None` while running.
     away: Option<u128>,
 }
 
@@ -70,7 +69,7 @@ impl Node {
             rustix::process::Pid::from_raw(i32::try_from(self.child.id()).unwrap_or_default())
             && matches!(self.child.try_wait(), Ok(None))
         {
-            // Fails if the process has ended in the meantime, which is fine.
+            // Fails harmlessly if the process has already exited.
             let _ = rustix::process::kill_process(id, rustix::process::Signal::TERM);
         }
     }
@@ -80,7 +79,8 @@ pub(crate) fn run(flags: &Demo) -> anyhow::Result<ExitCode> {
     let dir = std::env::temp_dir().join(format!("maelstrom-demo-{}", std::process::id()));
     std::fs::create_dir_all(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
     let scratch = Scratch(dir);
-    // This thread must start the nodes: the kernel ends a child with the thread that started it.
+    // Spawn the nodes from this thread: the parent-death signal fires when the spawning thread
+    // exits.
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
@@ -97,7 +97,7 @@ pub(crate) fn run(flags: &Demo) -> anyhow::Result<ExitCode> {
     })
 }
 
-/// Starts the nodes, prints the tour, and restarts nodes that end.
+/// Starts the nodes, prints the tour, and restarts nodes that exit.
 async fn serve(flags: &Demo, dir: &Path, nodes: &mut Vec<Node>) -> anyhow::Result<()> {
     let place = |base: SocketAddr, index: u16| {
         let port = base
@@ -201,14 +201,14 @@ fn start(
             "--peer",
             &api.to_string(),
         ])
-        // The sample is this program, which may be in a folder that no other user may enter.
+        // The sample is this binary, whose directory may be inaccessible to other users.
         .args(["--log", &flags.log, "--run-as", "root"])
         .arg("--token-file")
         .arg(token)
         .arg("--data-dir")
         .arg(dir)
         .stdin(Stdio::null())
-        // Ctrl-C only reaches this process, which then stops the nodes in order.
+        // Ctrl-C reaches only this process, which then stops the nodes gracefully.
         .process_group(0);
     command
         .spawn()
@@ -288,7 +288,7 @@ fn tour(nodes: &[Node], program: &Path) {
         return;
     };
     let beside = program.with_file_name("maelctl");
-    // `cargo run` only builds the program that it runs.
+    // `cargo run` builds only the binary it runs, so `maelctl` may be missing.
     let maelctl = if beside.exists() {
         beside.display().to_string()
     } else {

@@ -33,7 +33,7 @@ pub(crate) fn run() -> ExitCode {
     ExitCode::SUCCESS
 }
 
-/// Answers all requests on one connection, and ignores their bodies.
+/// Serves all requests on one connection, discarding their bodies.
 fn serve(stream: TcpStream, served: &AtomicU64) -> Option<()> {
     let mut out = stream.try_clone().ok()?;
     let mut stream = BufReader::new(stream);
@@ -58,8 +58,7 @@ fn serve(stream: TcpStream, served: &AtomicU64) -> Option<()> {
             "HTTP/1.1 200 OK\r\nContent-Type: text/plain\r\nContent-Length: {}\r\n\r\n",
             body.len()
         );
-        // In a single write: a second small packet would wait 40 ms for the acknowledgement of the
-        // first.
+        // A single write avoids the 40 ms stall from Nagle's algorithm and delayed ACKs.
         out.write_all((head + &body).as_bytes()).ok()?;
     }
     Some(())

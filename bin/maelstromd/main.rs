@@ -1,4 +1,4 @@
-//! The program of the daemon: flags, settings and exit code. Everything else is in the library.
+//! Daemon entry point: flags, configuration and exit code. Everything else is in the library.
 
 #![cfg_attr(not(test), warn(clippy::too_many_lines, clippy::allow_attributes))]
 
@@ -23,17 +23,17 @@ use maelstrom::supervisor;
 
 use cli::{Cli, Command};
 
-/// The exit code of a node whose data directory is a copy. The systemd unit does not start it again.
+/// Exit code when the data directory is a clone. The systemd unit does not restart on it.
 const COPY: u8 = 78;
 
-/// The variable with which a shell requests completions.
+/// Environment variable through which a shell requests completions.
 const COMPLETE: &str = "MAELSTROMD_COMPLETE";
 
 fn main() -> ExitCode {
     let is_exec =
         (std::env::args_os().nth(1)).is_some_and(|first| supervisor::exec::is_role(&first));
     if is_exec || std::env::var_os(supervisor::VARIABLE).is_some() {
-        // This process is the parent of a job, in place of the small program for that.
+        // Act as a job's supervisor, in place of the standalone binary.
         return supervisor::run(std::env::args_os().skip(1));
     }
     clap_complete::CompleteEnv::with_factory(Cli::command)
@@ -111,7 +111,7 @@ fn sentence(error: &anyhow::Error) -> String {
     text
 }
 
-/// Guards one strict singleton: kills it when its lease ends.
+/// Runs the fencing watchdog of a strict singleton, which kills it when its lease expires.
 fn guard(flags: cli::Guard) -> anyhow::Result<ExitCode> {
     let cli::Guard {
         data_dir,
@@ -132,7 +132,7 @@ fn guard(flags: cli::Guard) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Makes a new node from a backup.
+/// Restores a backup as a new node.
 fn restore(flags: &cli::Restore) -> anyhow::Result<ExitCode> {
     let cli::Restore { file, data_dir } = flags;
     let restored = daemon::restore(file, data_dir)?;
@@ -190,7 +190,7 @@ fn token(flags: &cli::Token) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Lets the kernel send SIGTERM to this process when its parent ends.
+/// Requests SIGTERM from the kernel when the parent exits.
 fn end_with_parent() {
     use rustix::process::{Signal, set_parent_process_death_signal};
     if let Err(error) = set_parent_process_death_signal(Some(Signal::TERM)) {

@@ -1,5 +1,4 @@
-//! The parent process of jobs and functions, as a program of its own: `maelstrom-supervisor COMMAND
-//! ARG...`.
+//! Standalone supervisor binary for jobs and functions: `maelstrom-supervisor COMMAND ARG...`.
 
 use std::process::ExitCode;
 

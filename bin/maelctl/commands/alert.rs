@@ -1,4 +1,4 @@
-//! `maelctl alert`: where the cluster tells of its problems. Never prints a URL, not even in an error.
+//! `maelctl alert`: manages alert receivers. Never prints a URL, even in errors.
 
 use std::str::FromStr;
 use std::time::Duration;
@@ -30,7 +30,7 @@ const PUT_AFTER: &str = "\
     URL is called each minute while no problem is open, so that another service notices when all nodes are dead. The \
     URL is stored encrypted and never shown again.";
 
-/// The most bytes that are read as a URL. The node has the exact limit.
+/// Maximum bytes read for a URL. The node enforces the exact limit.
 const INPUT_MAX: usize = 64 * 1024;
 
 #[derive(Debug, Subcommand)]
@@ -120,12 +120,12 @@ async fn put(args: Put, context: &Context) -> Result<(), Failure> {
         _ => args.url,
     };
     let format = args.format.unwrap_or_else(|| AlertFormat::of(&url));
-    // Without a name, a second receiver must not take the place of the first one.
+    // An unnamed receiver must not overwrite an existing one.
     let (name, expect) = match args.name {
         Some(name) => (name, Expect::Any),
         None => (format.to_string(), Expect::Absent),
     };
-    // clap would print a URL that stands in the place of the name.
+    // Validated here because clap would echo a URL passed in place of the name.
     cli::name(&name).map_err(|problem| {
         Failure::usage(format!("the name {problem}")).hint("the name comes before the URL")
     })?;
@@ -201,7 +201,7 @@ fn kinds(view: &AlertView) -> String {
     }
 }
 
-/// Reads one of the names in a list. The help and the completion show them.
+/// Value parser for a fixed list of names, which also appear in help and completions.
 fn one_of<T>() -> impl TypedValueParser<Value = T>
 where
     T: VariantArray + ToString + FromStr<Err = strum::ParseError> + Clone + Send + Sync,

@@ -1,6 +1,6 @@
-//! `maelctl apply`, `diff` and `delete`: a whole project, from its compose file.
+//! `maelctl apply`, `diff` and `delete`: manage a project from its compose file.
 //!
-//! Reads the file and sends what it brings. The node makes the plan and carries it out.
+//! Parses the file and uploads its artifacts. The node computes and executes the plan.
 
 use std::io::IsTerminal as _;
 use std::path::{Path, PathBuf};
@@ -96,7 +96,7 @@ pub(crate) struct Delete {
     confirm: Confirm,
 }
 
-/// Prints the notes. Fails if there is no `result`.
+/// Prints the diagnostics. Fails if `result` is `None`.
 pub(super) fn told<T>(result: Option<T>, notes: &Notes, context: &Context) -> Result<T, Failure> {
     notes
         .take()
@@ -131,7 +131,7 @@ impl Which {
 }
 
 impl Diff {
-    /// Reads the project, builds its images, and has the node make the plan.
+    /// Loads the project, builds its images and requests a plan from the node.
     async fn plan(
         self,
         context: &Context,
@@ -152,7 +152,7 @@ impl Diff {
             &notes,
             context,
         )?;
-        // After the notes, which help also without a node.
+        // Fail only after printing the diagnostics, which are useful even without a node.
         before?;
         let docker = Docker {
             cache: crate::contexts::folder("XDG_CACHE_HOME", ".cache")
@@ -213,7 +213,7 @@ pub(crate) async fn diff(args: Diff, context: &Context) -> Result<(), Failure> {
 pub(crate) async fn apply(args: Apply, context: &Context) -> Result<(), Failure> {
     let (mut brought, query, plan) = args.what.plan(context).await?;
     let is_changed = args.confirm.plan(&plan, context)?;
-    // Also without a change: the nodes that had an image may be gone.
+    // Upload even if nothing changed: the nodes that stored an image may be gone.
     brought.send(is_changed, context).await?;
     if !is_changed {
         return project::unchanged(&plan, context).await;

@@ -1,4 +1,4 @@
-//! `maelctl backup`: saves what the cluster knows to a file.
+//! `maelctl backup`: saves the cluster state to a file.
 
 use std::collections::BTreeSet;
 use std::io::{self, Write as _};
@@ -65,7 +65,7 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Writes a file that only its owner can read, and that is there only when it is complete.
+/// Writes the file atomically, with mode 0600.
 async fn save(body: &mut BodyStream, path: &Path) -> Result<(), Failure> {
     let failed = |error: io::Error| {
         let text = format!("cannot write {}: {error}", path.display());

@@ -18,7 +18,7 @@ const PUT_AFTER: &str = "\
     Nodes with --https order the certificates of their hosts by themselves. One that is put is not renewed; an alert \
     tells two weeks before its end.";
 
-/// The most bytes that are read from a file. The node has the exact limit.
+/// Maximum bytes read from a file. The node enforces the exact limit.
 const INPUT_MAX: usize = 256 * 1024;
 
 #[derive(Debug, Subcommand)]

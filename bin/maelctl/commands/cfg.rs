@@ -1,4 +1,4 @@
-//! `maelctl cfg`: settings and secrets. Lists the commands, and has the flag `--component`.
+//! `maelctl cfg`: subcommands for settings and secrets, and their shared `--component` flag.
 
 use clap::Subcommand;
 use maelstrom::base::id::ComponentName;

@@ -1,4 +1,4 @@
-//! `maelctl cluster`: the secret that all nodes share.
+//! `maelctl cluster`: rotates the cluster secret.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use crate::cli;
 use crate::context::Context;
 use crate::exit::Failure;
 
-/// How long, and in how many steps, the command waits for nodes that are there.
+/// Poll interval while waiting for reachable nodes to adopt the new secret.
 const PAUSE: Duration = Duration::from_millis(250);
 const PAUSES: u32 = 16;
 

@@ -1,4 +1,4 @@
-//! `maelctl comp`: the list of commands for components.
+//! `maelctl comp`: component subcommands.
 
 use clap::Subcommand;
 

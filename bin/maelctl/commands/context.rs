@@ -1,4 +1,4 @@
-//! `maelctl context`: names for the clusters that this machine talks to.
+//! `maelctl context`: manages named cluster connections.
 
 use clap::Subcommand;
 use maelstrom::admin::client::{Client, Target};
@@ -135,7 +135,7 @@ pub(crate) async fn run(command: Command, context: &Context) -> Result<(), Failu
     )
 }
 
-/// Fails if no node answers, and warns of each one that does not.
+/// Fails if no node responds, and warns about each unreachable one.
 async fn check(nodes: &[Target], context: &Context) -> Result<(), Failure> {
     let mut failures = Vec::new();
     for node in nodes {

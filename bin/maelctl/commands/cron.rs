@@ -13,7 +13,7 @@ use crate::exit::Failure;
 use crate::names;
 use crate::output::optional;
 
-/// Characters of a problem in a table that is not wide.
+/// Maximum width of the problem column without `-o wide`.
 const PROBLEM_MAX: usize = 60;
 
 #[derive(Debug, Subcommand)]

@@ -1,4 +1,4 @@
-//! `maelctl es`: the list of commands for event sources.
+//! `maelctl es`: event source subcommands.
 
 use clap::Subcommand;
 

@@ -1,4 +1,4 @@
-//! `maelctl events`: prints what happened in the cluster.
+//! `maelctl events`: prints the cluster event log.
 
 use maelstrom::admin::api::{EVENTS_MAX, EventQuery, EventView, List};
 use maelstrom::base::id::{ComponentName, NodeName};
@@ -45,7 +45,7 @@ pub(crate) struct Args {
     tail: Option<u32>,
 }
 
-/// The default number of entries: what fits on a large terminal.
+/// Default number of entries, sized for a large terminal.
 const TAIL: u32 = 100;
 
 pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
@@ -100,7 +100,8 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
     Ok(())
 }
 
-/// The kind and name of the subject. The name of an instance says that it is one.
+/// Formats the subject's kind and name. The kind is omitted for instances, whose ids are
+/// recognisable.
 pub(crate) fn subject(event: &EventView) -> String {
     match event.what.as_str() {
         "instance" | "" => event.subject.clone(),
@@ -115,7 +116,7 @@ fn why(event: &EventView) -> String {
     }
 }
 
-/// One entry of a followed list, in columns that fit most names.
+/// Formats an entry for `--follow`, in fixed-width columns.
 fn line(event: &EventView) -> String {
     let (at, node, kind, text) = (&event.at, &event.node, &event.kind, why(event));
     let text = format!("{at}  {node:<8}  {kind:<9}  {:<24}  {text}", subject(event));

@@ -31,16 +31,16 @@ const AFTER: &str = "Ends with the exit code of the command, or with 125 if the 
                      or the session was cut off. A service or function that sleeps is woken. When \
                      maelctl ends, the command and all that it has started end too.";
 
-/// How long the node may take to clean up after the command: a container is removed within a second.
+/// Timeout for the node's cleanup after the command. Removing a container takes under a second.
 const END_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The exit codes of a program that SIGHUP and SIGPIPE have ended.
+/// Exit codes for termination by SIGHUP and SIGPIPE.
 const HUNG_UP: u8 = 129;
 const BROKEN_PIPE: u8 = 141;
 
-/// Undoes what a full-screen program may have set when it is cut off: the other screen, a hidden cursor,
-/// colours, special cursor keys, reports of the mouse, and marks around pasted text. Then it moves to the
-/// last line, because the place of the cursor on the first screen is not known.
+/// Resets terminal modes that a disconnected full-screen application may have left on: alternate
+/// screen, hidden cursor, colours, application cursor keys, mouse reporting and bracketed paste.
+/// Then moves to the last line, as the cursor position on the main screen is unknown.
 const RESET: &[u8] = b"\x1b[?1047l\x1b[?25h\x1b[m\x1b[?1;1000;1002;1003;1006;2004l\x1b[999B\r\n";
 
 #[derive(Debug, clap::Args)]
@@ -81,7 +81,7 @@ async fn exec(args: Args, context: &Context) -> Result<u8, Failure> {
         context.say("standard input is not a terminal, so the command gets none");
         has_terminal = false;
     }
-    // Before the size is read, so that no change is missed.
+    // Subscribe before reading the size so that no resize is missed.
     let resized = listen(SignalKind::window_change())?;
     let exec = Exec {
         command: args.command,
@@ -107,7 +107,7 @@ async fn exec(args: Args, context: &Context) -> Result<u8, Failure> {
         code = signalled => (Some(code), false),
     };
     if !is_orderly && has_terminal && context.terminal {
-        // Not through `stdout()`, whose lock a thread may hold.
+        // Bypass the stdout lock, which another thread may hold.
         let _ = rustix::io::write(io::stdout(), RESET);
     }
     drop(raw_mode);
@@ -127,11 +127,11 @@ fn cut_off(name: &str) -> Failure {
     )
 }
 
-/// What the node sends, and the part of it that is no whole frame yet.
+/// Buffered reader of frames from the node.
 struct Frames(ReadHalf<Connection>, BytesMut);
 
 impl Frames {
-    /// `None` if the connection has ended, or was silent for `limit`.
+    /// Returns the next frame, or `None` if the connection closed or was idle for `limit`.
     async fn next(&mut self, limit: Duration) -> Option<Frame> {
         loop {
             if let Some(frame) = Frame::take(&mut self.1).ok()? {
@@ -144,10 +144,11 @@ impl Frames {
     }
 }
 
-/// Returns the exit code, unless the session was cut off, and whether the command has ended by itself.
+/// Prints the output. Returns the exit code (`None` on disconnect) and whether the command itself
+/// exited.
 async fn print_output(frames: &mut Frames, window: &Semaphore) -> (Option<u8>, bool) {
     while let Some(frame) = frames.next(SILENCE).await {
-        // In another thread: the heartbeat goes on while a pager reads nothing.
+        // Write on a blocking thread so that heartbeats continue while a pager is not reading.
         let written = if let Frame::Stdout(bytes) = frame {
             let write = move || {
                 io::stdout()
@@ -175,7 +176,7 @@ async fn print_output(frames: &mut Frames, window: &Semaphore) -> (Option<u8>, b
     (None, false)
 }
 
-/// Standard input in pieces. An empty one is its end.
+/// Streams stdin in chunks. An empty chunk marks EOF.
 fn read_input(has_input: bool) -> mpsc::Receiver<Bytes> {
     let (pieces, input) = mpsc::channel(1);
     std::thread::spawn(move || {
@@ -188,7 +189,7 @@ fn read_input(has_input: bool) -> mpsc::Receiver<Bytes> {
     input
 }
 
-/// Sends input, sizes and the heartbeat. Returns only if the input is a terminal, and that was closed.
+/// Sends input, resize events and heartbeats. Returns only when stdin is a terminal and is closed.
 async fn send_input(
     send: &mut WriteHalf<Connection>,
     mut input: mpsc::Receiver<Bytes>,
@@ -212,7 +213,7 @@ async fn send_input(
         if is_terminal && frame == Frame::Input(Bytes::new()) {
             return;
         }
-        // The other direction notices a connection that is lost.
+        // The read half detects connection loss.
         let _ = send.write_all(&frame.encode()).await;
     }
 }
@@ -222,7 +223,8 @@ fn listen(kind: SignalKind) -> Result<Signal, Failure> {
         .map_err(|error| Failure::new(Exit::Failure, format!("cannot receive signals: {error}")))
 }
 
-/// Takes over the signals that end a program. The future gives the exit code for the first one.
+/// Installs handlers for termination signals. The future resolves to the exit code for the first
+/// one received.
 fn signalled() -> Result<impl Future<Output = u8>, Failure> {
     let mut hangup = listen(SignalKind::hangup())?;
     let mut interrupt = listen(SignalKind::interrupt())?;

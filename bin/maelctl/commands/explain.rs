@@ -56,7 +56,8 @@ pub(crate) async fn run(command: Explain, context: &Context) -> Result<(), Failu
     }
 }
 
-/// The node that answered the client has written the reason to the log of the component.
+/// Looks up an error ID. The node that responded to the client logged the reason in the component's
+/// log.
 async fn error(id: &str, context: &Context) -> Result<(), Failure> {
     let start = error_line(id);
     let query = LogQuery {
@@ -111,7 +112,7 @@ async fn component(args: &Args, context: &Context) -> Result<(), Failure> {
     context.show(&plan, &plan.component, format!("{details}\n\n{table}"))
 }
 
-/// Why a node does not run more instances.
+/// Explains why a node does not run more instances.
 fn why(node: &PlanNode) -> String {
     let refused = node.refused.as_ref().map(|reason| match node.planned {
         0 => format!("none, because it {reason}"),

@@ -110,7 +110,7 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Lets the cluster send the request later: creates a source of the kind `once`.
+/// Schedules the request by creating a `once` event source.
 async fn later(args: Args, body: Option<Bytes>, context: &Context) -> Result<(), Failure> {
     let at = match (args.at, args.after) {
         (Some(at), _) => Wall::parse(&at).ok_or_else(|| {
@@ -152,7 +152,7 @@ async fn later(args: Args, body: Option<Bytes>, context: &Context) -> Result<(),
     context.put("event source", answer, false)
 }
 
-/// The body that `-d` gives.
+/// Resolves `-d` to a body: literal text or `@FILE`.
 pub(super) fn data(text: &str) -> Result<Bytes, Failure> {
     Ok(match text.strip_prefix('@') {
         Some(path) => input::read(path, INVOKE_BODY_MAX)?.into(),

@@ -88,7 +88,7 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
     let (mut count, mut partial) = (0, false);
     while let Some(line) = lines.next().await? {
         partial |= line.missing;
-        // Programs read an access log, so it gets no other lines.
+        // Access logs are machine-parsed, so notices go to stderr.
         if line.missing || (line.stream == "system" && line.instance.is_empty()) {
             context.say(&line.text);
             continue;

@@ -1,4 +1,4 @@
-//! `maelctl node`: the list of commands for nodes.
+//! `maelctl node`: node subcommands.
 
 use clap::Subcommand;
 use maelstrom::model::node_mode::NodeMode;

@@ -1,4 +1,4 @@
-//! `maelctl port-forward`: a port of this machine that leads to a component, like `kubectl port-forward`.
+//! `maelctl port-forward`: forwards a local port to a component, like `kubectl port-forward`.
 
 use std::net::Ipv4Addr;
 use std::num::NonZeroU16;
@@ -23,8 +23,8 @@ Examples:
 const AFTER: &str = "Listens on 127.0.0.1 until Ctrl-C. Each connection goes to an instance on any node, \
                      and wakes the component if it sleeps.";
 
-/// Connections at once; more wait in the system's backlog. A node takes 48 long requests, and some are
-/// left for other commands.
+/// Maximum concurrent connections; the rest wait in the listen backlog. A node allows 48
+/// long-running requests, so this leaves some for other commands.
 const CONNECTIONS_MAX: usize = 40;
 
 #[derive(Debug, clap::Args)]
@@ -48,7 +48,7 @@ fn ports(text: &str) -> anyhow::Result<(u16, NonZeroU16)> {
 
 pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
     let (name, (local, port)) = (args.name, args.ports);
-    // A wrong name is reported now, and not at the first connection.
+    // Fail early on an unknown component.
     context.client.component(&name).await?;
     let failed = |error| {
         let message = format!("cannot listen on 127.0.0.1:{local}: {error}");
@@ -83,7 +83,7 @@ async fn forward(
 ) -> Result<(), ClientError> {
     let mut node = client.connect_to(&name, port).await?;
     let _ = stream.set_nodelay(true);
-    // Either side may reset its connection, which is its own business.
+    // A reset by either side is not an error.
     let _ = tokio::io::copy_bidirectional(&mut stream, &mut node).await;
     Ok(())
 }

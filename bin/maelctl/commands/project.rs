@@ -1,5 +1,5 @@
-//! `maelctl project` and `maelctl export`: the projects that `apply` has put. Also shows the plan of a release, and
-//! follows the release.
+//! `maelctl project` and `maelctl export`: manage projects created by `apply`. Also prints release
+//! plans and follows releases.
 
 use std::collections::BTreeMap;
 
@@ -17,13 +17,13 @@ use crate::output::{Details, optional};
 use crate::wait::WaitOptions;
 use crate::{interrupt, names};
 
-/// How many lines of the component that has failed are printed.
+/// Number of log lines printed for a failed component.
 const LAST_LINES: u32 = 15;
 
 /// A reason for waiting is printed once it was seen in this many polls, about two seconds.
 const WAITING_POLLS: u32 = 10;
 
-/// Characters of a problem in a table that is not wide.
+/// Maximum width of the problem column without `-o wide`.
 const PROBLEM_MAX: usize = 60;
 
 #[derive(Debug, Subcommand)]
@@ -105,7 +105,7 @@ impl Confirm {
         }
     }
 
-    /// Shows a plan, and asks whether to carry it out. Returns whether it changes anything.
+    /// Prints a plan and prompts for confirmation. Returns whether the plan has changes.
     pub(super) fn plan(self, plan: &ProjectPlan, context: &Context) -> Result<bool, Failure> {
         warn(plan, context);
         if plan.changes.is_empty() {
@@ -310,7 +310,7 @@ pub(super) async fn remove(name: &str, confirm: Confirm, context: &Context) -> R
     context.show(&view, name, format!("project {name} removed"))
 }
 
-/// Ends a command whose plan is empty.
+/// Prints the result for an empty plan.
 pub(super) async fn unchanged(plan: &ProjectPlan, context: &Context) -> Result<(), Failure> {
     context.show(
         &context.client.project(&plan.name).await?,
@@ -319,7 +319,7 @@ pub(super) async fn unchanged(plan: &ProjectPlan, context: &Context) -> Result<(
     )
 }
 
-/// Ends a command whose release has `begun`, after the plan that was `shown`. With a `time`, follows the release.
+/// Reports a started release, with any warnings not already `shown`. Follows it if `time` is set.
 pub(super) async fn begun(
     shown: &ProjectPlan,
     begun: &ProjectPlan,
@@ -345,7 +345,7 @@ pub(super) async fn begun(
     }
 }
 
-/// Prints each step of a release until it has ended.
+/// Prints the progress of a release until it finishes.
 async fn follow(
     name: &str,
     release: &str,
@@ -364,7 +364,7 @@ async fn follow(
     let view = time.until(&problem, &hint, async || {
         let view = match context.client.project(name).await {
             Err(error @ ClientError::Refused(_)) => return Err(error.into()),
-            // The laptop has slept, or the node is restarted.
+            // Transient, e.g. the client was suspended or the node is restarting.
             Err(error) => {
                 if !std::mem::replace(&mut is_lost, true) {
                     context.say(&format!(
@@ -417,7 +417,7 @@ async fn follow(
     interrupt::watched(view, &hint).await
 }
 
-/// Prints the result of a release: where the project answers, or the last lines of what has failed.
+/// Prints the outcome of a release: the project's URLs, or the log tail of the failed component.
 async fn ended(view: &ProjectView, context: &Context) -> Result<(), Failure> {
     let ProjectView { name, number, .. } = view;
     if view.state == ReleaseState::Done {
@@ -454,7 +454,7 @@ async fn ended(view: &ProjectView, context: &Context) -> Result<(), Failure> {
         };
         if let Ok(mut lines) = context.client.logs(component, &query).await {
             while let Ok(Some(line)) = lines.next().await {
-                // To the second; both are in UTC.
+                // Compare at second precision; both timestamps are UTC.
                 if line.at.get(..19) < view.began_at.get(..19) {
                     continue;
                 }

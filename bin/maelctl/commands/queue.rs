@@ -1,5 +1,5 @@
-//! `maelctl queue`: the queues that event sources read. Has the list of commands, the flags that select
-//! a queue, and the confirmation.
+//! `maelctl queue`: subcommands for the queues that event sources consume, with the shared selector
+//! flags and confirmation prompt.
 
 use std::io::IsTerminal as _;
 
@@ -78,7 +78,7 @@ fn confirm(question: &str, yes: bool, context: &Context) -> Result<(), Failure> 
     }
 }
 
-/// `1 message`, `2 messages`.
+/// Pluralises a count: `1 message`, `2 messages`.
 fn messages(count: u64) -> String {
     format!("{count} message{}", if count == 1 { "" } else { "s" })
 }

@@ -1,5 +1,5 @@
-//! `maelctl run`: runs a job now, like `docker run`: its output is printed as it comes, and its exit
-//! code is that of the command.
+//! `maelctl run`: runs a job immediately, like `docker run`, streaming its output and propagating
+//! its exit code.
 
 use std::io::Write as _;
 use std::time::Duration;
@@ -27,11 +27,11 @@ Ends with the exit code of the job, or with 125 if the job could not be run. Ctr
 waits for it; Ctrl-C again leaves at once.
 ";
 
-/// The exit code for all failures that are not those of the job, as with `docker run`.
+/// Exit code for failures of `maelctl` rather than the job, as with `docker run`.
 pub(super) const OWN_FAILURE: u8 = 125;
 
-/// How often to ask for the exit code after the connection was lost, and how many failures are too
-/// many: a job without a caller is ended after 15 seconds.
+/// Poll interval and failure limit for fetching the exit code after a disconnect. A job without a
+/// caller is terminated after 15 seconds.
 const RESULT_PAUSE: Duration = Duration::from_millis(500);
 const RESULT_TRIES: u32 = 40;
 
@@ -76,16 +76,16 @@ async fn job(args: Args, context: &Context) -> Result<u8, Failure> {
     interrupt::attended(run, &at_once, context).await?
 }
 
-/// Prints the outputs of the job as they come, and returns its exit code.
+/// Streams the job's stdout and stderr, and returns its exit code.
 async fn print_outputs(name: &str, event: &Invoke, context: &Context) -> Result<u8, Failure> {
     let mut outputs = match context.client.invoke(name, event).await {
         Ok(answered) => Some(answered.body),
-        // The daemon ended before the first output. The job may run.
+        // The daemon exited before any output. The job may still be running.
         Err(ClientError::Protocol { .. }) => None,
         Err(error) => return Err(error.into()),
     };
     let mut received = BytesMut::new();
-    // An error means that the connection broke, like an end without an exit code.
+    // Both an error and EOF without an exit code mean the connection was lost.
     while let Some(outputs) = &mut outputs
         && let Ok(Some(part)) = outputs.next().await
     {
@@ -93,7 +93,7 @@ async fn print_outputs(name: &str, event: &Invoke, context: &Context) -> Result<
         while let Some((output, piece)) = next_frame(&mut received) {
             match output {
                 1 => context.data(&piece)?,
-                // Nobody can be told if stderr is closed.
+                // A closed stderr cannot be reported.
                 2 => drop(std::io::stderr().write_all(&piece)),
                 _ => {
                     let code = std::str::from_utf8(&piece)
@@ -117,8 +117,8 @@ async fn print_outputs(name: &str, event: &Invoke, context: &Context) -> Result<
     }
 }
 
-/// Asks for the exit code until there is one, also while the daemon is replaced. `None` if nobody knows
-/// the job any more.
+/// Polls for the exit code, tolerating a daemon restart. Returns `None` if the job is unknown or
+/// the node stays unreachable.
 async fn exit_code(context: &Context) -> Option<i32> {
     let mut failures = 0;
     while failures < RESULT_TRIES {
@@ -133,8 +133,7 @@ async fn exit_code(context: &Context) -> Option<i32> {
     None
 }
 
-/// Takes the next complete frame, which [`OUTPUTS`] describes: the number of the output, and a piece
-/// of it.
+/// Decodes the next complete frame (see [`OUTPUTS`]) into a stream number and payload.
 fn next_frame(received: &mut BytesMut) -> Option<(u8, Bytes)> {
     let (head, rest) = received.split_at_checked(8)?;
     let length = usize::try_from(u32::from_be_bytes(head.get(4..)?.try_into().ok()?)).ok()?;

@@ -23,7 +23,7 @@ pub(crate) struct Args {
     changes: Value,
 }
 
-/// What a number or a range changes in the definition.
+/// Parses a count or range into a patch for the definition.
 fn changes(text: &str) -> anyhow::Result<Value> {
     let wrong = |_| anyhow::anyhow!("must be a number such as 3, or a range such as 1-10");
     let (min, max) = text.split_once('-').unwrap_or((text, text));
@@ -36,7 +36,7 @@ fn changes(text: &str) -> anyhow::Result<Value> {
 }
 
 fn changes_to_none() -> Value {
-    // Without it, a worker has a minimum of 1.
+    // A worker's minimum would otherwise default to 1.
     json!({"instances": {"min": 0}, "min": null})
 }
 

@@ -1,5 +1,4 @@
-//! `maelctl stop` and `maelctl start`: stops components until they are started again, and ends single
-//! instances.
+//! `maelctl stop` and `maelctl start`: stop and resume components, or terminate single instances.
 
 use std::collections::VecDeque;
 
@@ -48,7 +47,7 @@ pub(crate) struct Start {
     time: WaitOptions,
 }
 
-/// The ID of an instance is longer than the name of its component.
+/// Accepts a component name or an instance ID, which may exceed the name length limit.
 pub(super) fn name_or_instance(text: &str) -> Result<String, NameError> {
     match text.parse::<InstanceId>() {
         Ok(id) => Ok(id.into()),
@@ -56,14 +55,14 @@ pub(super) fn name_or_instance(text: &str) -> Result<String, NameError> {
     }
 }
 
-/// What a node has answered to an order.
+/// Response to a stop request.
 enum Ordered {
     Component(PutAnswer),
     Instance(InstanceView),
 }
 
 pub(crate) async fn stop(args: &Stop, context: &Context) -> Result<(), Failure> {
-    // All orders come first: none must wait until the instances of an earlier name have ended.
+    // Send all stop requests first, so that none waits for an earlier target's instances to exit.
     let mut answers = VecDeque::new();
     for name in &args.names {
         let answer = order(name, context).await;
@@ -147,7 +146,7 @@ pub(crate) async fn start(args: &Start, context: &Context) -> Result<(), Failure
             let answer = context.client.set_stopped(name, false).await?;
             let view = context.client.component(name).await?;
             if view.definition["kind"] == "service" {
-                // Others start for their events only.
+                // Other kinds start only on events.
                 context.client.start(name).await?;
             }
             let text = match answer.changed {

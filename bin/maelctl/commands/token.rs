@@ -1,4 +1,4 @@
-//! `maelctl token`: the tokens with which people and CI use the admin API from other machines.
+//! `maelctl token`: manages tokens for remote access to the admin API.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! `maelctl top`: the first screen of the page, in the terminal.
+//! `maelctl top`: the dashboard overview in the terminal.
 
 use std::io::{self, IsTerminal as _};
 use std::time::Duration;
@@ -28,10 +28,11 @@ Examples:
 const AFTER: &str = "Rates are those of the last 10 seconds. The key q ends it. With -o name it prints the open \
                      problems, one in a line, and nothing if all is green. `maelctl ui` shows the same in a browser.";
 
-/// The pause between two questions.
+/// Refresh interval.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long the screen may show an old state before it says so. The node waits half a second for its peers.
+/// Response time after which the display is marked stale. The node waits half a second for its
+/// peers.
 const SILENCE: Duration = Duration::from_secs(4);
 
 #[derive(Debug, clap::Args)]
@@ -54,7 +55,7 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
         return context.show(&overview, "", screen.lines(usize::MAX).join("\n"));
     }
     let _raw = RawMode::enter();
-    // The alternate screen, without a cursor.
+    // Enter the alternate screen and hide the cursor.
     context.data(b"\x1b[?1049h\x1b[?25l")?;
     let ended = tokio::select! {
         failed = watch(overview, context) => failed,
@@ -72,13 +73,14 @@ fn columns(context: &Context) -> usize {
     }
 }
 
-/// Draws the screen again and again.
+/// Runs the refresh loop.
 async fn watch(mut overview: Overview, context: &Context) -> Result<(), Failure> {
     loop {
         draw(&overview, None, context)?;
         sleep(INTERVAL).await;
         overview = loop {
-            // The question goes on after the silence: the client may be on its way to another node.
+            // Keep the request alive past the timeout: the client may be failing over to another
+            // node.
             let mut asking = std::pin::pin!(context.client.overview());
             let answer = match timeout(SILENCE, &mut asking).await {
                 Ok(answer) => answer,
@@ -105,7 +107,7 @@ fn draw(overview: &Overview, silence: Option<&str>, context: &Context) -> Result
     context.data(format!("\x1b[H\x1b[K{text}\x1b[J").as_bytes())
 }
 
-/// Waits for q, Ctrl-C, Ctrl-D or a signal to end.
+/// Waits for q, Ctrl-C, Ctrl-D or a termination signal.
 async fn quit() {
     let key = async {
         if !io::stdin().is_terminal() {

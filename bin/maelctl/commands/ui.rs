@@ -1,8 +1,8 @@
-//! `maelctl ui`: shows the page of a node in the browser of this machine.
+//! `maelctl ui`: opens a node's dashboard in the local browser.
 //!
-//! A loopback port passes the requests of the page on to the node. Other users of this machine and other web pages can
-//! reach that port too, so every address begins with a random key. A cookie would not do: browsers send it to all
-//! ports of a host.
+//! A loopback port proxies dashboard requests to the node. Other local users and websites can reach
+//! that port, so every path starts with a random key. A cookie is insufficient: browsers send it to
+//! all ports of a host.
 
 use std::convert::Infallible;
 use std::net::Ipv4Addr;
@@ -43,10 +43,10 @@ Examples:
 const AFTER: &str = "Listens on 127.0.0.1 until Ctrl-C. The page changes nothing. Whoever has its address, \
                      with the key in it, can read logs and the definitions of components.";
 
-/// Connections at once; more wait in the system's backlog. A browser opens six.
+/// Maximum concurrent connections; the rest wait in the listen backlog. A browser opens six.
 const CONNECTIONS_MAX: usize = 32;
 
-/// For the head of a request, and for the next one on a connection that is kept.
+/// Header read timeout, which also bounds keep-alive idle time.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(15);
 
 #[derive(Debug, clap::Args)]
@@ -73,7 +73,7 @@ fn view(path: &str) -> Result<String, &'static str> {
 }
 
 pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
-    // A node that cannot be reached is reported here, and ssh asks for its password now.
+    // Fail early if the node is unreachable, and trigger any ssh password prompt now.
     context.client.page("/").await?;
     let port = args.port.unwrap_or(0);
     let failed = |error| {
@@ -116,7 +116,7 @@ fn random_key() -> Result<String, Failure> {
     Ok(URL_SAFE_NO_PAD.encode(bytes))
 }
 
-/// Whether a browser was started.
+/// Launches a browser. Returns whether it started.
 fn open_browser(url: &str) -> bool {
     let variable = |name| std::env::var_os(name).filter(|value| !value.is_empty());
     let has_screen = variable("DISPLAY").is_some() || variable("WAYLAND_DISPLAY").is_some();
@@ -127,7 +127,7 @@ fn open_browser(url: &str) -> bool {
         None => return false,
     };
     let mut command = tokio::process::Command::new(program);
-    // In a group of its own, the browser outlives Ctrl-C.
+    // A separate process group lets the browser survive Ctrl-C.
     command.arg(url).process_group(0).stdin(Stdio::null());
     command.stdout(Stdio::null()).stderr(Stdio::null());
     command.spawn().is_ok()
@@ -142,17 +142,19 @@ async fn serve(gate: Arc<Gate>, stream: TcpStream) {
     let mut http = http1::Builder::new();
     http.timer(TokioTimer::new())
         .header_read_timeout(HEAD_TIMEOUT);
-    // A browser closes connections as it likes, and the page tells if the node is silent.
+    // Browsers close connections at any time, and the dashboard itself reports an unresponsive
+    // node.
     let _ = http.serve_connection(TokioIo::new(stream), service).await;
 }
 
 type Answer = Response<Either<Incoming, Full<Bytes>>>;
 
-/// Decides which requests reach the node.
+/// Authenticates and filters requests before proxying them to the node.
 struct Gate {
     client: Client,
     key: String,
-    /// Leads to the key, once. The browser gets it in its command line, which all users can read.
+    /// Single-use token that redirects to the key. Passed on the browser's command line, which is
+    /// world-readable.
     ticket: Mutex<Option<String>>,
 }
 
@@ -185,7 +187,7 @@ impl Gate {
         self.ticket.lock().take_if(|it| is_same(key, it)).is_some()
     }
 
-    /// The browser keeps the view, which stands after the `#`.
+    /// Redirects to the keyed URL. The browser preserves the fragment, which selects the view.
     fn redirect(&self) -> Answer {
         let mut answer = Response::new(Either::Right(Full::default()));
         *answer.status_mut() = StatusCode::SEE_OTHER;
@@ -196,12 +198,12 @@ impl Gate {
     }
 }
 
-/// Compares digests, so that the time of the comparison tells nothing of the key.
+/// Compares digests to avoid leaking the key through timing.
 fn is_same(given: &str, key: &str) -> bool {
     digest(&SHA256, given.as_bytes()).as_ref() == digest(&SHA256, key.as_bytes()).as_ref()
 }
 
-/// Whether the page needs this path, which may have a query.
+/// Whether the path, ignoring any query, is on the dashboard's allowlist.
 fn is_for_page(target: &str) -> bool {
     let path = target.split('?').next().unwrap_or_default();
     let is_name = |name| maelstrom::base::id::check_name(name).is_ok();

@@ -1,4 +1,4 @@
-//! `maelctl version`: prints the version of maelctl, and of the node if it answers.
+//! `maelctl version`: prints the client version, and the node's version if it is reachable.
 
 use crate::context::Context;
 use crate::exit::Failure;

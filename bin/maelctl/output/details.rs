@@ -19,7 +19,7 @@ impl Details {
         self
     }
 
-    /// Adds what a conflict means. `what` of the version in force follows below.
+    /// Adds a conflict notice. `what` names the winning value shown below it.
     pub(crate) fn conflict(&mut self, what: &str, others: &str) -> &mut Self {
         let text = format!(
             "changed on two nodes at the same time. The {what} below is in use; a new put resolves \

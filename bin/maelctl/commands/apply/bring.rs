@@ -1,5 +1,5 @@
-//! What a project brings from this machine: its images, its files, and the content of its data folders. Only the
-//! blobs that the cluster lacks are sent.
+//! Uploads a project's local artifacts: images, files and data directories. Only blobs missing from
+//! the cluster are sent.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -15,17 +15,17 @@ use crate::context::Context;
 use crate::exit::{Exit, Failure};
 use crate::output::transfer_bar;
 
-/// How often a blob is sent if its connection breaks, as it does when a laptop sleeps.
+/// Upload attempts per blob. Connections can break, e.g. when a laptop sleeps.
 const TRIES: u32 = 3;
 
 #[derive(Debug)]
 pub(super) struct Brought {
     pub(super) spec: ProjectSpec,
     docker: Docker,
-    /// The processors of the nodes that run containers.
+    /// CPU architectures of the nodes that run containers.
     processors: BTreeSet<String>,
     blobs: BTreeMap<Digest, Blob>,
-    /// The folders that fill volumes, by volume.
+    /// Seed directories by volume name.
     folders: BTreeMap<String, PathBuf>,
 }
 
@@ -50,7 +50,7 @@ fn list(sizes: impl IntoIterator<Item = (Digest, u64)>) -> BlobList {
 }
 
 impl Brought {
-    /// Builds the images, and pins those that only this machine has.
+    /// Builds the images and pins those that exist only locally.
     pub(super) async fn new(
         project: Project,
         docker: Docker,
@@ -96,7 +96,7 @@ impl Brought {
         Ok(this)
     }
 
-    /// The images of the components that say nothing of where theirs comes from.
+    /// Images of components that set neither `pinned` nor `pull`.
     fn open_images(&self) -> BTreeSet<String> {
         let docs = self.spec.components.values().map(|one| &one.definition);
         let open = docs.filter(|doc| doc.get("pinned").or_else(|| doc.get("pull")).is_none());
@@ -104,7 +104,7 @@ impl Brought {
             .collect()
     }
 
-    /// Brings those of these images that this machine has. Returns whether there was one.
+    /// Adds those `images` that exist locally to the upload. Returns whether any was added.
     pub(super) async fn add_unresolved(
         &mut self,
         images: &[String],
@@ -184,7 +184,8 @@ impl Brought {
         Ok(())
     }
 
-    /// Sends what the cluster lacks. If it `fills` volumes, also the folders for those that do not exist yet.
+    /// Uploads missing blobs. With `fills`, includes the seed directories of volumes that do not
+    /// exist yet.
     pub(super) async fn send(&mut self, fills: bool, context: &Context) -> Result<(), Failure> {
         if fills && !self.folders.is_empty() {
             let volumes = context.client.volumes().await?.items;
@@ -235,7 +236,7 @@ impl Brought {
                     .await;
                 match sent {
                     Ok(()) => break,
-                    // The node also gives up if no bytes come.
+                    // `Unavailable` is retried: the node also times out stalled uploads.
                     Err(ClientError::Refused(error)) if error.code != Code::Unavailable => {
                         return Err(ClientError::Refused(error).into());
                     }

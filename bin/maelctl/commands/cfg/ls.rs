@@ -7,7 +7,7 @@ use crate::context::Context;
 use crate::exit::Failure;
 use crate::output::{bytes, optional};
 
-/// Characters of a value in a table that is not wide.
+/// Maximum width of the value column without `-o wide`.
 const VALUE_WIDTH: usize = 40;
 
 #[derive(Debug, clap::Args)]
@@ -40,7 +40,7 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
     context.list(&list, &table, empty)
 }
 
-/// The value, or why it is not shown.
+/// Returns the value, or a placeholder if it is withheld.
 pub(super) fn value(setting: &CfgView) -> String {
     match (&setting.value, setting.size) {
         (Some(value), _) => value.clone(),

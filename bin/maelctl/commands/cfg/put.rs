@@ -70,7 +70,7 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
     context.each(&all, put).await
 }
 
-/// The variables of a file. Fails before any is put if one of them cannot be.
+/// Parses an env file. Validates all variables before any is written.
 fn env_file(path: &str, context: &Context) -> Result<Vec<(CfgName, Vec<u8>)>, Failure> {
     let text = String::from_utf8(input::read(path, BODY_MAX)?);
     let text = text.map_err(|_| Failure::new(Exit::Failure, format!("{path} is not UTF-8")))?;
@@ -87,7 +87,7 @@ fn env_file(path: &str, context: &Context) -> Result<Vec<(CfgName, Vec<u8>)>, Fa
         .collect()
 }
 
-/// The name and the value, which is on the command line or in a file.
+/// Parses the name and reads the value from the argument or a file.
 fn value(what: &str, file: Option<&str>) -> Result<(CfgName, Vec<u8>), Failure> {
     let (given, value) = match what.split_once('=') {
         Some((given, value)) => (given, Some(value)),

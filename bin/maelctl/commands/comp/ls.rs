@@ -7,7 +7,7 @@ use crate::context::Context;
 use crate::exit::Failure;
 use crate::output::optional;
 
-/// Characters of a command or image in a table that is not wide.
+/// Maximum width of the image/command column without `-o wide`.
 const RUNS_MAX: usize = 40;
 
 pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
@@ -47,11 +47,11 @@ pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
     Ok(())
 }
 
-/// The requests of the last five minutes. A value is empty for a component without any.
+/// Request metrics for the last five minutes. Cells are empty for components without requests.
 pub(super) struct Recent(RecentRates);
 
 impl Recent {
-    /// A node that cannot tell is no reason to show nothing.
+    /// Fetches the metrics. Errors yield empty metrics so that the rest is still shown.
     pub(super) async fn ask(context: &Context) -> Self {
         Self(context.client.rates().await.unwrap_or_default())
     }
@@ -85,7 +85,7 @@ impl Recent {
         })
     }
 
-    /// All three values as a sentence.
+    /// Summarises request count, error count and p95 latency in one line.
     pub(super) fn sentence(&self, component: &ComponentView) -> String {
         let (requests, errors, p95) = (
             self.requests(component),
@@ -135,7 +135,7 @@ pub(super) fn state(component: &ComponentView) -> &'static str {
     }
 }
 
-/// How many instances fewer than its minimum a component has.
+/// Number of instances by which a component is below its minimum.
 fn missing(component: &ComponentView) -> u64 {
     let min = component.definition.pointer("/instances/min");
     let all: u32 = component.instances.values().sum();
@@ -146,7 +146,7 @@ fn missing(component: &ComponentView) -> u64 {
     min.saturating_sub(u64::from(all))
 }
 
-/// Such as `2 ready, 1 missing`.
+/// Formats instance counts, e.g. `2 ready, 1 missing`.
 pub(super) fn instances(component: &ComponentView) -> String {
     let counts = component.instances.iter().filter(|(_, count)| **count > 0);
     let mut parts: Vec<String> = counts

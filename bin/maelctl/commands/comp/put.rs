@@ -40,7 +40,7 @@ Examples:
   maelctl comp set hello --memory 512MiB --dry-run
 ";
 
-/// The longest password in bytes; tokens of cloud registries have about 3 KiB.
+/// Maximum password length in bytes. Cloud registry tokens are about 3 KiB.
 const PASSWORD_MAX: u64 = 64 * 1024;
 
 #[derive(Debug, clap::Args)]
@@ -141,7 +141,7 @@ pub(crate) async fn set(args: Args, context: &Context) -> Result<(), Failure> {
     change(&name, &changes, &expect, &query, wait, context).await
 }
 
-/// Changes values of a component. With `wait`, waits for the end of the rollout.
+/// Patches a component. With `wait`, waits for the rollout to finish.
 pub(crate) async fn change(
     name: &str,
     changes: &Value,
@@ -155,10 +155,10 @@ pub(crate) async fn change(
     finish(name, answer, query.dry_run, wait, context).await
 }
 
-/// The pause before a node is asked again whether another deploy has ended.
+/// Retry interval while another deploy holds the lock.
 const TURN_PAUSE: Duration = Duration::from_secs(1);
 
-/// Sends a change, and sends it again for as long as another deploy of the component has to end first.
+/// Sends a change, retrying while another deploy of the component is in progress.
 async fn in_turn<F>(change: impl Fn() -> F, context: &Context) -> Result<F::Output, Failure>
 where
     F: Future<Output = Result<PutAnswer, ClientError>>,
@@ -183,10 +183,10 @@ where
     interrupt::attended(answer, at_once, context).await
 }
 
-/// How long a change usually takes at most.
+/// Latency after which a "still waiting" notice is printed.
 const USUAL_TIME: Duration = Duration::from_secs(2);
 
-/// Waits for the answer of a node, and says why if it takes long.
+/// Awaits a response, printing a notice if it is slow.
 async fn patiently<T>(answer: impl Future<Output = T>, context: &Context) -> T {
     let mut answer = std::pin::pin!(answer);
     tokio::select! {
@@ -217,7 +217,7 @@ async fn finish(
     rollout::wait(name, time, context).await
 }
 
-/// Changes a document as the flags say.
+/// Applies the flags to a document.
 fn document(args: Args, mut doc: Document) -> Result<Document, Failure> {
     for (path, value) in args.fields.values {
         doc.set(path, value);
@@ -297,7 +297,7 @@ mod tests {
         let all = component.redacted();
         for (field, value) in all.as_object().expect("an object") {
             let parts = value.as_object().into_iter().flat_map(|parts| parts.keys());
-            // The login comes from stdin, and the digest from the registry.
+            // Credentials come from stdin, and the digest from the image registry.
             let is_flag = !["credentials", "pinned"].contains(&field.as_str());
             assert!(doc.get(field).is_some() == is_flag, "{field}");
             for part in parts {

@@ -20,7 +20,7 @@ pub(crate) struct Args {
     yes: bool,
 }
 
-/// Lists what will be removed, and asks for confirmation. Scripts are not asked.
+/// Lists what will be removed and prompts for confirmation. Interactive use only.
 async fn confirm(args: &Args, context: &Context) -> Result<bool, Failure> {
     let settings = context.client.settings().await?;
     for name in &args.names {

@@ -11,7 +11,7 @@ use crate::names;
 use crate::output::{Details, optional};
 use crate::wait::WaitOptions;
 
-/// Characters of a reason in a table that is not wide.
+/// Maximum width of the reason column without `-o wide`.
 const REASON_MAX: usize = 60;
 
 #[derive(Debug, Subcommand)]
@@ -103,11 +103,11 @@ async fn undo(args: &Undo, context: &Context) -> Result<(), Failure> {
     wait(&args.name, args.time, context).await
 }
 
-/// Consecutive answers that must say `done`: three seconds. Many programs start and answer, but
-/// exit when they first need something that is missing.
+/// Consecutive polls (three seconds) that must report `done`. Many processes become ready, then
+/// exit on first use of a missing dependency.
 const STEADY: u32 = 15;
 
-/// For how many more answers a revision that fails requests is waited for: a minute.
+/// Maximum extra polls (one minute) to await the verdict on a revision that is failing requests.
 const DOUBTFUL: u32 = 300;
 
 /// Waits until a rollout is done or has failed, and prints the result. If no instance runs, this
@@ -133,7 +133,7 @@ pub(in crate::commands) async fn wait(
             context.client.start(name).await?;
         }
         was_ready |= view.ready > 0;
-        // It may have stopped again, because it is idle.
+        // The instance may already have been stopped as idle.
         let is_idle = was_ready && view.coming == 0 && view.problem.is_none();
         steady = if view.state == RolloutState::Done && (view.ready > 0 || is_idle) {
             steady + 1
@@ -167,7 +167,7 @@ pub(in crate::commands) async fn wait(
     ended(&view)
 }
 
-/// The exit code for a rollout that failed.
+/// Returns an error if the rollout failed or was rolled back.
 fn ended(view: &RolloutView) -> Result<(), Failure> {
     match view.state {
         RolloutState::Failed | RolloutState::RolledBack => Err(Failure::new(

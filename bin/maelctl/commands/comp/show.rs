@@ -1,4 +1,4 @@
-//! `maelctl comp show`: one component in full.
+//! `maelctl comp show`: prints the details of a component.
 
 use maelstrom::admin::api::{ComponentView, HomeView};
 use maelstrom::model::Component;
@@ -29,7 +29,7 @@ fn brief(component: &ComponentView) -> Value {
     brief.unwrap_or_else(|| component.definition.clone())
 }
 
-/// The node to which a component is bound, and why.
+/// Describes a component's node binding and its reason.
 fn home(component: &str, home: &HomeView) -> String {
     let HomeView { id, node, .. } = home;
     let why = match home.volumes.as_slice() {

@@ -7,7 +7,7 @@ use crate::context::Context;
 use crate::exit::Failure;
 use crate::output::optional;
 
-/// Characters of a trigger in a table that is not wide.
+/// Maximum width of the trigger column without `-o wide`.
 const TRIGGER_MAX: usize = 40;
 
 pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
@@ -48,7 +48,7 @@ pub(in crate::commands) fn state(source: &SourceView) -> &'static str {
     }
 }
 
-/// Host and path, schedule, or queue.
+/// Summarises the trigger: host and path, port, schedule or queue.
 fn trigger(source: &SourceView) -> String {
     let text = |pointer: &str| {
         source

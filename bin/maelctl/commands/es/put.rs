@@ -53,7 +53,7 @@ pub(crate) struct Args {
     request: Request,
 }
 
-// A flag is serialized under the name of its field in the section of the document.
+// Each flag serializes to its field name in the corresponding document section.
 
 #[derive(Debug, clap::Args, Serialize)]
 #[command(next_help_heading = "HTTP routes")]
@@ -229,7 +229,7 @@ fn document(args: Args) -> Result<Document, Failure> {
     if args.disabled {
         doc.set("enabled", false);
     }
-    // The flags of each kind, and those that select it.
+    // For each source kind, its flags and the subset that selects the kind.
     let kinds: [(_, _, &[&str]); 4] = [
         ("http", given(&args.http), &["host", "path"]),
         ("tcp", given(&args.tcp), &["listen"]),
@@ -247,7 +247,7 @@ fn document(args: Args) -> Result<Document, Failure> {
         );
     }
     if let Some((kind, flags, selecting)) = kind {
-        // A trigger in the flags replaces another one in the file.
+        // A trigger given by flags overrides a different one in the file.
         if selecting.iter().any(|flag| flags.contains_key(*flag)) {
             let others = Trigger::NAMES.iter().filter(|name| **name != kind);
             others.for_each(|name| doc.remove(name));

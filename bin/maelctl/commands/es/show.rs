@@ -1,4 +1,4 @@
-//! `maelctl es show`: one event source in full.
+//! `maelctl es show`: prints the details of an event source.
 
 use crate::cli;
 use crate::commands::es::ls;

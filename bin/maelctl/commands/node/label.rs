@@ -42,7 +42,7 @@ fn label(text: &str) -> Result<(String, Option<String>), &'static str> {
         .ok_or("must be KEY=VALUE, or KEY- to remove it")
 }
 
-/// The labels of a node in one word.
+/// Formats a node's labels as comma-separated `key=value` pairs.
 pub(super) fn all(node: &NodeView) -> String {
     Vec::from_iter(
         node.labels

@@ -24,7 +24,7 @@ pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
         }
         Some(_) | None => state(node),
     };
-    // These values are unknown if the node did not answer.
+    // These values are unknown if the node did not respond.
     let known = |node: &NodeView, value: &dyn Display| optional(node.answered.then_some(value));
     let shared = shared_names(&list.items);
     for name in &shared {
@@ -77,14 +77,14 @@ pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
     context.list(&list, &table, "no nodes")
 }
 
-/// The names that more than one node has.
+/// Returns duplicate node names.
 fn shared_names(nodes: &[NodeView]) -> BTreeSet<&str> {
     let mut seen = BTreeSet::new();
     let names = nodes.iter().map(|node| node.name.as_str());
     names.filter(|name| !seen.insert(*name)).collect()
 }
 
-/// Whether it is there, and what keeps it from starting instances.
+/// Formats the membership state, noting an unresponsive runtime.
 pub(super) fn state(node: &NodeView) -> String {
     if node.runtime_lost {
         format!("{}, {} does not answer", node.state, node.runtime)
@@ -102,7 +102,7 @@ pub(super) fn rtt(node: &NodeView) -> String {
     optional(node.rtt_ms.map(|rtt| format!("{rtt:.1}ms")))
 }
 
-/// How far its registry is behind that of the node that was asked.
+/// Registry replication lag relative to the queried node.
 pub(super) fn lag(node: &NodeView) -> String {
     match node.registry_lag_ms {
         None => String::new(),
@@ -112,7 +112,7 @@ pub(super) fn lag(node: &NodeView) -> String {
     }
 }
 
-/// How far its wall clock is ahead.
+/// Wall clock offset of the node; positive if ahead.
 pub(super) fn offset(node: &NodeView) -> String {
     optional(node.clock_offset_ms.map(|ms| format!("{ms:+}ms")))
 }

@@ -70,8 +70,8 @@ pub(crate) async fn drain(args: &Drain, context: &Context) -> Result<(), Failure
         .await
 }
 
-/// Names the components that only this node can run, because their volume is there, their definition
-/// says so, or nothing else fits.
+/// Lists the components that only this node can run, due to a volume, a constraint or no other node
+/// fitting.
 fn tell_bound(node: &NodeView, force: bool, context: &Context) {
     let name = &node.name;
     for component in &node.bound {
@@ -86,7 +86,7 @@ fn tell_bound(node: &NodeView, force: bool, context: &Context) {
     }
 }
 
-/// The node once nothing has to leave it any more. One that is down or has left counts as empty.
+/// Returns the node once it is drained. A node that is down or has left counts as drained.
 async fn empty(id: &str, force: bool, context: &Context) -> Result<Option<NodeView>, Failure> {
     let node = context.client.node(id).await?;
     let is_gone = !node.state.is_live();
@@ -95,7 +95,7 @@ async fn empty(id: &str, force: bool, context: &Context) -> Result<Option<NodeVi
     Ok((is_gone || is_done).then_some(node))
 }
 
-/// A node that was drained as far as possible without `--force`.
+/// Error for a drain that cannot complete without `--force`.
 fn kept(node: &NodeView) -> Failure {
     let (name, bound) = (&node.name, node.bound.join(", "));
     let text = format!("node {name} still runs {bound}: no other node can run it now");

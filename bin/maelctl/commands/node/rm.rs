@@ -31,7 +31,7 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
         .await
 }
 
-/// Names the components whose volumes were on this node.
+/// Warns about components whose volumes were on the removed node.
 async fn tell_waiting(node: &NodeView, context: &Context) -> Result<(), Failure> {
     for component in context.client.components().await?.items {
         let home = component.home.filter(|home| home.id == node.id);

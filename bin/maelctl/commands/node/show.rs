@@ -1,4 +1,4 @@
-//! `maelctl node show`: one node in full.
+//! `maelctl node show`: prints the details of a node.
 
 use crate::cli;
 use crate::commands::node::ls;

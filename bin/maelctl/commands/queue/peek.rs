@@ -7,7 +7,7 @@ use crate::context::Context;
 use crate::exit::Failure;
 use crate::output::{bytes, optional};
 
-/// Characters of a body in a table that is not wide.
+/// Maximum width of the body column without `-o wide`.
 const BODY_WIDTH: usize = 60;
 
 const AFTER: &str = "\

@@ -54,7 +54,7 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
                 }
             })?;
         moved += part.moved;
-        // Stop if nothing was moved; the loop would not end.
+        // Stop if there was no progress, to avoid looping forever.
         if !part.more || part.moved == 0 || args.max.is_some_and(|max| moved >= max) {
             break Redriven { moved, ..part };
         }

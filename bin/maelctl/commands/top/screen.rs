@@ -1,4 +1,4 @@
-//! Turns an overview into the lines of `maelctl top`. Knows nothing of the terminal but its size.
+//! Renders an overview as the lines of `maelctl top`, for a given terminal size.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -15,7 +15,7 @@ const BOLD: &str = "1";
 const RED: &str = "1;31";
 const GREEN: &str = "1;32";
 
-/// Longer lines of sentences are hard to read.
+/// Maximum width of wrapped text, for readability.
 const TEXT_WIDTH: usize = 110;
 
 #[derive(Debug)]
@@ -23,9 +23,9 @@ pub(super) struct Screen<'a> {
     overview: &'a Overview,
     style: Style,
     columns: usize,
-    /// The open ones, newest first.
+    /// Open problems, newest first.
     pub(super) problems: Vec<&'a ProblemView>,
-    /// Why the overview is old.
+    /// Reason the overview is stale, if it is.
     pub(super) silence: Option<&'a str>,
 }
 
@@ -43,7 +43,7 @@ impl<'a> Screen<'a> {
         }
     }
 
-    /// At most `rows` lines. The longest parts lose their ends first.
+    /// Renders at most `rows` lines, truncating the longest sections first.
     pub(super) fn lines(&self, rows: usize) -> Vec<String> {
         let mut parts = vec![
             self.answer(),
@@ -138,7 +138,7 @@ impl<'a> Screen<'a> {
         self.table(&table)
     }
 
-    /// Those with a problem come first, then those that run.
+    /// Renders the component table: failing components first, then running ones.
     fn components(&self) -> Vec<String> {
         let mut states = BTreeMap::<&str, Vec<InstanceState>>::new();
         for instance in self.overview.instances.values() {
@@ -206,7 +206,7 @@ impl<'a> Screen<'a> {
         self.table(&table)
     }
 
-    /// No lines for a table without rows.
+    /// Renders a table, or nothing if it has no rows.
     fn table<T>(&self, table: &Table<'_, T>) -> Vec<String> {
         if table.names.is_empty() {
             return Vec::new();
@@ -243,7 +243,7 @@ fn error_share(rates: &Rates) -> String {
     }
 }
 
-/// Breaks a text between its words.
+/// Word-wraps text to `width`.
 fn wrapped(text: &str, width: usize) -> Vec<String> {
     let mut lines: Vec<String> = Vec::new();
     for word in text.split_whitespace() {
@@ -257,7 +257,8 @@ fn wrapped(text: &str, width: usize) -> Vec<String> {
     lines
 }
 
-/// Cuts a line so that the last column stays free, where terminals differ. Colour codes take no room.
+/// Truncates a line to leave the last column free, since terminals treat it inconsistently. Colour
+/// codes have zero width.
 fn fitted(line: &str, columns: usize) -> String {
     let room = columns.saturating_sub(1);
     if sanitized(line).chars().count() <= room {
@@ -281,7 +282,7 @@ mod tests {
 
     use super::*;
 
-    /// Fifty components, of which the last has a problem with a text that would clear the screen.
+    /// Fifty components; the last has a problem whose text contains a clear-screen escape.
     fn overview() -> Overview {
         let component = json!({"kind": "service", "revision": 2, "max": 1, "stopped": false});
         let component = serde_json::from_value(component).expect("a component");

@@ -1,4 +1,4 @@
-//! `maelctl volume move`: begins the move of a volume, and shows its progress. The nodes carry it out.
+//! `maelctl volume move`: starts a volume move and shows its progress. The nodes execute it.
 
 use std::time::Duration;
 
@@ -12,10 +12,10 @@ use crate::exit::{Exit, Failure};
 use crate::output::transfer_bar;
 use crate::{cli, interrupt, names};
 
-/// Time between two requests.
+/// Interval between progress requests.
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// After how many requests the progress of a copy is shown again: every two seconds.
+/// Polls between copy progress updates (two seconds).
 const PROGRESS_EVERY: u32 = 10;
 
 #[derive(Debug, clap::Args)]
@@ -89,7 +89,7 @@ async fn watch(volume: &str, mut view: MoveView, context: &Context) -> Result<Mo
             shown = text;
         }
         tokio::time::sleep(PAUSE).await;
-        // The node that answers may not have heard of this move yet.
+        // The move may not have replicated to the responding node yet.
         match context.client.volume_move(volume).await {
             Ok(next) if next.number == view.number => view = next,
             Ok(next) if next.number < view.number => {}
