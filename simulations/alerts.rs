@@ -1,7 +1,7 @@
-//! One alert on nodes that die, are cut off or have a full disk, with a receiver that fails and hangs. Each node has
-//! a real `crdt::Registry`, and `alerts::Notifier` decides as in the daemon.
+//! Simulates alert delivery under node crashes, partitions, full disks and a receiver that fails or
+//! hangs. Each node runs a real `crdt::Registry` and `alerts::Notifier`.
 //!
-//! A tick is a second. In each, a node takes the ledger of one other node that it reaches.
+//! A tick is one second. Every tick, each node merges the notification log of one reachable peer.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -14,43 +14,43 @@ use maelstrom::model::alert::{Alert, AlertFormat, ProblemKind};
 use maelstrom::observe::alerts::{Ledger, Mark, Notifier, Problem, SEND_TIMEOUT, Undelivered};
 use maelstrom::placement::{Candidate, leader, rendezvous};
 
-/// Faults and problems come in the first ticks. The others are enough for the longest pauses.
+/// Ticks during which faults and problems are injected. The remainder covers the longest backoff.
 const FAULTY_TICKS: u64 = 600;
 const TICKS: u64 = 1500;
 
 const QUIET: Duration = Duration::from_secs(20);
 const SUBJECTS: u64 = 4;
 
-/// How long the others take a dead node for alive.
+/// Failure detection delay in ticks.
 const DETECTION: u64 = 3;
 
 /// The property that was violated.
 type Violation = &'static str;
 
-/// A message on its way.
+/// An in-flight notification.
 struct Delivery {
     marks: Vec<Mark>,
-    /// When the receiver takes it, if it does.
+    /// Tick at which the receiver accepts it, if ever.
     arrives: Option<u64>,
-    /// When the sender learns the result.
+    /// Tick at which the sender gets the result.
     ends: u64,
     result: Result<(), Undelivered>,
 }
 
 struct Node {
     registry: Registry,
-    /// What the registry has, as the catalog of a daemon keeps it.
+    /// Decoded registry state, as cached by the daemon's catalog.
     stored: Ledger,
     notifier: Notifier,
     delivery: Option<Delivery>,
-    /// Nodes on one side reach each other.
+    /// Side of the network partition.
     side: u64,
     down: std::ops::Range<u64>,
     full_until: u64,
 }
 
-/// Which faults a world has. Nodes do not die in a world with full disks, because a node that can neither write nor
-/// remember has no way to know what it has told.
+/// Fault class of a scenario. Crashes and full disks are not combined: a node that loses its memory
+/// and cannot persist has no record of what it sent.
 #[derive(Clone, Copy, PartialEq)]
 enum Faults {
     None,
@@ -68,7 +68,7 @@ struct World {
     open: BTreeMap<String, u64>,
     /// The problems that were open at any time.
     begun: BTreeSet<String>,
-    /// What the receiver has heard of each problem: whether it is open.
+    /// Notifications received per problem: true for open, false for resolved.
     heard: BTreeMap<String, Vec<bool>>,
 }
 
@@ -113,7 +113,7 @@ impl World {
         );
         let is_sending = self.nodes[at].delivery.is_some();
         match self.rng.below(if is_sending { 10 } else { 150 }) {
-            // The last node stays, so that some node sees each problem.
+            // The last node never crashes, so every problem is observed.
             0 | 1 if self.faults == Faults::Deaths && at + 1 < self.nodes.len() => {
                 let node = &mut self.nodes[at];
                 (node.down, node.delivery) = (self.tick..until, None);
@@ -221,7 +221,7 @@ impl World {
         }
     }
 
-    /// Returns how often the receiver has heard the same news twice.
+    /// Checks the delivery properties. Returns the number of duplicate notifications.
     fn judge(&self) -> Result<u64, Violation> {
         let mut doubles = 0;
         for key in &self.begun {
@@ -242,7 +242,7 @@ impl World {
     }
 }
 
-/// Plays one world. Returns how often the receiver has heard the same news twice.
+/// Runs one scenario. Returns the number of duplicate notifications.
 pub fn play(seed: u64) -> Result<u64, Violation> {
     let mut rng = Rng::from_seed(seed);
     let faults = [

@@ -1,10 +1,9 @@
-//! Many small clusters that work event sources, each decided by one seed: crashes, partitions,
-//! drains, nodes that leave and join. Two nodes that reach each other never work one partition for
-//! longer than their views may be outdated. After its node has gone, no partition is without a
-//! worker for longer than that. In the end each partition has exactly one.
+//! Seeded simulations of partition assignment under crashes, network partitions, drains, leaves and
+//! joins. Dual ownership between connected nodes, and the gap after an owner is lost, are both
+//! bounded by view staleness. Eventually each partition has exactly one owner.
 //!
-//! Run one seed again with `SEATS_SEED=n cargo test --no-default-features --test simulations
-//! assignments::one_seed -- --nocapture`.
+//! Replay a seed with
+//! `SEATS_SEED=n cargo test --no-default-features --test simulations assignments::one_seed -- --nocapture`.
 
 mod world;
 
@@ -14,10 +13,10 @@ use world::{BOUND, FAULTS, Fault, Seen, World};
 
 use crate::worlds;
 
-/// The mean time between two faults. It is too short for the views to settle each time.
+/// Mean time between faults; too short for views to converge every time.
 const EVERY: Duration = Duration::from_secs(4);
 
-/// The number of worlds. Each simulates three minutes.
+/// Number of scenarios. Each simulates three minutes.
 fn count() -> u64 {
     worlds::count("SEATS_SEEDS", 30, 500)
 }

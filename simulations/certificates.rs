@@ -1,8 +1,9 @@
-//! Certificates for a few names, with an orderer that dies at every step, partitions, and a certificate authority (CA)
-//! that is away or whose answers are lost. Each node has a real `crdt::Registry`, and `certificates` decides as in
-//! the daemon.
+//! Simulates certificate issuance under ACME controller crashes at every step, partitions, CA
+//! outages and lost responses. Each node runs a real `crdt::Registry` and the `certificates` state
+//! machine.
 //!
-//! A tick is a second. In each, a node takes the rows of all nodes that it reaches, and makes one call to the CA.
+//! A tick is one second. Every tick, each node merges the rows of all reachable peers and makes at
+//! most one CA call.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -15,15 +16,15 @@ use maelstrom::pki::certificates::{self, Certificate, Fault, Outcome, Record, St
 use maelstrom::placement::controller::{DEFAULT_BACKOFF, ElectionView, Scope, WorkQueue};
 use maelstrom::placement::{Candidate, rendezvous};
 
-/// Faults come in the first ticks. The others are enough for the longest pause.
+/// Ticks during which faults are injected. The remainder covers the longest backoff.
 const FAULTY_TICKS: u64 = 1500;
 const TICKS: u64 = 2000;
 
-/// The life of a certificate in ticks.
+/// Certificate lifetime in ticks.
 const LIFE: u64 = 600;
 const NAMES: [&str; 2] = ["a.example", "b.example"];
 
-/// How long the others take a dead node for alive.
+/// Failure detection delay in ticks.
 const DETECTION: u64 = 3;
 
 /// The property that was violated.
@@ -39,11 +40,11 @@ struct Order {
 struct Node {
     registry: Registry,
     queue: WorkQueue<()>,
-    /// What the registry has, as the catalog of a daemon keeps it.
+    /// Decoded registry state, as cached by the daemon's catalog.
     records: BTreeMap<String, Record>,
-    /// The step under way, with the record from which it began.
+    /// The step in progress and the record it started from.
     work: Option<(String, Step, Option<Record>)>,
-    /// Nodes on one side reach each other.
+    /// Side of the network partition.
     side: u64,
     down: Range<u64>,
 }
@@ -55,7 +56,8 @@ struct World {
     nodes: Vec<Node>,
     orders: Vec<Order>,
     ca_away_until: u64,
-    /// How often the orderer died before the order, before the check, before the issue, and after it.
+    /// Controller crashes by phase: before ordering, before validation, before issuance, after
+    /// issuance.
     deaths: [u64; 4],
 }
 
@@ -93,7 +95,7 @@ impl World {
         let until = self.tick + 1 + self.rng.below(40);
         let is_working = self.nodes[at].work.is_some();
         match self.rng.below(if is_working { 8 } else { 200 }) {
-            // The last node stays, so that no order is known only to dead nodes.
+            // The last node never crashes, so every order survives on a live node.
             0..=3 if at + 1 < self.nodes.len() => {
                 self.nodes[at].down = self.tick..until;
                 if let Some((_, step, _)) = self.nodes[at].work.take() {
@@ -135,7 +137,7 @@ impl World {
         }
     }
 
-    /// One call to the CA. `None` if the step needs more of them.
+    /// Simulates one call to the CA. Returns `None` if the step needs more calls.
     fn call(&mut self, name: &str, step: &Step) -> Option<Outcome> {
         let (tick, no_answer) = (self.tick, Outcome::Failed(Fault::Passing, String::new()));
         if tick < self.ca_away_until {
@@ -240,7 +242,7 @@ impl World {
     }
 }
 
-/// Plays one world. Returns how often the orderer has died at each step.
+/// Runs one scenario. Returns the number of controller crashes per phase.
 pub fn play(seed: u64) -> Result<[u64; 4], Violation> {
     let mut rng = Rng::from_seed(seed);
     // In election order, so that the node that never crashes is the last to lead.

@@ -1,7 +1,8 @@
-//! Rotations of the cluster's secret, also several at once, while nodes are down or cut off. Each node has a real
-//! `crdt::Registry`, and `keyring` decides as in the daemon.
+//! Simulates cluster secret rotations, including concurrent ones, while nodes are down or
+//! partitioned. Each node runs a real `crdt::Registry` and the `keyring` logic.
 //!
-//! A tick is a second. In each, a node takes the row of one other node, if the two accept each other.
+//! A tick is one second. Every tick, each node merges the row of one peer if they authenticate each
+//! other.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -24,11 +25,11 @@ const FIRST_SECRET: [u8; 32] = [0; 32];
 type Violation = &'static str;
 
 struct Node {
-    /// The secret with which it has joined.
+    /// The secret it joined with.
     own: [u8; 32],
     registry: Registry,
     keyring: Keyring,
-    /// While it reaches no other node. It may still rotate.
+    /// Ticks during which it is isolated. It may still rotate.
     away: Range<u64>,
 }
 
@@ -64,7 +65,7 @@ impl Node {
         self.read();
     }
 
-    /// A certificate is signed by all live secrets of its node, and one that the other node trusts is enough.
+    /// Whether the nodes share a live secret, which suffices for authentication.
     fn accepts(&self, other: &Self) -> bool {
         self.trusts(other.keyring.live())
     }
@@ -76,7 +77,7 @@ impl Node {
             .any(|one| live.iter().any(|own| own.secret == one.secret))
     }
 
-    /// Whether it stops when it dials all nodes.
+    /// Whether it would shut down as locked out after dialling all nodes.
     fn stops(&self, nodes: &[Self]) -> bool {
         let is_told = |other: &Self| self.trusts(other.keyring.ended()) && !other.accepts(self);
         let reached = nodes.iter().filter(|other| other.accepts(self)).count() - 1;
@@ -84,7 +85,7 @@ impl Node {
     }
 }
 
-/// Plays one world. Returns 1 if a node came too late and was let in again.
+/// Runs one scenario. Returns 1 if a node missed the deadline and had to rejoin.
 pub fn play(seed: u64) -> Result<u64, Violation> {
     let mut rng = Rng::from_seed(seed);
     let count = 3 + rng.below(4);

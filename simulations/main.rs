@@ -1,5 +1,5 @@
-//! All simulations that `cargo test` runs, in one program. They need only floors 1 to 3, so they
-//! build without the feature `daemon`.
+//! All simulations run by `cargo test`, in one binary. They need only layers 1 to 3, so they build
+//! without the `daemon` feature.
 
 #![allow(
     unreachable_pub,

@@ -1,8 +1,8 @@
-//! Membership in virtual time: dead nodes are detected, live ones are not declared down, and
-//! partitions heal.
+//! Membership simulations: failures are detected, live nodes are not declared down, and partitions
+//! heal.
 //!
-//! Run one seed of the mixed worlds with `MEMBERSHIP_SEED=n cargo test --no-default-features --test
-//! simulations membership::one_seed -- --nocapture`.
+//! Replay a mixed-fault seed with
+//! `MEMBERSHIP_SEED=n cargo test --no-default-features --test simulations membership::one_seed -- --nocapture`.
 
 use std::collections::BTreeSet;
 use std::thread;
@@ -17,7 +17,7 @@ use world::{World, node};
 
 use crate::net::{Host, Weather};
 
-/// The number of mixed worlds.
+/// Number of mixed-fault scenarios.
 const SEEDS: u64 = 300;
 
 const SECOND: Duration = Duration::from_secs(1);

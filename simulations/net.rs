@@ -1,9 +1,7 @@
-//! The simulated network and its clock. Messages arrive late, twice, out of order or never, as one
-//! seed decides.
+//! Simulated network and virtual clock, with seeded delay, duplication, reordering and loss.
 //!
-//! Hosts are numbers and messages are opaque values; their meaning belongs to the world that uses
-//! this network. Every delivery changes the trace hash, so that two runs of one seed can be
-//! compared completely.
+//! Hosts are indexes and messages are opaque. Every delivery updates a trace hash, used to check
+//! determinism.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
@@ -13,10 +11,10 @@ use maelstrom::base::hash::Hash64;
 use maelstrom::base::rng::Rng;
 use maelstrom::base::time::Mono;
 
-/// A simulated machine, counted from 0.
+/// The zero-based index of a simulated machine.
 pub type Host = usize;
 
-/// An output of the network. They come one at a time, ordered by time.
+/// A network event. Events are delivered one at a time, in time order.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum NetEvent<M> {
     Deliver {
@@ -31,9 +29,9 @@ pub enum NetEvent<M> {
 /// The conditions of all links that are not cut.
 #[derive(Debug, Clone, Copy)]
 pub struct Weather {
-    /// How many of 1,000 messages are lost.
+    /// Loss rate, per mille.
     pub loss: u64,
-    /// How many of 1,000 messages arrive twice.
+    /// Duplication rate, per mille.
     pub twice: u64,
     /// The shortest delay. The range up to `slowest` causes reordering.
     pub fastest: Duration,
@@ -51,7 +49,7 @@ impl Weather {
     };
 }
 
-/// A future event. Events at the same time happen in the order in which they were planned.
+/// A scheduled event. Ties are broken by insertion order.
 #[derive(Debug)]
 struct Planned<M> {
     at: Mono,
@@ -80,7 +78,7 @@ impl<M> PartialEq for Planned<M> {
 
 impl<M> Eq for Planned<M> {}
 
-/// The network. Invariant: time never goes back.
+/// The simulated network. Invariant: time is monotonic.
 #[derive(Debug)]
 pub struct Net<M> {
     queue: BinaryHeap<Planned<M>>,
@@ -219,12 +217,12 @@ impl<M: Clone> Net<M> {
         Some(event)
     }
 
-    /// Adds a number to the trace. It must be equal in two runs of one seed.
+    /// Mixes a value into the trace hash. It must be identical across runs with the same seed.
     pub fn trace(&mut self, number: u64) {
         self.trace.word(number);
     }
 
-    /// The number of planned events, including messages in transit.
+    /// The number of scheduled events, including messages in transit.
     pub fn waiting(&self) -> usize {
         self.queue.len()
     }

@@ -18,11 +18,11 @@ use maelstrom::placement::replicas::shortage;
 
 const TICK: Duration = Duration::from_millis(200);
 
-/// The faults and the releases come in the first ticks, and the others are for coming to rest.
+/// Ticks with faults and new releases. The remainder allows convergence.
 const FAULTY_TICKS: u64 = 200;
 const TICKS: u64 = 500;
 
-/// The components, each with the one that it comes after.
+/// The components, each with its dependency.
 const PROJECT: [(&str, Option<&str>); 4] = [
     ("db", None),
     (JOB, Some("db")),
@@ -40,7 +40,7 @@ type Violation = &'static str;
 
 struct Node {
     registry: Registry,
-    /// Nodes on one side reach each other.
+    /// Side of the network partition.
     side: u64,
     down_until: u64,
     /// Until then it can neither write nor replicate.
@@ -328,7 +328,7 @@ impl World {
         Ok(())
     }
 
-    /// Whether the last release has succeeded. `None` if none has begun.
+    /// Checks atomicity and returns whether the last release succeeded, or `None` without one.
     fn judge(&self) -> Result<Option<bool>, Violation> {
         let mut result = None;
         for node in &self.nodes {
@@ -348,7 +348,8 @@ impl World {
     }
 }
 
-/// Nodes are drained and removed, lost, and added, one at a time. Some have no room for a copy at first.
+/// Checks that a blob survives nodes being drained, lost and added one at a time, some with full
+/// disks.
 fn play_copies(rng: &mut Rng) -> Result<(), Violation> {
     let digest = Digest(std::array::from_fn(|_| rng.below(256) as u8));
     let mut nodes = BTreeSet::from_iter((0..4).map(NodeId));
@@ -380,7 +381,7 @@ fn play_copies(rng: &mut Rng) -> Result<(), Violation> {
     Ok(())
 }
 
-/// Plays one world. Returns whether its last release has succeeded, if it had one.
+/// Runs one scenario. Returns whether its last release, if any, succeeded.
 pub fn play(seed: u64) -> Result<Option<bool>, Violation> {
     let mut rng = Rng::from_seed(seed);
     play_copies(&mut rng)?;

@@ -1,9 +1,8 @@
-//! Many small clusters of registry replicas, each decided by one seed. After a phase with many
-//! faults and a quiet one, no acknowledged write may be missing, no deleted value may be back, and
-//! all copies must be equal.
+//! Seeded simulations of registry replication. After faults and recovery, no acknowledged write may
+//! be lost, no deleted value resurrected, and all replicas must converge.
 //!
-//! Run one seed again with `REGISTRY_SEED=n cargo test --no-default-features --test simulations
-//! registry::one_seed -- --nocapture`.
+//! Replay a seed with
+//! `REGISTRY_SEED=n cargo test --no-default-features --test simulations registry::one_seed -- --nocapture`.
 
 pub mod disk;
 pub mod model;
@@ -30,7 +29,7 @@ fn play(worlds: u64, collect: Collect) -> worlds::Tried<Seen> {
 fn no_acknowledged_write_is_lost_no_delete_is_undone_and_all_copies_end_equal() {
     let seen = play(count(), Collect::Proven).hold();
     println!("{seen:?}");
-    // A world in which nothing happens would also pass.
+    // Guard against a vacuous pass.
     let blind = seen.blind();
     assert!(blind.is_empty(), "never happened: {blind:?}");
 }

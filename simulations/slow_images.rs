@@ -16,8 +16,7 @@ use maelstrom::model::instance::InstanceState;
 use maelstrom::model::node_target::NodeTarget;
 use maelstrom::node::instances::Instances;
 
-/// A node with a runtime that starts the first definition at once, and the second one only when the
-/// test says so.
+/// A node whose runtime starts the first definition immediately and the second only on demand.
 struct World {
     node: Instances,
     name: ComponentName,
@@ -214,7 +213,7 @@ fn an_image_pull_for_a_replaced_definition_is_cancelled() {
     world.define("new");
     world.serve(Duration::from_secs(5));
     let id = world.fetching.remove(0);
-    // As a rollback does.
+    // Simulate a rollback.
     world.define("old");
     world.serve(Duration::from_secs(5));
     assert_eq!(

@@ -1,5 +1,5 @@
-//! What node status costs, and who hears what: whole nodes in virtual time, with every call between
-//! them counted. Requests are permits that the test holds; `chaos` plays their whole path.
+//! Measures the cost and fan-out of node status: full nodes in virtual time, counting every call.
+//! Requests are modelled as held permits; `chaos` simulates their full path.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -53,7 +53,7 @@ struct World {
     component: Arc<Component>,
     /// The sizes of the calls to each host.
     calls: BTreeMap<Host, Vec<usize>>,
-    /// A host that answers probes, but no calls.
+    /// A host that responds to probes but not to calls.
     busy: Option<Host>,
 }
 
@@ -96,7 +96,7 @@ impl World {
             node.handle_changed([api()], now);
         }
         world.run(2_000);
-        // All nodes hear of the first answer of a revision.
+        // The first response of a revision is broadcast to all nodes.
         world.serve(1);
         assert!(world.owner() > 1);
         world.calls.clear();
@@ -244,7 +244,7 @@ impl World {
         if self.owner() == 2 { 3 } else { 2 }
     }
 
-    /// The events on host 0, as `observer` knows them.
+    /// Event count of host 0 in the view of `observer`.
     fn events(&self, observer: Host) -> u32 {
         let observed = self.nodes[observer]
             .view()

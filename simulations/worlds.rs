@@ -1,23 +1,22 @@
-//! Runs many simulated worlds of one kind, and collects their failures and observations. Must not
-//! know what happens in a world.
+//! Generic runner that executes a simulation for many seeds and aggregates failures and
+//! observations.
 
 use std::thread;
 
-/// One in this many worlds is played twice. One seed decides everything, so both runs must be
-/// equal.
+/// Every nth seed is run twice to check determinism.
 const TWICE: u64 = 10;
 
-/// The results of many worlds.
+/// Aggregated results of many seeds.
 pub struct Tried<S> {
     worlds: u64,
     /// Failures, by seed.
     pub failed: Vec<(u64, String)>,
-    /// The combined observations of all worlds that did not fail.
+    /// Merged observations of all passing runs.
     pub seen: S,
 }
 
 impl<S> Tried<S> {
-    /// The observations. Panics if any world failed.
+    /// Returns the observations. Panics if any seed failed.
     pub fn hold(self) -> S {
         let failed: Vec<String> = self
             .failed
@@ -35,8 +34,8 @@ impl<S> Tried<S> {
     }
 }
 
-/// The number of worlds to try: the value of the environment variable, or else `quick`, or `many`
-/// in an optimized build.
+/// Number of seeds: the environment variable if set, else `quick` in debug builds and `many` in
+/// optimized ones.
 pub fn count(variable: &str, quick: u64, many: u64) -> u64 {
     let usual = if cfg!(debug_assertions) { quick } else { many };
     std::env::var(variable).map_or(usual, |seeds| {
@@ -46,8 +45,8 @@ pub fn count(variable: &str, quick: u64, many: u64) -> u64 {
     })
 }
 
-/// Plays the seeds from 0 to `worlds`. `run` returns a trace, which must be the same in two runs of
-/// one seed, and the observations.
+/// Runs seeds 0 to `worlds`. `run` returns a trace, which must be deterministic, and the
+/// observations.
 pub fn play<T: PartialEq, S: Default + Send>(
     worlds: u64,
     run: impl Fn(u64) -> Result<(T, S), String> + Sync,

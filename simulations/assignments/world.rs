@@ -1,9 +1,8 @@
-//! A cluster that works event sources, in steps of twenty milliseconds: the assignments core of
-//! each node, outdated views of the other nodes, source workers that take their time to stop, and
-//! faults drawn from one seed.
+//! Simulates partition assignment in 20 ms steps: each node's state machine, stale peer views,
+//! slow-stopping source workers and seeded faults.
 //!
-//! Does not run membership, only assumes its guarantees: a node that cannot be reached is declared
-//! down within [`DETECT`], and the status of a node reaches all reachable nodes within [`SPREAD`].
+//! Membership is modelled by its guarantees: an unreachable node is declared down within
+//! [`DETECT`], and status reaches all reachable nodes within [`SPREAD`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU32;
@@ -16,15 +15,13 @@ use maelstrom::base::time::Mono;
 use maelstrom::placement::assignments::{Assignments, HANDOVER, LISTEN, Output, PartitionClaim};
 use maelstrom::placement::{Engine, Node, NodeMode, Presence};
 
-/// The longest time for which an unreachable node counts as alive. The p99 for a silent host among
-/// 50 nodes is 1.8 s.
+/// Maximum failure detection delay. The p99 for an unresponsive host among 50 nodes is 1.8 s.
 pub const DETECT: Duration = Duration::from_millis(2_000);
-/// The longest time until a status change reaches a reachable node.
+/// Maximum propagation delay of a status change.
 pub const SPREAD: Duration = Duration::from_millis(100);
-/// How long two nodes that reach each other may work one partition, and how long a partition may be
-/// without a worker, apart from the time that its last worker needs to stop. It is the delay of a
-/// view ([`DETECT`]), the announcements that the handover begins and has ended ([`SPREAD`] each),
-/// and two steps.
+/// Bound on dual ownership between connected nodes, and on ownership gaps excluding worker shutdown
+/// time. The sum of view staleness ([`DETECT`]), the handover start and end announcements
+/// ([`SPREAD`] each) and two steps.
 pub const BOUND: Duration = Duration::from_millis(2_200 + 2 * STEP_MS);
 
 const STEP_MS: u64 = 20;
@@ -53,8 +50,7 @@ pub const FAULTS: [Fault; 5] = [
     Fault::Join,
 ];
 
-/// For how long partitions had two workers that could reach each other, and for how long none, in
-/// milliseconds.
+/// Durations of ownership overlaps and gaps in milliseconds, with fault and handover counts.
 #[derive(Debug, Default, Clone)]
 pub struct Seen {
     pub overlaps: Vec<u64>,
@@ -66,7 +62,7 @@ pub struct Seen {
 #[derive(Debug)]
 struct Machine {
     assignments: Assignments,
-    /// The side of the network partition that it is on.
+    /// The node's side of the network partition.
     part: u64,
     mode: NodeMode,
     stopping: bool,
@@ -74,9 +70,9 @@ struct Machine {
     finishing: BTreeMap<(SourceName, u32), Duration>,
     held: BTreeSet<(SourceName, u32)>,
     claims: BTreeMap<SourceName, PartitionClaim>,
-    /// What the node believes of the others.
+    /// This node's view of peer liveness.
     beliefs: BTreeMap<u64, Belief>,
-    /// The nodes as its core was last told.
+    /// Node list last passed to the state machine.
     sees: Vec<(u64, Presence, NodeMode)>,
     is_told: bool,
     is_ready: bool,
@@ -85,7 +81,7 @@ struct Machine {
 #[derive(Debug, Clone, Copy)]
 struct Belief {
     alive: bool,
-    /// When the belief changes to the truth, if it is wrong now.
+    /// Time at which a stale view is corrected.
     turns: Option<Duration>,
 }
 
@@ -110,8 +106,8 @@ pub struct World {
     slowest: Duration,
     overlap_since: BTreeMap<(u64, u64, SourceName, u32), Duration>,
     empty_since: BTreeMap<(SourceName, u32), Duration>,
-    /// Until then partitions may be without a worker, because the last one is stopping or a new one
-    /// is being elected.
+    /// End of the grace period in which partitions may be unowned, during worker shutdown or
+    /// election.
     excused: Duration,
     trace: Hash64,
     seen: Seen,
@@ -163,11 +159,11 @@ impl World {
         world
     }
 
-    /// Two minutes of random faults from `faults`, then a quiet phase in which everything must
-    /// settle. Source workers take up to `slowest` to stop; `None` draws that time from the seed.
+    /// Runs two minutes of random `faults`, then a fault-free phase that must converge. Source
+    /// workers take up to `slowest` to stop; `None` derives it from the seed.
     ///
     /// # Errors
-    /// The property that failed, and when.
+    /// The violated property and its time.
     pub fn run(
         seed: u64,
         faults: &[Fault],
@@ -236,11 +232,11 @@ impl World {
         self.left.remove(&id);
         self.up.insert(id, machine);
         self.received_claims.insert(id, BTreeMap::new());
-        // Partitions may be without a worker while nodes that could work them still listen.
+        // Partitions may be unowned while eligible nodes are in their startup listen period.
         self.excuse(LISTEN);
     }
 
-    /// For this much longer, partitions may be without a worker.
+    /// Allows unowned partitions for another `time`.
     fn excuse(&mut self, time: Duration) {
         self.excused = self.excused.max(self.now + time);
     }
@@ -290,7 +286,7 @@ impl World {
             Fault::Crash | Fault::Leave | Fault::Partition | Fault::Drain | Fault::Join => return,
         }
         *self.seen.faults.entry(fault).or_default() += 1;
-        // The node that is elected next may be down as well, without anyone knowing it yet.
+        // The next elected node may also be down, still undetected.
         self.excuse(Duration::ZERO);
     }
 
@@ -390,7 +386,7 @@ impl World {
         self.in_transit.push((at, by, to, source.clone(), claim));
     }
 
-    /// One step of one node.
+    /// Runs one tick of a node.
     fn turn(&mut self, id: u64) {
         let mut greeted = Vec::new();
         for other in self.wrong_beliefs(id) {
@@ -491,8 +487,7 @@ impl World {
         }
     }
 
-    /// The nodes about which this one is wrong. There are almost never any, and this is the most
-    /// frequent call.
+    /// Returns the peers of which this node's view is stale. Hot path; almost always empty.
     fn wrong_beliefs(&self, id: u64) -> Vec<u64> {
         let me = &self.up[&id];
         let is_right = |other: u64, belief: &Belief| {
@@ -599,7 +594,7 @@ impl World {
         }
     }
 
-    /// Whether a node could work a partition now.
+    /// Whether a node is eligible to own a partition.
     fn can_work(machine: &Machine) -> bool {
         machine.mode == NodeMode::Active && !machine.stopping && machine.is_ready
     }
@@ -641,8 +636,7 @@ impl World {
                 ));
             }
         }
-        // Check partition 0 of each source in the whole cluster, as long as there is a node that
-        // could work it.
+        // Check partition 0 of each source cluster-wide, provided an eligible node exists.
         let can = self.up.values().any(Self::can_work);
         if !can {
             self.excuse(BOUND);
@@ -728,7 +722,7 @@ fn millis(time: Duration) -> u64 {
 }
 
 impl Seen {
-    /// Adds the observations of another world.
+    /// Merges the statistics of another scenario.
     pub fn add(&mut self, other: &Self) {
         self.overlaps.extend(&other.overlaps);
         self.gaps.extend(&other.gaps);

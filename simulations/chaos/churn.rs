@@ -1,8 +1,8 @@
-//! Benchmarks failure detection: the daemon's membership core on lossy networks, in virtual time.
+//! Benchmarks failure detection of the membership state machine on lossy networks, in virtual time.
 //!
-//! Prints one row per network: the time until every node knows of a silent host and of a process
-//! crash, false positives, and steady-state traffic (payload, without about 60 bytes of QUIC, UDP and
-//! IP headers per datagram).
+//! Prints one row per network: cluster-wide detection time for an unresponsive host and for a
+//! process crash, false positives, and steady-state traffic (payload only, excluding about 60 bytes
+//! of QUIC, UDP and IP headers per datagram).
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ use crate::net::{Host, Weather};
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// The failures of each kind that are measured per row.
+/// Failures of each kind sampled per row.
 const SAMPLES: usize = 300;
 
 /// The steady-state time that is observed per row, summed over all nodes.

@@ -1,5 +1,5 @@
-//! Plays many worlds on all processors, each tenth one twice, and reports failures, what
-//! happened, and the speed.
+//! Seed search: runs scenarios on all CPUs, every tenth twice, and reports failures, coverage and
+//! throughput.
 
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -17,21 +17,21 @@ use crate::sim::checks::{Outcome, play};
 use crate::sim::script::Script;
 use crate::sim::seen::{SOMETIMES, Seen};
 
-/// After this many worlds, everything in [`SOMETIMES`] must have happened. The rarest thing happens
-/// in one of some hundred worlds.
+/// Runs after which every coverage point in [`SOMETIMES`] must have been hit. The rarest occurs
+/// once in a few hundred.
 const ENOUGH: u64 = 3_000;
 
-/// How many worlds there are between progress messages: about a minute's work.
+/// Runs between progress messages (about a minute).
 const PROGRESS_EVERY: u64 = 500;
 
-/// Which worlds are played again, to see that a seed decides everything. What does not follow the seed
-/// shows in many worlds, so a second run of all would mostly take the time of new ones.
+/// Every nth seed is rerun to check determinism. Nondeterminism affects many seeds, so sampling
+/// suffices and leaves time for new ones.
 const TWICE_EVERY: u64 = 10;
 
-/// How many failures are described in full. All are counted.
+/// Maximum failures printed in full. All are counted.
 const SHOWN: usize = 10;
 
-/// The smallest and largest number of nodes in a world.
+/// Inclusive range of cluster sizes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Nodes(usize, usize);
 
@@ -92,10 +92,11 @@ pub fn commit() -> String {
     String::from_utf8_lossy(&text).trim().to_owned()
 }
 
-/// The first seed for this commit. Each commit tries other worlds, but always the same ones.
+/// Derives the first seed from the commit hash, so each commit covers different but reproducible
+/// scenarios.
 ///
 /// # Errors
-/// If git cannot name the commit.
+/// Git cannot resolve the commit.
 pub fn seed_of_commit() -> anyhow::Result<u64> {
     let commit =
         u64::from_str_radix(&commit(), 16).context("--from commit: git names no commit here")?;
@@ -110,15 +111,15 @@ pub struct Hunt {
     pub seconds: Option<u64>,
 }
 
-/// The property that a panic in a world violates.
+/// The property violated by a panic.
 pub const PANICS: &str = "nothing panics";
 
-/// Plays a world twice. If something panics, returns its message.
+/// Runs a scenario twice. Returns the panic message on panic.
 pub fn twice(script: &Script) -> Result<(Outcome, Outcome), String> {
     Ok((once(script)?, once(script)?))
 }
 
-/// Plays a world. If something panics, returns its message.
+/// Runs a scenario. Returns the panic message on panic.
 pub fn once(script: &Script) -> Result<Outcome, String> {
     catch_unwind(AssertUnwindSafe(|| play(script, false))).map_err(|panic| {
         let text = panic.downcast_ref::<String>().cloned();
@@ -233,8 +234,7 @@ impl Hunt {
 }
 
 impl Found {
-    /// Prints the progress from time to time, because ten thousand worlds take a quarter of an
-    /// hour.
+    /// Prints progress periodically; ten thousand runs take 15 minutes.
     fn print_progress(&self) {
         if self.worlds.is_multiple_of(PROGRESS_EVERY) {
             let failed: Vec<u64> = self.failed.iter().map(|(seed, ..)| *seed).collect();
@@ -251,7 +251,7 @@ impl Found {
                 return self;
             }
         };
-        // A sum that does not depend on the order in which worlds finish.
+        // Commutative, so independent of completion order.
         self.trace = self.trace.wrapping_add(first.trace.wrapping_mul(seed | 1));
         if let Some(again) = again {
             self.lived += again.lived;
@@ -268,7 +268,7 @@ impl Found {
     }
 }
 
-/// Plays one world and prints what happened on each node.
+/// Runs one scenario and prints each node's log.
 pub fn replay(script: &Script, lines: usize) -> u8 {
     let outcome = play(script, true);
     println!(

@@ -1,8 +1,7 @@
-//! `chaos`: breaks Maelstrom on purpose and reports what it found. Plays thousands of simulated
-//! clusters, each decided by a seed, and real daemons with real containers, queues and load.
+//! `chaos`: fault injection for Maelstrom. Runs thousands of seeded cluster simulations, or real
+//! daemons with containers, queues and load.
 //!
-//! This file only parses arguments and calls the modules, which decide what is tried and what must
-//! hold.
+//! This file only parses arguments and dispatches; the modules define faults and properties.
 
 #![allow(
     unreachable_pub,
@@ -41,11 +40,11 @@ use sim::script::Script;
 /// Exit codes.
 mod code {
     pub const VIOLATION: u8 = 1;
-    /// The run was not possible: the arguments are wrong, or something is missing.
+    /// The run could not start: invalid arguments or a missing prerequisite.
     pub const CANNOT: u8 = 2;
-    /// Something that should sometimes happen never did, so the run proves nothing about it.
+    /// A coverage point was never hit, so the run proves nothing about it.
     pub const BLIND: u8 = 3;
-    /// Two runs of one seed differ.
+    /// Two runs with the same seed diverged.
     pub const NOT_EQUAL: u8 = 4;
 }
 
@@ -147,7 +146,7 @@ enum Scenario {
     Churn,
 }
 
-/// The most nodes in a world, because each node sees all others and has an address of its own.
+/// Maximum cluster size: every node tracks all others and needs its own address.
 const MAX_NODES: usize = 100;
 
 fn main() -> ExitCode {
@@ -244,7 +243,7 @@ fn run(command: Command) -> anyhow::Result<ExitCode> {
     }
 }
 
-/// Loads a world from its seed or from a file.
+/// Generates a scenario from a seed or loads it from a file.
 fn read(world: &str, nodes: Nodes) -> anyhow::Result<Script> {
     if let Ok(seed) = world.parse() {
         check_node_count(nodes.most())?;

@@ -1,4 +1,4 @@
-//! Reduces a failing world: removes steps, then kinds of trouble, then nodes, while the same
+//! Shrinks a failing scenario by removing steps, background faults and nodes while the same
 //! property still fails.
 
 use std::path::Path;
@@ -7,10 +7,10 @@ use super::code;
 use super::sim::checks::play;
 use super::sim::script::{Act, Air, Script};
 
-/// Writes the smallest failing world to `out` and returns the exit code.
+/// Writes the minimal failing scenario to `out` and returns the exit code.
 ///
 /// # Errors
-/// If the file cannot be written.
+/// The file cannot be written.
 pub fn run(script: &Script, out: &Path) -> std::io::Result<u8> {
     let Some((property, text)) = play(script, false).failure else {
         println!("nothing fails in this world");
@@ -40,8 +40,8 @@ pub fn run(script: &Script, out: &Path) -> std::io::Result<u8> {
     Ok(code::VIOLATION)
 }
 
-/// The first words of a failure text, without numbers and names. If they differ, a smaller world
-/// fails for another reason.
+/// Failure signature: the first words of the message, without numbers and names. Detects a shrunk
+/// scenario failing for a different reason.
 fn words(text: &str) -> Vec<&str> {
     text.split(' ')
         .filter(|word| word.chars().all(char::is_alphabetic))
@@ -87,7 +87,7 @@ pub fn minimize(mut script: Script, fails: &dyn Fn(&Script) -> bool) -> Script {
     script
 }
 
-/// Variants of a world, each without one of its permanent troubles.
+/// Returns variants of a scenario, each with one background condition removed.
 fn simpler(script: &Script) -> Vec<Script> {
     let with = |change: &dyn Fn(&mut Script)| {
         let mut less = script.clone();
@@ -103,7 +103,7 @@ fn simpler(script: &Script) -> Vec<Script> {
     ]
 }
 
-/// Whether an act names a host with an index of `first` or above.
+/// Whether an action references a host index of `first` or above.
 fn names(act: &Act, first: usize) -> bool {
     let doc = serde_json::to_value(act).unwrap_or_default();
     let is_there =

@@ -1,7 +1,7 @@
-//! `chaos real`: real daemons with real work are broken on purpose for some minutes, repaired, and
-//! judged by the recorded history.
+//! `chaos real`: injects faults into real daemons under load, heals them, and checks the recorded
+//! history.
 //!
-//! This file knows only the order of a run; its modules do the work.
+//! This file only sequences the phases of a run.
 
 #![allow(unreachable_pub, reason = "parts of one program")]
 #![allow(
@@ -56,14 +56,14 @@ use stage::Stage;
 /// The time before the first fault.
 const WARM_UP: Duration = Duration::from_secs(8);
 
-/// How long the cluster is left alone after the last fault, still under load. It is longer than any
-/// recovery may take (`check.rs`).
+/// Recovery period after the last fault, still under load. Exceeds every recovery bound in
+/// `check.rs`.
 const QUIET: Duration = Duration::from_secs(35);
 
-/// How many violations are printed. The report has all.
+/// Maximum violations printed; see the report for the rest.
 const SHOWN: usize = 20;
 
-/// How many operators change the registry at the same time.
+/// Number of concurrent registry writers.
 const WRITERS: usize = 2;
 
 #[derive(Debug, clap::Args)]
@@ -123,7 +123,7 @@ impl Options {
 /// Returns true if no property was violated.
 ///
 /// # Errors
-/// If the run was not possible.
+/// The run could not be executed.
 pub fn run(options: &Options) -> anyhow::Result<bool> {
     let since = SystemTime::now()
         .duration_since(UNIX_EPOCH)
@@ -132,8 +132,7 @@ pub fn run(options: &Options) -> anyhow::Result<bool> {
     clock::heed_signals()?;
     std::fs::create_dir_all(&options.out)
         .with_context(|| format!("making {}", options.out.display()))?;
-    // On a thread of its own, because it moves to another network namespace, and its child
-    // processes with it.
+    // Use a dedicated thread: it enters another network namespace, which its children inherit.
     let history = std::thread::scope(|scope| scope.spawn(|| record(options, seed)).join());
     let history = history.unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
     ensure!(
@@ -155,7 +154,7 @@ fn record(options: &Options, seed: u64) -> anyhow::Result<History> {
         !able(&stage, &options.only).is_empty(),
         "none of the faults of --only can be made on this machine"
     );
-    // The parts of the run end in this order: writers, the message sender, the watcher.
+    // Shutdown order: writers, message sender, watcher.
     let (is_calm, is_over, is_seen) = (
         AtomicBool::new(false),
         AtomicBool::new(false),
@@ -165,7 +164,7 @@ fn record(options: &Options, seed: u64) -> anyhow::Result<History> {
     let over = |flag: &AtomicBool| flag.load(Ordering::Relaxed) || clock::is_interrupted();
     let mut paused = 0;
     std::thread::scope(|scope| -> anyhow::Result<()> {
-        // However this scope ends, it ends its threads.
+        // Stops the threads on every exit path.
         let _end = End([&is_calm, &is_over, &is_seen]);
         let load = requests::Load::start(&stage, options.rate);
         let sender = match &stage.queues {
@@ -281,10 +280,10 @@ fn keep_logs(stage: &Stage, out: &Path) {
     let _ = std::fs::copy(stage.ledger.notes(), out.join("notes.tsv"));
 }
 
-/// Judges a recorded run again with the current checks. Returns true if no property was violated.
+/// Re-evaluates a recorded run with the current checks. Returns true if no property was violated.
 ///
 /// # Errors
-/// If the directory has no history or cannot be written.
+/// The directory has no history or is not writable.
 pub fn judge(dir: &Path) -> anyhow::Result<bool> {
     let path = dir.join("history.json");
     let text =

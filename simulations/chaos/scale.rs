@@ -20,8 +20,8 @@ const REPLICAS: usize = 2;
 const SERVICE_TIME: Duration = Duration::from_millis(20);
 const SECOND: Duration = Duration::from_secs(1);
 
-/// During startup a node takes one turn for all messages of this interval, like a daemon that drains
-/// its queue. A turn per message would replan once per pair of nodes. Well below the probe timeout.
+/// During startup, messages within this interval are batched into one tick, like a daemon draining
+/// its queue. A tick per message would replan once per node pair. Well below the probe timeout.
 const STARTUP_BATCH: Duration = Duration::from_millis(10);
 
 /// Startup takes about four seconds.

@@ -1,5 +1,5 @@
-//! Simulated clusters: every core of every node in virtual time, in one process. One script
-//! describes one world and always produces the same one.
+//! Deterministic cluster simulation: all state machines of all nodes run in one process, in virtual
+//! time, driven by a script.
 
 pub mod book;
 pub mod checks;

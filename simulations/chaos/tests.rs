@@ -1,6 +1,6 @@
-//! The simulated part of `chaos` under `cargo test`: worlds that failed once, and a few new ones.
+//! Runs the `chaos` simulator under `cargo test`: saved regression scenarios and a few seeds.
 //!
-//! `scripts/test nightly` tries many more with an optimized build.
+//! `scripts/test nightly` runs many more in an optimized build.
 
 #![allow(dead_code, reason = "parts of a command, of which tests use some")]
 
@@ -16,7 +16,7 @@ mod code {
     pub const VIOLATION: u8 = 1;
 }
 
-/// Only a few, because a world takes seconds without optimization.
+/// Few seeds, because an unoptimized run takes seconds.
 const SEEDS: u64 = 6;
 
 #[test]

@@ -1,4 +1,4 @@
-//! A world with many random faults, drawn from one seed, and a quiet phase after them.
+//! A seeded scenario of random faults followed by a recovery phase.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -8,11 +8,11 @@ use maelstrom::base::rng::Rng;
 use super::world::World;
 use crate::net::{Host, Weather};
 
-/// How often each kind of fault happened. A kind that never happened would be untested.
+/// Occurrences of each fault kind. A zero means that kind went untested.
 #[derive(Debug, Default, Clone, Copy)]
 pub struct Seen(pub [u64; 8]);
 
-/// The conditions of a real network with problems.
+/// A lossy network with duplication and jitter.
 pub const ROUGH: Weather = Weather {
     loss: 100,
     twice: 50,
@@ -20,7 +20,7 @@ pub const ROUGH: Weather = Weather {
     slowest: Duration::from_millis(20),
 };
 
-/// Runs one world to its end. An error lists which members do not see each other.
+/// Runs one scenario. The error lists the members that do not see each other.
 pub fn run(seed: u64, seen: &mut Seen) -> Result<u64, String> {
     let mut chance = Rng::from_seed(seed ^ 0x006d_6978_6564);
     let hosts = 3 + chance.below(10) as usize;

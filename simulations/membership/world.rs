@@ -1,8 +1,6 @@
-//! A simulated cluster for the membership core: hosts that run it, the network between them, and
-//! faults.
+//! Simulated cluster for the membership state machine: hosts, network and faults.
 //!
-//! Also plays the part of the transport: a sender learns that the port of a dead process is closed.
-//! Contains no scenarios; those are in the tests and the benchmark.
+//! Also models the transport's closed-port detection. Scenarios are in the tests and the benchmark.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -25,34 +23,34 @@ pub enum Message {
     Refused(Host),
 }
 
-/// How many messages a socket buffer keeps for a paused process: 200 kB of small packets.
+/// Socket buffer capacity of a paused process, in messages: 200 kB of small packets.
 const INBOX: usize = 1500;
 
-/// How long the transport waits for an acknowledgement before it checks whether the port is closed.
+/// Acknowledgement timeout before the transport probes for a closed port.
 const PORT_CHECK: Duration = Duration::from_millis(51);
 
-/// The same after a watch connection has ended.
+/// Port probe delay after a watch connection closes.
 const WATCH_CHECK: Duration = Duration::from_millis(7);
 
 /// A start counter of realistic size, which matters for the size of packets.
 const EPOCH: u64 = 1_800_000_000_000;
 
-/// How long after a pause, a partition or a start a member counts as healthy again. Rejoining takes
-/// some time.
+/// Time after a pause, partition or start before a member counts as healthy, to allow for
+/// rejoining.
 const SETTLED: Duration = Duration::from_secs(6);
 
 #[derive(Debug)]
 struct HostState {
     core: Option<Membership>,
     start: u64,
-    /// The host is off, so not even its system answers.
+    /// Whether the host is powered off, so that not even the kernel responds.
     is_dark: bool,
     stalled: Option<Mono>,
     inbox: Vec<(Host, Message)>,
-    /// The CPU time per received datagram, and when the queue is empty.
+    /// The CPU time per received datagram, and the time at which the queue drains.
     service: Option<(Duration, Mono)>,
     wake: Option<Mono>,
-    /// Since when the host has been undisturbed. `None` while a fault affects it.
+    /// Start of the current fault-free period. `None` during a fault.
     well: Option<Mono>,
 }
 
@@ -73,7 +71,7 @@ pub struct World {
     torn: bool,
     /// The events of all members, in order.
     pub events: Vec<(Mono, Host, Event)>,
-    /// Whether events are kept. A large world has too many.
+    /// Whether to record events. Large clusters produce too many.
     pub keeps_events: bool,
     pub count: Count,
 }
@@ -136,7 +134,7 @@ impl World {
         world
     }
 
-    /// Members that know each other from the start, as after running together for a long time.
+    /// Creates a cluster with preloaded, converged membership.
     pub fn acquainted(seed: u64, hosts: usize, weather: Weather) -> Self {
         let mut world = Self::empty(seed, hosts, weather);
         world.keeps_events = false;
@@ -160,8 +158,7 @@ impl World {
         members.sort_by_key(|member| member.peer.node);
         for (host, me) in peers.iter().enumerate() {
             let rng = world.rng.child("member");
-            // Start the members at different moments. Otherwise their rounds would stay in step
-            // forever.
+            // Stagger the members' starts, or their probe rounds would stay in lockstep forever.
             let begun = now.after(Duration::from_micros(world.rng.below(1_000_000)));
             let mut core = Membership::new(*me, rng, begun);
             core.preload(&members, begun);
@@ -259,13 +256,13 @@ impl World {
         self.plan(at);
     }
 
-    /// The host disappears without any answer.
+    /// Powers off a host, which then drops all packets.
     pub fn lose_host(&mut self, host: Host) {
         self.end(host);
         self.host_states[host].is_dark = true;
     }
 
-    /// The process dies, and the host's system reports its port as closed.
+    /// Kills the process. The kernel reports its port as closed.
     pub fn kill(&mut self, host: Host) {
         self.end(host);
         self.host_states[host].is_dark = false;
@@ -301,7 +298,7 @@ impl World {
         host_state.inbox.clear();
     }
 
-    /// The member says goodbye and ends.
+    /// Makes the member leave gracefully and exit.
     pub fn leave(&mut self, host: Host) {
         let now = self.now();
         if let Some(core) = &mut self.host_states[host].core {
@@ -458,7 +455,7 @@ impl World {
             self.host_states[host].stalled = None;
             self.host_states[host].well = (!self.torn).then_some(now);
             let inbox = std::mem::take(&mut self.host_states[host].inbox);
-            // It is random whether the process handles its timeout or its messages first.
+            // Randomize whether the process handles its timeout or its messages first.
             if self.rng.below(2) == 0 {
                 self.timeout(host, now);
             }
@@ -483,7 +480,7 @@ impl World {
         }
     }
 
-    /// Carries out the outputs of a member and schedules its next wake-up.
+    /// Executes a member's outputs and schedules its next wake-up.
     fn plan(&mut self, from: Host) {
         let now = self.net.now();
         while let Some(output) = self.host_states[from]

@@ -1,12 +1,11 @@
-//! A disk that keeps committed rows, can refuse writes for a while, and detects removed values that
-//! come back.
+//! Simulated disk that can fail writes and detects resurrected values.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use maelstrom::crdt::writer::Commit;
 use maelstrom::crdt::{Change, Dot, Hlc, Key, Register, SyncState};
 
-/// Everything that one host has made durable.
+/// Durable state of one host.
 #[derive(Debug, Default, Clone)]
 pub struct Disk {
     pub rows: BTreeMap<Key, Register>,
@@ -18,8 +17,8 @@ pub struct Disk {
 }
 
 impl Disk {
-    /// Makes all changes durable and returns true, or refuses all. An error names a value that came
-    /// back.
+    /// Commits atomically; returns false if the disk is failing writes. An error reports a
+    /// resurrected value or other violation.
     pub fn commit<R>(&mut self, commit: &Commit<R>) -> Result<bool, String> {
         let (changes, forgotten, hlc) = (&commit.changes, &commit.forgotten, commit.hlc);
         if self.refuses {
@@ -69,7 +68,7 @@ impl Disk {
         }
     }
 
-    /// Whether a write is on this disk, or the disk knows that it was overwritten.
+    /// Whether a write is on this disk or covered by its causal context.
     pub fn knows(&self, key: &Key, dot: Dot) -> bool {
         let by_row = self
             .rows

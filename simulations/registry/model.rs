@@ -1,5 +1,4 @@
-//! The reference model of the registry: every durable write, and which earlier writes its writer
-//! had seen.
+//! Reference model of the registry: every durable write and its causal history.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,11 +12,11 @@ use maelstrom::crdt::{
 struct Durable {
     seen: BTreeSet<Dot>,
     is_put: bool,
-    /// Whether a disk holds the write. Otherwise it may appear or not.
+    /// Whether the write is durable on some disk. If not, it may or may not survive.
     is_certain: bool,
 }
 
-/// A write that is made in memory. It enters the model when a disk has taken it.
+/// An in-memory write. It enters the model once durable.
 #[derive(Debug)]
 pub struct Made {
     key: Key,
@@ -65,12 +64,12 @@ pub fn edit(
     writer.write(writes.collect(), now, receipt).map(drop)
 }
 
-/// All writes of a world.
+/// All durable writes of a simulation.
 #[derive(Debug, Default)]
 pub struct Model(BTreeMap<Key, BTreeMap<Dot, Durable>>);
 
 impl Model {
-    /// The writes that a writer sees, by the current value of the key.
+    /// Returns the causal history implied by a key's current value.
     fn seen(&self, key: &Key, before: Option<&Register>) -> BTreeSet<Dot> {
         let mut seen = BTreeSet::new();
         for value in before.map(Register::siblings).unwrap_or_default() {
@@ -82,7 +81,7 @@ impl Model {
         seen
     }
 
-    /// Records the edits of a commit that a disk has taken.
+    /// Records the edits of a durable commit.
     pub fn commit(&mut self, commit: &Commit<Vec<Made>>) -> Result<(), String> {
         commit
             .edits()
@@ -109,7 +108,7 @@ impl Model {
         }
     }
 
-    /// A disk is lost. Writes that no other disk has are no longer certain.
+    /// Handles a disk loss: writes on no other disk become indeterminate.
     pub fn lost_disk(&mut self, is_known: impl Fn(&Key, Dot) -> bool) {
         for (key, writes) in &mut self.0 {
             for (dot, write) in writes {
@@ -118,7 +117,7 @@ impl Model {
         }
     }
 
-    /// Checks that the registry has exactly the writes that no other write has seen.
+    /// Checks that the registry holds exactly the writes that are not causally superseded.
     pub fn check(&self, registry: &Registry) -> Result<(), String> {
         for (key, writes) in &self.0 {
             let values = registry

@@ -1,6 +1,6 @@
-//! One world: hosts with disks and clocks, a network, writers, and occasional faults.
+//! Registry simulator: hosts with disks and clocks, a network, writers and random faults.
 //!
-//! Everything is drawn from the seed, with a separate generator for each purpose.
+//! All randomness derives from the seed, with a separate generator per purpose.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -33,7 +33,7 @@ struct Machine {
     id: NodeId,
     disk: Disk,
     writer: Option<Writer>,
-    /// How far the wall clock is ahead, in milliseconds.
+    /// Wall clock offset in milliseconds.
     skew: i64,
     wakes_at: Option<Mono>,
 }
@@ -44,7 +44,7 @@ impl Machine {
     }
 }
 
-/// How often each thing happened. A world proves nothing about things that never happen in it.
+/// Named coverage counters. A run proves nothing about situations it never reached.
 #[derive(Debug, Default, Clone)]
 pub struct Seen(BTreeMap<&'static str, u64>);
 
@@ -59,7 +59,7 @@ impl Seen {
         *self.0.entry(what).or_default() += count;
     }
 
-    /// The things that never happened.
+    /// Returns the coverage points that were never hit.
     pub fn blind(&self) -> Vec<&'static str> {
         self.0
             .iter()
@@ -85,7 +85,7 @@ pub struct World {
 }
 
 impl World {
-    /// Runs one seed. Returns the trace hash or the failure, and what happened.
+    /// Runs one seed. Returns the trace hash or failure, and the coverage.
     pub fn run(seed: u64, collect: Collect) -> (Result<u64, String>, Seen) {
         let mut world = Self::new(seed, collect);
         let end = world.trouble().and_then(|()| world.quiet());
@@ -106,7 +106,7 @@ impl World {
             compare_max: Duration::from_millis(1500),
             retry_max: Duration::from_secs(2),
             stall: Duration::from_millis(500),
-            // Small enough that answers are split.
+            // Small enough that responses are chunked.
             chunk: 64 << rng.below(6),
             window: 1 + rng.below(3) as usize,
             push_frame: 100,
@@ -250,7 +250,7 @@ impl World {
         }
     }
 
-    /// Carries out the outputs of a writer. The power may fail just before or after a commit of edits.
+    /// Executes a writer's outputs. Power may fail just before or after a commit of edits.
     fn drain(&mut self, host: Host) -> Result<(), String> {
         let now = self.now(host);
         while let Some(writer) = &mut self.machines[host].writer
@@ -480,8 +480,8 @@ impl World {
         self.machines[host].disk.refuses = true;
     }
 
-    /// Replaces a disk, which makes the machine a new node. This happens only once in a world, so
-    /// that a key cannot get nine concurrent values.
+    /// Replaces a disk, making the machine a new node. At most once per run, so that a key cannot
+    /// get nine siblings.
     fn wipe(&mut self) {
         if !std::mem::replace(&mut self.may_wipe, false) {
             return;
@@ -506,7 +506,7 @@ impl World {
             registry.map(|registry| (registry.root(), registry.context().digest()))
         });
         let first = copies.next();
-        // A commit that the disk has refused is repeated a second later.
+        // A failed commit is retried after a second.
         let mut writers = self.machines.iter().flat_map(|machine| &machine.writer);
         copies.all(|copy| Some(copy) == first) && !writers.any(Writer::is_blocked)
     }
@@ -541,9 +541,8 @@ impl World {
         }
         self.become_equal()?;
         self.check()?;
-        // Now tombstones are removed, which must not bring any value back. A node that has only now
-        // received the data of every member announces that it knows all its own writes, and the
-        // others adopt that.
+        // Tombstone GC now runs and must not resurrect values. A node that has only just synced
+        // with every member advances its own version vector entry, which must propagate.
         self.run_for(Duration::from_secs(4))?;
         self.become_equal()?;
         self.check()?;

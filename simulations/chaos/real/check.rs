@@ -1,7 +1,6 @@
-//! The properties of a run, one function each, judged from the recorded history alone.
+//! Property checks over the recorded history, one function each.
 //!
-//! Must not know how faults are made, and draws nothing: the report and the timeline use these
-//! results.
+//! Independent of fault injection and rendering; the report and timeline consume the results.
 
 mod cluster;
 mod registry;
@@ -15,14 +14,14 @@ use std::fmt;
 
 use super::history::{Answer, Fault, History};
 
-/// How long after a fault everything must work again. A silent host is detected within 2 s, the
-/// partition of an event source is taken over after at most 3.5 s (`simulations/assignments.rs`), and an
-/// instance needs about a second to start elsewhere.
+/// Recovery deadline after a fault. An unresponsive host is detected within 2 s, a partition fails
+/// over within 3.5 s (`simulations/assignments.rs`), and an instance takes about a second to start
+/// elsewhere.
 pub const RECOVERY_MS: u64 = 5_000;
 
-/// The largest clock shift (`SHIFT_SECONDS` in `nemesis.rs`). For this long, even after the clock
-/// is corrected, writes with its timestamps win over writes that have not seen them, and schedules
-/// for which it decided ahead pause.
+/// Maximum clock shift (`SHIFT_SECONDS` in `nemesis.rs`). For this long after the clock is
+/// corrected, its future timestamps still win over concurrent writes, and schedules it advanced
+/// stay paused.
 const AHEAD_MS: u64 = 20_000;
 
 /// One violation of a property.
@@ -30,7 +29,7 @@ const AHEAD_MS: u64 = 20_000;
 pub struct Violation {
     /// The name of the property in [`PROPERTIES`].
     pub property: &'static str,
-    /// What was observed, with names and times.
+    /// Evidence, with names and times.
     pub text: String,
     /// The time since the start of the run.
     pub at_ms: u64,
@@ -42,10 +41,10 @@ impl fmt::Display for Violation {
     }
 }
 
-/// A property that every run must have.
+/// A property that must hold in every run.
 #[derive(Debug, Clone, Copy)]
 pub struct Property {
-    /// A sentence without its full stop.
+    /// Statement of the property, without a trailing full stop.
     pub name: &'static str,
     judge: fn(&History, &mut Verdict),
 }
@@ -151,8 +150,8 @@ pub fn check(history: &History) -> Vec<Violation> {
 }
 
 impl Property {
-    /// How many cases of this property the history contains. Without any case, the check proves
-    /// nothing.
+    /// Counts the cases in the history to which this property applies. With none, the check is
+    /// vacuous.
     pub fn cases(&self, history: &History) -> usize {
         self.judge(history).cases
     }
@@ -168,7 +167,7 @@ impl Property {
     }
 }
 
-/// How many cases a check examined, and which violations it found.
+/// Result of a check: the number of cases examined and the violations found.
 #[derive(Debug)]
 struct Verdict {
     property: &'static str,
@@ -177,8 +176,7 @@ struct Verdict {
 }
 
 impl Verdict {
-    /// Records one case: when it was, whether it is correct, and otherwise the description of the
-    /// violation.
+    /// Records one case. `text` describes the violation if it failed.
     fn case(&mut self, at_ms: u64, is_well: bool, text: impl FnOnce() -> String) {
         self.cases += 1;
         if !is_well {
@@ -227,7 +225,7 @@ fn is_clock_wrong(history: &History, node: Option<usize>, at_ms: u64) -> bool {
     clocks.any(|fault| is_felt(fault, at_ms, at_ms, AHEAD_MS))
 }
 
-/// Whether the answer has a 2xx status.
+/// Whether the response has a 2xx status.
 pub fn is_good(answer: &Answer) -> bool {
     matches!(answer, Answer::Status(200..=299, _))
 }
@@ -255,7 +253,7 @@ pub fn struck(history: &History, fault: &Fault) -> Vec<String> {
         .collect()
 }
 
-/// Describes an answer in a few words.
+/// Describes a response briefly.
 fn outcome(answer: &Answer) -> String {
     match answer {
         Answer::Status(status, _) => format!("was answered with {status}"),

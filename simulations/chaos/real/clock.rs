@@ -1,6 +1,6 @@
-//! The clock of a run, its early end by a signal, and its progress messages.
+//! Run clock, signal handling and progress output.
 //!
-//! Must not know of clusters. All moments are milliseconds since the start of the run.
+//! All times are milliseconds since the start of the run.
 
 #![allow(
     clippy::disallowed_methods,
@@ -14,14 +14,14 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 /// Set by Ctrl-C and SIGTERM, for the whole process.
 static INTERRUPTED: AtomicBool = AtomicBool::new(false);
 
-/// How often a waiting thread checks whether the run was interrupted.
+/// Interval at which waiting threads check for interruption.
 const LOOK: Duration = Duration::from_millis(50);
 
-/// When the run began, on the monotonic and on the wall clock.
+/// Start of the run on the monotonic and wall clocks.
 #[derive(Debug, Clone, Copy)]
 pub struct Clock {
     begun: Instant,
-    /// Milliseconds since 1970.
+    /// Unix time in milliseconds.
     pub began: u64,
 }
 
@@ -68,7 +68,7 @@ pub fn wait(time: Duration) {
     }
 }
 
-/// Waits until `done`. Returns false after `patience` or an interruption.
+/// Waits until `done`. Returns false on timeout or interruption.
 pub fn until(patience: Duration, mut done: impl FnMut() -> bool) -> bool {
     let mut is_done = false;
     let is_over = || {
@@ -79,7 +79,7 @@ pub fn until(patience: Duration, mut done: impl FnMut() -> bool) -> bool {
     is_done
 }
 
-/// Like [`until`], but also waits after an interruption. Used to end what was started.
+/// Like [`until`], but ignores interruption. Used for cleanup.
 pub fn until_whatever_happens(patience: Duration, mut done: impl FnMut() -> bool) -> bool {
     let end = Instant::now() + patience;
     loop {
@@ -97,7 +97,7 @@ pub fn is_interrupted() -> bool {
     INTERRUPTED.load(Ordering::Relaxed)
 }
 
-/// From now on Ctrl-C and SIGTERM end the run early, but with a proper cleanup.
+/// Makes Ctrl-C and SIGTERM abort the run gracefully.
 pub fn heed_signals() -> std::io::Result<()> {
     use tokio::signal::unix::{SignalKind, signal};
     let runtime = tokio::runtime::Builder::new_current_thread()

@@ -1,7 +1,5 @@
-//! The network of a run and its faults: network namespaces on a switch, or loopback with a relay in
-//! front of each node if namespaces are not available.
-//!
-//! Must not know of daemons.
+//! Test network with fault injection: namespaces on a switch or, if unavailable, loopback with a
+//! relay in front of each node.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -25,8 +23,8 @@ pub struct Ground {
 }
 
 impl Ground {
-    /// Adds to `missing` what this machine does not support. Moves the calling thread to the
-    /// switch.
+    /// Builds the network and moves the calling thread into the switch's namespace. Records
+    /// unsupported features in `missing`.
     pub fn build(count: usize, missing: &mut Vec<String>) -> anyhow::Result<Self> {
         match Hosts::try_build(u8::try_from(count)?) {
             Ok(hosts) => Self::on_hosts(hosts),
@@ -83,7 +81,7 @@ impl Ground {
         }
     }
 
-    /// The address at which all nodes reach a server of this program.
+    /// Address at which all nodes can reach the harness's servers.
     pub fn shared(&self) -> Ipv4Addr {
         if self.hosts.is_some() {
             SWITCH
@@ -115,7 +113,7 @@ impl Ground {
             .collect()
     }
 
-    /// From now on node `at` receives nothing from node `from`.
+    /// Drops all traffic from node `from` to node `at`.
     pub fn cut(&self, at: usize, from: usize) {
         match &self.hosts {
             Some(hosts) => hosts.cut(at, from),
@@ -132,7 +130,7 @@ impl Ground {
         }
     }
 
-    /// From now on this many of 1,000 packets are lost, on all links.
+    /// Sets the packet loss on all links, per mille.
     pub fn lose(&self, of_1000: u64) {
         match &self.hosts {
             Some(hosts) => hosts.lose(&format!("0.{of_1000:03}")),
@@ -140,7 +138,7 @@ impl Ground {
         }
     }
 
-    /// Delays packets that pass a relay, each by a random time, so they overtake each other.
+    /// Delays relayed packets randomly, which also reorders them.
     pub fn delay(&self, longest: Duration) {
         self.weather.set_least_delay(longest / 4);
         self.weather.set_delay(longest);

@@ -1,17 +1,16 @@
-//! The record of one run against real daemons: faults, requests, writes, runs of schedules,
-//! messages, and what each node reported about the cluster. Checks and reports use only this
-//! record, so they also work long after the run.
+//! History of a run against real daemons: faults, requests, writes, cron runs, messages and cluster
+//! samples. Checks and reports use only this, so they can be rerun offline.
 //!
-//! Must not know how the record was made. All moments are milliseconds since the start of the run.
+//! All times are milliseconds since the start of the run.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-/// Everything that is known about one run.
+/// The complete record of one run.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct History {
-    /// Decided the faults and their order.
+    /// Seed of the fault schedule.
     pub seed: u64,
     /// The options of the command, including the seed.
     #[serde(default)]
@@ -22,9 +21,9 @@ pub struct History {
     pub nodes: Vec<String>,
     /// The length of the run, including the quiet phase at the end.
     pub length_ms: u64,
-    /// When the last fault was over and the cluster had to recover.
+    /// End of the last fault and start of the recovery period.
     pub calm_from_ms: u64,
-    /// What this machine did not support, as sentences for the report.
+    /// Features unavailable on this machine, as sentences for the report.
     pub missing: Vec<String>,
     pub faults: Vec<Fault>,
     pub requests: Vec<Request>,
@@ -32,22 +31,21 @@ pub struct History {
     pub fires: Vec<Fire>,
     pub messages: Vec<Message>,
     pub samples: Vec<Sample>,
-    /// Problems that the test program itself noticed, as sentences: an orphaned container, a node
-    /// that did not come back, an invariant that a log line reports as broken.
+    /// Harness findings, e.g. an orphaned container, a node that did not restart or a logged
+    /// invariant violation.
     pub found: Vec<String>,
-    /// The start of the run in milliseconds since 1970, the unit of planned times.
+    /// Start of the run in Unix milliseconds, the unit of scheduled times.
     #[serde(default)]
     pub began: u64,
-    /// For each node that answered at the very end, the mark of the value of each key that was ever
-    /// written. Deleted keys are left out.
+    /// Final value marker per key on each responding node. Deleted keys are omitted.
     #[serde(default)]
     pub ends: BTreeMap<usize, BTreeMap<String, String>>,
-    /// The smallest and largest correct number of instances at the very end, over all nodes.
+    /// Expected range of the final cluster-wide instance count.
     #[serde(default)]
     pub wanted: Option<(u32, u32)>,
 }
 
-/// A fault that the run caused.
+/// An injected fault.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fault {
     /// `kill -9`, `partition halves`, `delay` and so on.
@@ -55,34 +53,34 @@ pub struct Fault {
     /// The indexes of the affected nodes, or empty for all.
     pub nodes: Vec<usize>,
     pub from_ms: u64,
-    /// When the fault was undone, or the node was back.
+    /// Time at which the fault was healed or the node was back.
     pub to_ms: u64,
 }
 
-/// How a request ended for its client.
+/// Outcome of a request as observed by the client.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Answer {
-    /// The status, and the version of the component that answered, from the body.
+    /// Status code, and the component version from the response body.
     Status(u16, String),
-    /// There was no answer, for this reason.
+    /// No response, with the reason.
     Broken(String),
 }
 
-/// A request of the open load.
+/// A request from the open-loop load generator.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Request {
-    /// Unique. Components record it.
+    /// Unique id, logged by the component that handles it.
     pub id: u64,
-    /// When the request was due.
+    /// Scheduled send time.
     pub due_ms: u64,
     pub ended_ms: u64,
-    /// The index of the node that received it.
+    /// The index of the ingress node.
     pub entrance: usize,
-    /// The cluster may repeat a GET, but a POST only if nothing of it was sent.
+    /// HTTP method. The cluster may retry a GET, but a POST only if nothing was sent.
     pub method: String,
     pub component: String,
     pub answer: Answer,
-    /// How often components handled it.
+    /// Number of times a component handled it.
     pub handled: u32,
 }
 
@@ -94,22 +92,22 @@ pub struct Write {
     pub node: usize,
     /// `component api`, `setting X` and so on.
     pub key: String,
-    /// A mark that is unique to this value. `None` for a delete.
+    /// Unique marker of the value. `None` for a delete.
     pub value: Option<String>,
-    /// Whether the node acknowledged the write. A refused write had no effect; a write without an
-    /// answer may have had one.
+    /// The node's response. A rejected write had no effect; one without a response is
+    /// indeterminate.
     pub answer: Answer,
 }
 
-/// A planned time of a schedule, as a component recorded it.
+/// A scheduled run, as recorded by a component.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fire {
     pub source: String,
     pub at_most_once: bool,
-    /// The planned time in milliseconds since 1970.
+    /// Scheduled time in Unix milliseconds.
     pub planned: u64,
     pub at_ms: u64,
-    /// False for a planned time that should have fired but that no component handled.
+    /// False for an expected run that no component handled.
     pub handled: bool,
 }
 
@@ -121,7 +119,7 @@ pub struct Message {
     /// For a FIFO queue, the message group and the position in it.
     pub group: Option<(String, u64)>,
     pub sent_ms: u64,
-    /// When components handled it, and whether they succeeded.
+    /// Time and success of each delivery.
     pub handled: Vec<(u64, bool)>,
     /// The queue or dead-letter queue that still had the message at the end, if any.
     pub left: Option<String>,
@@ -131,7 +129,7 @@ pub struct Message {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sample {
     pub at_ms: u64,
-    /// For each node that answered, how many nodes it sees alive.
+    /// Number of live members reported by each responding node.
     pub alive: BTreeMap<usize, u32>,
     /// Running instances on all nodes.
     pub instances: u32,

@@ -1,7 +1,6 @@
-//! Checks the final state of the cluster: what each node has, what still runs, and what the logs
-//! say.
+//! Inspects the final cluster state: registry contents, leftover processes and logs.
 //!
-//! Finds problems that no record of requests and writes shows.
+//! Finds problems that the request and write history cannot show.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -14,10 +13,10 @@ use super::nodes::{ANSWER, Node};
 use super::stage::{Stage, lock};
 use super::work::{BOX, SCALE, SCHEDULES};
 
-/// How long runs of a paused schedule may take to end: one request and a few retries.
+/// Timeout for a paused schedule's runs to finish: one request and a few retries.
 const RUNS: Duration = Duration::from_secs(40);
 
-/// How long the last instances may run after all daemons have ended.
+/// Timeout for instances to exit after all daemons have stopped.
 const END: Duration = Duration::from_secs(5);
 
 /// Pauses all schedules and waits until none of their runs is in progress.
@@ -48,7 +47,7 @@ pub fn pause_schedules(stage: &Stage) {
     }
 }
 
-/// What a node has: the mark of each value.
+/// Reads the value marker of each key from a node's registry.
 pub fn holds(node: &Node) -> Option<BTreeMap<String, String>> {
     let mut all = BTreeMap::new();
     for item in node.list("/v1/components", ANSWER)? {
@@ -80,7 +79,7 @@ pub fn wanted(stage: &Stage) -> (u32, u32) {
     })
 }
 
-/// Reports processes that no node knows, and instances that a node lists but that do not run.
+/// Reports orphaned processes, and listed instances that are not running.
 pub fn orphans(stage: &Stage) {
     // An instance that is starting or stopping may briefly be in only one of the two lists.
     let mut found = Vec::new();

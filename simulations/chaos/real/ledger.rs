@@ -1,6 +1,6 @@
-//! Combines what components recorded with the requests, messages and schedules of the run.
+//! Correlates the components' event records with the run's requests, messages and schedules.
 //!
-//! Knows the line format of `tests/support/testapp.rs`, and judges nothing.
+//! Parses the line format of `tests/support/testapp.rs`; checks nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,7 +13,7 @@ use super::work::SCHEDULES;
 
 /// One line: an event that a component handled.
 struct Note<'a> {
-    /// Milliseconds since 1970.
+    /// Arrival time in Unix milliseconds.
     came: u64,
     is_good: bool,
     query: &'a str,
@@ -44,9 +44,8 @@ impl<'a> Note<'a> {
     }
 }
 
-/// Adds to the history how often requests were handled, what happened to messages, and which
-/// planned times fired. Schedules were paused at `paused`, in milliseconds since 1970; all earlier
-/// planned times should have fired.
+/// Adds request delivery counts, message outcomes and cron runs to the history. Every run scheduled
+/// before `paused` (Unix milliseconds) is expected to have fired.
 pub fn enter(history: &mut History, notes: &str, clock: &Clock, paused: u64) {
     let notes: Vec<Note<'_>> = notes.lines().filter_map(Note::read).collect();
     let mut requests = BTreeMap::<u64, u32>::new();

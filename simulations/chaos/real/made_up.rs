@@ -1,10 +1,10 @@
-//! Made-up records for tests, each with the parts that tests are about as arguments.
+//! Synthetic history records for tests.
 
 use std::collections::BTreeMap;
 
 use super::history::{Answer, Fault, Fire, History, Message, Request, Sample, Write};
 
-/// Three nodes and one minute, with a start time of one hour after 1970.
+/// An empty one-minute history of three nodes, starting one hour after the epoch.
 pub fn quiet() -> History {
     let nodes = ["one", "two", "three"].map(str::to_owned).to_vec();
     History {
@@ -110,8 +110,8 @@ pub fn sample(at_ms: u64, alive: &[u32]) -> Sample {
     }
 }
 
-/// A run with something of everything, and two violations: a request fails without a fault, and a
-/// schedule skips a planned time.
+/// A history with every record type and two violations: a request failure without a fault, and a
+/// skipped cron run.
 pub fn eventful() -> History {
     let requests = (0..600).map(|number| match number {
         400 => request("GET", 40_000, Answer::Status(502, String::new()), 0),

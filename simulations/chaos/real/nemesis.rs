@@ -1,6 +1,6 @@
-//! Carries out the planned faults, one episode after the other, and undoes each before the next.
+//! Injects the planned faults one episode at a time, healing each before the next.
 //!
-//! Knows how to cause a fault, but not when: `plan.rs` decides that.
+//! `plan.rs` defines the schedule.
 
 #![allow(
     clippy::wildcard_enum_match_arm,
@@ -19,32 +19,31 @@ use super::nodes::{ANSWER, Node, send};
 use super::plan::{Episode, Kind, Strike};
 use super::stage::{Stage, faketime, lock};
 
-/// How long before a disk is wiped writers stop using its node. By then all its writes have reached
-/// the others.
+/// Time for which writers avoid a node before its disk is wiped, so that its writes replicate.
 const SPREAD: Duration = Duration::from_secs(2);
 
-/// The pause between the ends of two instances.
+/// Interval between instance kills.
 const CRASH_PAUSE: Duration = Duration::from_millis(300);
 
-/// The pause between the restarts of two nodes.
+/// Delay between nodes in a rolling restart.
 const ROLL: Duration = Duration::from_secs(2);
 
-/// How long the cluster may take to be complete again before the next node of a rolling restart.
+/// Timeout for membership to converge before a rolling restart proceeds.
 const REJOIN: Duration = Duration::from_secs(30);
 
-/// How long a rotation waits for nodes that are away.
+/// Grace period of a secret rotation for absent nodes.
 const GRACE: Duration = Duration::from_secs(20);
 
-/// The longest delay of a packet, as on a bad intercontinental line.
+/// Maximum packet delay, as on a poor intercontinental link.
 const DELAY_MS: u64 = 400;
 
-/// The highest packet loss, of 1,000 packets.
+/// Maximum packet loss, per mille.
 const LOSS: u64 = 250;
 
 /// The largest clock shift. Certificates tolerate a day.
 const SHIFT_SECONDS: i64 = 20;
 
-/// The faults that this run can cause, each with the possible nodes.
+/// Returns the fault kinds this run supports, each with its eligible nodes.
 pub fn able(stage: &Stage, only: &[Kind]) -> Vec<(Kind, Vec<usize>)> {
     use clap::ValueEnum as _;
     let wanted = |kind: &&Kind| only.is_empty() || only.contains(kind);
@@ -57,7 +56,7 @@ pub fn able(stage: &Stage, only: &[Kind]) -> Vec<(Kind, Vec<usize>)> {
     let places = |kind: Kind| match kind {
         Kind::Delay => stage.ground.behind_relays(),
         Kind::Disk => stage.disks.clone(),
-        // One node must be left to run programs.
+        // At least one process-runtime node must stay up.
         Kind::Rotate if with_programs.len() < 3 => Vec::new(),
         Kind::Crash | Kind::Rotate => with_programs.clone(),
         Kind::Docker | Kind::Engine => all
@@ -75,7 +74,7 @@ pub fn able(stage: &Stage, only: &[Kind]) -> Vec<(Kind, Vec<usize>)> {
         .collect()
 }
 
-/// Causes all faults of an episode at once, and returns when all are undone.
+/// Injects an episode's faults concurrently and returns once all are healed.
 pub fn carry_out(stage: &Stage, episode: &Episode) {
     std::thread::scope(|scope| {
         for strike in &episode.strikes {
@@ -195,7 +194,7 @@ fn strike_nodes(stage: &Stage, strike: &Strike, nodes: &[&Node]) -> anyhow::Resu
     nodes.iter().try_for_each(|node| revive(stage, node))
 }
 
-/// Starts a node if it is not running. Reports it if it ended by itself.
+/// Starts a node if it is not running. Reports an unexpected exit.
 pub fn revive(stage: &Stage, node: &Node) -> anyhow::Result<()> {
     if let Some(how) = node.has_ended() {
         stage.find(format!("{} ended by itself: {how}", node.name));
@@ -209,7 +208,7 @@ fn stop(stage: &Stage, node: &Node) {
     }
 }
 
-/// Kills one process after the other of the node's instances.
+/// Repeatedly kills random instance processes on the node.
 fn crash(stage: &Stage, node: &Node, strike: &Strike) {
     let mut rng = Rng::from_seed(strike.force);
     for _ in 0..=strike.lasts.as_millis() / CRASH_PAUSE.as_millis() {
@@ -263,7 +262,7 @@ fn wipe(stage: &Stage, node: &Node, lasts: Duration) -> anyhow::Result<()> {
         )
     };
     let is_removed = clock::until(REJOIN, removed);
-    // The removal has ended the earlier token.
+    // Removing the node revoked the previous join token.
     node.state().token = Some(other.token()?);
     node.start()?;
     node.spared.store(false, Ordering::Relaxed);
@@ -275,7 +274,8 @@ fn wipe(stage: &Stage, node: &Node, lasts: Duration) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Rotates the secret. The history has only the restarts, because the rotation itself may excuse nothing.
+/// Rotates the secret. Only the restarts are recorded as faults, because rotation itself must cause
+/// no failures.
 fn rotate(stage: &Stage, strike: &Strike, nodes: &[&Node]) -> anyhow::Result<()> {
     let other = stage
         .nodes
@@ -344,7 +344,7 @@ fn shift(stage: &Stage, node: &Node, strike: &Strike) -> anyhow::Result<()> {
     started
 }
 
-/// Restarts every node in turn, with the program that is to run from now on.
+/// Restarts each node in turn with the target binary.
 fn roll(stage: &Stage, lasts: Duration) -> anyhow::Result<()> {
     for node in &stage.nodes {
         if clock::is_interrupted() {

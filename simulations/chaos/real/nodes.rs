@@ -1,7 +1,5 @@
-//! The daemons of a run: how to start them, call them and end them in every way. Several threads
-//! may use the same one at once, even while it is not running.
-//!
-//! Must not know why that is done.
+//! Daemon process control: start, API calls, stop and kill. A node may be shared between threads,
+//! even while it is not running.
 
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt as _;
@@ -17,13 +15,13 @@ use serde_json::Value;
 use super::clock;
 use super::cluster::daemon::{self, Site, request, try_exchange};
 
-/// The longest time for a start, which includes adopting instances on a busy machine.
+/// Startup timeout, which covers adopting instances on a busy machine.
 const START: Duration = Duration::from_secs(60);
 
-/// The longest time for a graceful stop, which includes running requests and a pending SQS receive.
+/// Graceful shutdown timeout, which covers in-flight requests and a pending SQS receive.
 const STOP: Duration = Duration::from_secs(60);
 
-/// How long to wait for an answer of the API. A paused node never answers.
+/// API response timeout. A paused node never responds.
 pub const ANSWER: Duration = Duration::from_secs(5);
 
 pub struct Node {
@@ -36,14 +34,14 @@ pub struct Node {
     pub runtime: &'static str,
     /// The arguments of every start.
     pub flags: Vec<String>,
-    /// Locked by a thread that starts, stops or changes the node. API calls do not need it.
+    /// Held while starting, stopping or modifying the node. Not needed for API calls.
     pub hands: Mutex<()>,
     /// While true, writers do not use this node.
     pub spared: AtomicBool,
     state: Mutex<State>,
 }
 
-/// What the next start uses, and the running process.
+/// Launch configuration and the running process.
 pub struct State {
     child: Option<Child>,
     pub binary: PathBuf,
@@ -90,7 +88,7 @@ impl Node {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Starts the node and waits until it answers.
+    /// Starts the node and waits until it responds.
     pub fn start(&self) -> anyhow::Result<()> {
         {
             let mut state = self.state();
@@ -108,7 +106,7 @@ impl Node {
                 .args(&state.join)
                 .args(state.token.iter().flat_map(|token| ["--token", token]))
                 .envs(state.env.iter().cloned());
-            // In its own group, so that Ctrl-C in the terminal does not reach it.
+            // Use a separate process group, so that Ctrl-C does not reach the child.
             let child = command.process_group(0).spawn();
             state.child = Some(child.context("maelstromd does not start")?);
         }
@@ -137,12 +135,12 @@ impl Node {
         self.run("token", "")
     }
 
-    /// Lets this node in again, while it is stopped.
+    /// Runs `maelstromd join` on this stopped node.
     pub fn join(&self, token: &str) -> anyhow::Result<()> {
         self.run("join", token).map(drop)
     }
 
-    /// The output of a command of `maelstromd` on the machine of this node.
+    /// Runs a `maelstromd` subcommand on this node's host and returns its output.
     fn run(&self, command: &str, input: &str) -> anyhow::Result<String> {
         let netns = self
             .site
@@ -164,7 +162,7 @@ impl Node {
         Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
     }
 
-    /// If the process ended without being asked, describes how. Reports that only once.
+    /// Describes an unexpected exit, once.
     pub fn has_ended(&self) -> Option<String> {
         let mut state = self.state();
         let status = state.child.as_mut()?.try_wait().ok()??;
@@ -176,7 +174,7 @@ impl Node {
         ))
     }
 
-    /// Whether the process was ended or never started.
+    /// Whether the process was terminated or never started.
     pub fn is_gone(&self) -> bool {
         self.state().child.is_none()
     }
@@ -224,7 +222,7 @@ impl Node {
         }
     }
 
-    /// Sends one request to the API. Returns status and body, or why there is no answer.
+    /// Sends an API request. Returns the status and body, or the transport error.
     pub fn call(
         &self,
         method: &str,
@@ -245,7 +243,7 @@ impl Node {
         }
     }
 
-    /// The JSON answer to a GET request, if that succeeds.
+    /// Returns the JSON body of a successful GET.
     pub fn get_json(&self, path: &str) -> Option<Value> {
         self.look_within(path, ANSWER)
     }
@@ -255,7 +253,7 @@ impl Node {
         (status == 200).then(|| serde_json::from_str(&body).ok())?
     }
 
-    /// The items of a list.
+    /// Fetches the items of a list endpoint.
     pub fn list(&self, path: &str, patience: Duration) -> Option<Vec<Value>> {
         self.look_within(path, patience)?["items"]
             .as_array()

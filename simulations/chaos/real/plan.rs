@@ -1,7 +1,6 @@
-//! Which faults come in which order and which nodes they affect, drawn from the seed in advance.
+//! Seeded fault schedule: order, duration and target nodes.
 //!
-//! Must not know how a fault is caused. A new fault needs a kind here, with its name and duration,
-//! and its action in `nemesis.rs`.
+//! To add a fault, define its kind, name and duration here and its injection in `nemesis.rs`.
 
 #![allow(
     clippy::wildcard_enum_match_arm,
@@ -14,8 +13,8 @@ use std::time::Duration;
 use clap::ValueEnum;
 use maelstrom::base::rng::Rng;
 
-/// The pause between two episodes, in milliseconds. The longer ones leave time in which everything
-/// must work again (`check.rs`).
+/// Range of the delay between episodes in milliseconds. Longer delays exceed the recovery deadline
+/// (`check.rs`).
 const REST_MS: (u64, u64) = (3_000, 16_000);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
@@ -98,13 +97,12 @@ impl Kind {
         )
     }
 
-    /// The shortest and longest duration in milliseconds: from below what membership notices to
-    /// well above it.
+    /// Duration range in milliseconds, from below the failure detection time to well above it.
     fn lasts_ms(self) -> (u64, u64) {
         match self {
             Self::Kill | Self::Crash | Self::Restart | Self::Docker | Self::Wipe => (0, 6_000),
             Self::Pause => (300, 12_000),
-            // Most of it comes after the nodes have found the way through a third one.
+            // Long enough that most of the fault follows the fallback to a relay.
             Self::Link => (15_000, 30_000),
             Self::Upgrade | Self::Rotate => (1_000, 3_000),
             _ => (4_000, 16_000),
@@ -125,7 +123,7 @@ pub struct Strike {
     /// then one side.
     pub nodes: Vec<usize>,
     pub lasts: Duration,
-    /// The strength, evenly distributed from 0 to 999.
+    /// Intensity, uniform in 0 to 999.
     pub force: u64,
 }
 
@@ -136,7 +134,7 @@ pub struct Episode {
     pub rest: Duration,
 }
 
-/// The rolling restart that a run with an older program needs.
+/// The rolling upgrade for a run that starts on an older binary.
 pub fn upgrade(nodes: usize) -> Episode {
     let strike = Strike {
         kind: Kind::Upgrade,
@@ -153,7 +151,7 @@ pub fn upgrade(nodes: usize) -> Episode {
 /// An endless sequence of faults. Every kind comes once before any kind is repeated.
 pub struct Plan {
     rng: Rng,
-    /// The faults that this run can cause, each with the possible nodes.
+    /// Supported fault kinds, each with its eligible nodes.
     able: Vec<(Kind, Vec<usize>)>,
     nodes: usize,
     bag: Vec<(Kind, Vec<usize>)>,
@@ -221,7 +219,7 @@ impl Iterator for Plan {
         let first = self.draw();
         let first = self.strike(first, &BTreeSet::new());
         let mut strikes = vec![first];
-        // One fault in three comes together with another one.
+        // One in three faults is combined with a second one.
         if self.rng.below(3) == 0 && !strikes[0].kind.is_alone() {
             let second = self.draw();
             let spared: BTreeSet<usize> =

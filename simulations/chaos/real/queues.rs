@@ -1,6 +1,4 @@
-//! Sends messages to the queues of a run and counts what is left at the end.
-//!
-//! Knows SQS, but not who reads the queues.
+//! SQS producer: sends messages during a run and collects those left at the end.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -29,15 +27,15 @@ const GROUPS: u64 = 3;
 /// Messages per second to each queue.
 const RATE: u32 = 2;
 
-/// The receive count at which a message becomes a dead letter. Each fault may cost a receive, and a
-/// message may meet several.
+/// The receive count at which a message is dead-lettered. Each fault may cost a receive, and a
+/// message may hit several faults.
 const RECEIVES: u32 = 50;
 
 /// The visibility timeout in seconds, as in the event sources.
 const VISIBILITY: u32 = 10;
 
-/// How long the queues may take to become empty after the last fault: the longest visibility
-/// timeout, the longest backoff after a few failures, and some seconds.
+/// Timeout for queues to drain after the last fault: the longest visibility timeout and retry
+/// backoff, plus a margin.
 const EMPTY: Duration = Duration::from_secs(90);
 
 /// One in this many messages fails the first time.

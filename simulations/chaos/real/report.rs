@@ -1,8 +1,6 @@
-//! The report of a run, readable in a minute: the verdict, the violations, what was tried, and how
-//! to repeat it.
+//! Renders the run report: verdict, violations, coverage and the command to reproduce it.
 //!
-//! Judges nothing; `check.rs` does. Knows nothing of how a run works, except the command that
-//! starts it.
+//! The checks themselves are in `check.rs`.
 
 mod felt;
 
@@ -13,8 +11,7 @@ use super::check::{PROPERTIES, RECOVERY_MS, Violation, is_felt, is_good, seconds
 use super::history::{Fault, History};
 use felt::{Quantiles, duration, rows};
 
-/// How many violations of one property are described in full. The first ones show the cause, and
-/// the history has the rest.
+/// Maximum violations listed per property. The first show the cause; the history has the rest.
 const SHOWN: usize = 5;
 
 /// The report as Markdown. It refers to an image `timeline.svg` in the same directory.
@@ -58,7 +55,7 @@ fn verdict(out: &mut String, history: &History, violations: &[Violation]) {
     );
 }
 
-/// Comes before all findings, because a run that could not try something proves less.
+/// Lists unavailable features before the findings, since they weaken the result.
 fn missing(out: &mut String, history: &History) {
     if !history.missing.is_empty() {
         let _ = writeln!(
@@ -99,7 +96,7 @@ fn found(out: &mut String, history: &History, violations: &[Violation]) {
     }
 }
 
-/// The faults around a moment, or else the last one before it.
+/// The faults near a given time, or else the last one before it.
 fn around(history: &History, at_ms: u64) -> String {
     let active: Vec<String> = history
         .faults

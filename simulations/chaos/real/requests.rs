@@ -1,6 +1,6 @@
-//! The load of a run: requests that are due at fixed times, whatever happens to earlier ones.
+//! Open-loop load generator: sends requests at fixed times, regardless of earlier responses.
 //!
-//! Must not know of faults. Like a load balancer, the client skips nodes that refuse connections.
+//! Like a load balancer, the client skips nodes that refuse connections.
 
 use std::sync::Arc;
 
@@ -16,19 +16,18 @@ const BOXES: u64 = 10_000_000;
 /// The first id of the requests to [`FUNCTION`].
 const FUNCTIONS: u64 = 20_000_000;
 
-/// The first id of the requests to [`CALLER`], one each second. All are POSTs: a GET could be repeated on
-/// its way to the caller, and again on its way to the callee.
+/// First request id for [`CALLER`], which gets one per second. All are POSTs, since a GET could be
+/// retried on both hops.
 const CALLS: u64 = 30_000_000;
 
-/// One in this many requests is a POST, which the cluster must not repeat.
+/// One in this many requests is a POST, which the cluster must not retry.
 const POSTS: u64 = 4;
 
-/// How many milliseconds a component takes for an answer, so that some requests are in flight
-/// whenever a fault begins.
+/// Handler latency in milliseconds, so that requests are in flight whenever a fault begins.
 const HANDLING_MS: u64 = 20;
 
 pub struct Load {
-    /// Each part has its own, because a connection ends with the thread that opened it.
+    /// One pool per generator, because connections close with the thread that opened them.
     entrances: Vec<Arc<Entrances>>,
     parts: Vec<Open>,
     nodes: usize,
@@ -114,7 +113,7 @@ fn record(shot: RequestResult, clock: &Clock, nodes: usize) -> Request {
         id: shot.id,
         due_ms: clock.at(shot.planned),
         ended_ms: clock.at(shot.done),
-        // If no node accepted the request, this one was next.
+        // If no node accepted the request, attribute it to its round-robin target.
         entrance: shot.entrance.unwrap_or(shot.id as usize % nodes),
         method: method(shot.id).to_owned(),
         component: component(shot.id).to_owned(),

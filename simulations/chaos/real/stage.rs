@@ -1,7 +1,4 @@
-//! The cluster of a run with everything around it, and its cleanup: whatever happens, nothing is
-//! left.
-//!
-//! Must not know of faults.
+//! The testbed: a cluster and its supporting services, with cleanup on every exit path.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -29,10 +26,10 @@ const PREFIX: &str = "maelstrom-chaos-";
 /// minutes.
 const DISK: &str = "256m";
 
-/// How long a new cluster may take until all nodes see each other.
+/// Timeout for a new cluster's membership to converge.
 const JOIN: Duration = Duration::from_secs(60);
 
-/// Libraries that shift the time of a program. Debian's package is called `faketime`.
+/// Paths of libfaketime (Debian package `faketime`).
 const FAKETIME: [&str; 2] = [
     "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1",
     "/usr/lib/aarch64-linux-gnu/faketime/libfaketimeMT.so.1",
@@ -48,7 +45,7 @@ pub struct Stage {
     pub disks: Vec<usize>,
     pub ledger: Ledger,
     pub queues: Option<Server>,
-    /// The program that runs after an upgrade.
+    /// The binary to upgrade to.
     pub binary: PathBuf,
     history: Mutex<History>,
     pub ground: Ground,
@@ -238,8 +235,8 @@ impl Stage {
         Ok(())
     }
 
-    /// Puts a definition at the first node. Definitions of components are recorded as writes,
-    /// because they have marks.
+    /// Puts a definition via the first node. Components carry version markers, so they are recorded
+    /// as writes.
     pub fn put(&self, path: &str, document: &Value) -> anyhow::Result<()> {
         let at_ms = self.clock.ms();
         match self.nodes[0].call("PUT", &format!("/v1/{path}"), &document.to_string(), ANSWER) {
@@ -269,7 +266,7 @@ impl Stage {
         self.engines.iter().any(Option::is_some)
     }
 
-    /// Whether every node answers and sees every node alive.
+    /// Whether every node responds and sees all nodes as alive.
     pub fn all_see_all(&self) -> bool {
         self.nodes
             .iter()
@@ -280,7 +277,7 @@ impl Stage {
         lock(&self.history)
     }
 
-    /// Records a problem that the test program noticed.
+    /// Records a harness finding.
     pub fn find(&self, what: String) {
         self.clock.say(&format!("!!!! {what}"));
         self.history().found.push(what);
@@ -296,7 +293,7 @@ impl Stage {
         self.history().faults.push(fault);
     }
 
-    /// The processes of all instances of a node that runs processes.
+    /// PIDs of all instances on a process-runtime node.
     pub fn processes_of(&self, node: &Node) -> Vec<u32> {
         // The working directories of instances are below the data directory of their daemon.
         let is_here = |pid: &u32| {
@@ -306,7 +303,7 @@ impl Stage {
         self.processes().into_iter().filter(is_here).collect()
     }
 
-    /// Kills all instances of a node whose daemon is gone, with their keepers. `id` is that of the node.
+    /// Kills the instances and socket holders of node `id`, whose daemon has exited.
     pub fn clear(&self, node: &Node, id: &str) {
         processes_with(&format!("MAELSTROM_NODE_ID={id}"))
             .into_iter()
@@ -316,8 +313,7 @@ impl Stage {
         }
     }
 
-    /// The first process of each instance that is no container, recognized by the `LEDGER` variable
-    /// of this run.
+    /// Root PID of each non-container instance, identified by this run's `LEDGER` variable.
     pub fn instances(&self) -> Vec<u32> {
         let all = self.processes();
         let parent = |pid: u32| {
@@ -326,7 +322,7 @@ impl Stage {
             line.trim().parse::<u32>().ok()
         };
         let is_first = |pid: &u32| parent(*pid).is_none_or(|parent| !all.contains(&parent));
-        // The keeper of a caller is no child of its program. One that is left shows in `processes`.
+        // A socket holder is not a child of its instance. Leaked ones show up in `processes`.
         let is_keeper = |pid: &u32| {
             let command = std::fs::read(format!("/proc/{pid}/cmdline"));
             command.is_ok_and(|command| command.starts_with(b"maelstrom-keeper\0"))
@@ -367,7 +363,7 @@ fn processes_with(mark: &str) -> Vec<u32> {
     pids.filter(is_ours).collect()
 }
 
-/// How many nodes this one sees alive.
+/// Number of live members reported by a node.
 pub fn alive(node: &Node, patience: Duration) -> Option<usize> {
     let all = node.list("/v1/nodes", patience)?;
     Some(all.iter().filter(|item| item["state"] == "alive").count())
@@ -419,7 +415,7 @@ fn sweep_leftovers() {
     }
 }
 
-/// The library that shifts the time of a program, if it is installed.
+/// Path of libfaketime, if installed.
 pub fn faketime() -> Option<&'static str> {
     FAKETIME.into_iter().find(|path| Path::new(path).exists())
 }

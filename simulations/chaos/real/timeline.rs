@@ -1,7 +1,7 @@
-//! A picture of a run as a standalone SVG: the faults, and below them, on the same time axis,
-//! requests, nodes, instances and queues.
+//! Renders a run as a standalone SVG: faults, then requests, nodes, instances and queues on a
+//! shared time axis.
 //!
-//! Only arranges the parts. Each module draws its own.
+//! Layout only; the submodules draw.
 
 mod canvas;
 mod faults;
@@ -22,7 +22,7 @@ pub fn svg(history: &History) -> String {
     let axis = Axis::new(history);
     let mut canvas = Canvas::default();
     let top = headline(&mut canvas, history, &violations) + 46.0;
-    // Above the marks.
+    // Place the labels above the violation markers.
     axis.labels(&mut canvas, top - 19.0);
     // The background must be drawn first, but its height is only known at the end.
     let mut front = Canvas::default();
@@ -94,7 +94,7 @@ fn headline(canvas: &mut Canvas, history: &History, violations: &[Violation]) ->
     y
 }
 
-/// The line after which everything must recover.
+/// Draws the line that marks the start of recovery.
 fn calm(canvas: &mut Canvas, history: &History, axis: &Axis, top: f64, bottom: f64) {
     if history.calm_from_ms > 0 && history.calm_from_ms < history.length_ms {
         let x = axis.x(history.calm_from_ms);

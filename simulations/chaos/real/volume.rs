@@ -1,8 +1,6 @@
-//! An operator who moves a volume back and forth between the nodes that have Docker, whatever is broken.
-//! Its component appends to one file, so each copy of that file must be a beginning of the longest one.
-//! An instance that gets an old, an empty or an incomplete copy breaks that.
-//!
-//! Must not know of faults.
+//! Moves a volume back and forth between the Docker nodes during faults. Its component appends to
+//! one file, so every copy must be a prefix of the longest. Mounting a stale, empty or partial copy
+//! violates this.
 
 use std::time::Duration;
 
@@ -11,7 +9,7 @@ use super::nodes::ANSWER;
 use super::stage::{Stage, lock};
 use super::work::VOLUME;
 
-/// The pause between two moves. One takes some seconds.
+/// Interval between moves, which take a few seconds each.
 const PAUSE: Duration = Duration::from_secs(6);
 
 /// Moves the volume until `is_over`, if two nodes have Docker.
@@ -24,7 +22,7 @@ pub fn move_about(stage: &Stage, is_over: impl Fn() -> bool) {
     let places: Vec<_> = places.collect();
     let (mut longest, mut moves) = (Vec::new(), 0);
     for (node, _) in places.iter().cycle().take_while(|_| !is_over()) {
-        // A node refuses to remove the copy that has the data, and to move it to where it is.
+        // Safe: the node rejects deleting the live copy, and a move to the current location.
         let (name, path) = (&node.name, format!("/v1/volumes/{VOLUME}"));
         let removed = node.call("DELETE", &format!("{path}?node={name}"), "", ANSWER);
         moves += u32::from(matches!(removed, Ok((200, _))));

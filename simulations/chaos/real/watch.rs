@@ -1,7 +1,5 @@
-//! Samples the cluster about once a second, and restarts nodes that ended by themselves, as a
-//! service manager does.
-//!
-//! Must not know of faults.
+//! Samples the cluster about once a second and, like a service manager, restarts nodes that exit
+//! unexpectedly.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -12,7 +10,8 @@ use super::history::Sample;
 use super::nemesis::revive;
 use super::stage::{Stage, alive};
 
-/// A healthy node answers in some milliseconds. One that does not answer must not delay the sample.
+/// Per-node timeout. Healthy nodes respond in milliseconds; unresponsive ones must not delay the
+/// sample.
 const GLANCE: Duration = Duration::from_millis(500);
 
 /// Runs until `is_over`.

@@ -1,7 +1,4 @@
-//! The work of the cluster: components that record what they handle, and the event sources that
-//! start them.
-//!
-//! Knows the definitions of Maelstrom, but nothing of nodes.
+//! Workload definitions: components that record the events they handle, and their event sources.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -12,19 +9,19 @@ use super::cluster::sample::testapp;
 use super::queue::REGION;
 use super::support::engine::IMAGE;
 
-/// The components that answer HTTP requests, one as processes and one as containers.
+/// The HTTP components: one runs as processes and one as containers.
 pub const WEB: &str = "web";
 pub const BOX: &str = "box";
 
-/// The component of schedules and queues. It runs only when there are events.
+/// The component that handles schedules and queues. It scales to zero without events.
 pub const JOBS: &str = "jobs";
 
-/// The same as a job and as a function.
+/// Job and function variants of `JOBS`.
 pub const TASK: &str = "task";
 pub const FUNCTION: &str = "function";
 
-/// A component that passes its connections on to another one, which it calls by name. That callee sleeps
-/// between two requests.
+/// A component that proxies its connections to a callee over the service mesh. The callee scales to
+/// zero between requests.
 pub const CALLER: &str = "caller";
 pub const CALLEE: &str = "callee";
 
@@ -48,8 +45,7 @@ pub const SCALE: [(&str, u32, u32); 8] = [
     (KEEPER, 0, 1),
 ];
 
-/// Each schedule's name, its component, the seconds between planned times, and whether it is
-/// at-most-once.
+/// Name, component, interval in seconds and at-most-once flag of each schedule.
 pub const SCHEDULES: [(&str, &str, u64, bool); 6] = [
     ("often", JOBS, 2, false),
     ("once", JOBS, 3, true),
@@ -183,7 +179,7 @@ pub fn queue(name: &str, component: &str, server: SocketAddr) -> Value {
     }})
 }
 
-/// A component that never runs. Its definition contains this mark.
+/// A component that never runs, with `mark` as its version marker.
 pub fn spare(mark: &str) -> Value {
     json!({"command": ["sleep", "1000"], "env": {"VERSION": mark}})
 }

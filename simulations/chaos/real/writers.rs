@@ -1,7 +1,5 @@
-//! Operators who change the registry through any node, even a broken one. Each value has a unique
-//! mark.
-//!
-//! Must not know of faults.
+//! Concurrent registry writers that use any node, including faulted ones. Each value has a unique
+//! marker.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -18,7 +16,7 @@ use super::work::{self, BOX, WEB};
 /// conflict.
 const SPARES: u64 = 6;
 
-/// The pause between two writes of one writer, in milliseconds.
+/// Range of the delay between one writer's writes, in milliseconds.
 const PAUSE_MS: (u64, u64) = (200, 800);
 
 /// One in this many writes changes a component that is in use, which replaces its instances: about

@@ -1,5 +1,5 @@
-//! The reference model of all work: what was requested, what was handled where and how often, and
-//! which result each client got. It is far simpler than the system: only lists and counters.
+//! Test oracle: records each request, where and how often it was handled, and the client's result.
+//! Deliberately just lists and counters.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,32 +18,32 @@ use crate::net::Host;
 
 #[derive(Debug, Default)]
 pub struct Book {
-    /// The first property that failed.
+    /// The first violated property.
     pub fault: Option<(&'static str, String)>,
     pub seen: Seen,
-    /// Client requests that have not ended.
+    /// In-flight client requests.
     pub open: BTreeSet<u64>,
-    /// Requests that may be handled only once, and were handled.
+    /// Non-idempotent requests that have been handled.
     once: BTreeSet<u64>,
-    /// How often each planned time was handled.
+    /// Delivery count of each scheduled run.
     pub fired: BTreeMap<(SourceName, RunId), u32>,
-    /// When each schedule last sent a run.
+    /// Time of each schedule's last dispatch.
     pub sent: BTreeMap<SourceName, Mono>,
-    /// Attempts of runs that have begun, and the process that began each.
+    /// Started run attempts, with the process that started each.
     attempts: BTreeSet<(SourceName, RunId, u32, (Host, u64))>,
-    /// A clock was wrong by hours. After it is corrected, planned times of that period are decided
-    /// again.
+    /// Whether a clock was off by hours. After correction, scheduled times in that period are
+    /// re-evaluated.
     pub has_wrong_clock: bool,
-    /// Schedules that fire each planned time at most once.
+    /// Schedules with at-most-once delivery.
     pub at_most_once: BTreeSet<SourceName>,
-    /// How often each message was handled successfully.
+    /// Number of successful deliveries per message.
     pub handled: BTreeMap<(usize, u64), u32>,
     /// For each message group, the latest delivery and its message.
     groups: BTreeMap<(usize, Arc<str>), (u64, u64)>,
     deliveries: BTreeMap<u64, (usize, Option<Arc<str>>)>,
-    /// The nodes that work the partition of each source, and since when.
+    /// Owners of each source's partition, with acquisition times.
     pub holders: BTreeMap<SourceName, BTreeMap<Host, Mono>>,
-    /// How each probe ended.
+    /// Outcome of each probe request.
     pub probes: BTreeMap<u64, End>,
 }
 
@@ -52,7 +52,7 @@ impl Book {
         self.fault.get_or_insert((property, text));
     }
 
-    /// An instance starts to handle a request.
+    /// Records that an instance started handling a request.
     pub fn handles(&mut self, request: &Request, instance: &Instance, now: Mono) {
         if instance.is_frozen {
             self.fail(
@@ -105,8 +105,8 @@ impl Book {
                     return;
                 };
                 let message = request.messages.first().copied().unwrap_or_default();
-                // An earlier message of the group may only come now if it has not been handled
-                // successfully. Otherwise it must have been deleted from the queue.
+                // An earlier message that was never handled successfully must not follow a later
+                // one of its group.
                 if let Some((other, last)) = self
                     .groups
                     .insert((queue, group.clone()), (request.id, message))
@@ -138,7 +138,7 @@ impl Book {
         self.open.insert(request.id);
     }
 
-    /// The sender learns how its request ended.
+    /// Records the outcome reported to the sender.
     pub fn ended(&mut self, request: &Request, end: &End) {
         let is_good = matches!(end, End::Answered { is_good: true, .. });
         self.seen.note(if is_good {
@@ -174,7 +174,7 @@ impl Book {
         }
     }
 
-    /// The process that received the request died, so nobody learns how it ended.
+    /// Forgets a request whose ingress process died; its outcome is never reported.
     pub fn gone(&mut self, request: &Request) {
         self.deliveries.remove(&request.id);
         self.open.remove(&request.id);
@@ -204,7 +204,7 @@ impl Book {
         }
     }
 
-    /// A daemon is gone, and with it its partitions.
+    /// Releases the partitions of a daemon that exited.
     pub fn left(&mut self, host: Host) {
         for holders in self.holders.values_mut() {
             holders.remove(&host);
@@ -212,7 +212,6 @@ impl Book {
     }
 }
 
-/// How long two nodes that see each other may work the same partition: until their views agree and
-/// the handover is known, with the message loss of this simulation. `simulations/assignments.rs` measures
-/// it without loss.
+/// Maximum dual ownership of a partition between connected nodes: view convergence plus handover,
+/// under simulated packet loss. `simulations/assignments.rs` measures the lossless case.
 pub const TOGETHER: Duration = Duration::from_secs(8);

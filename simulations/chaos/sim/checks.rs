@@ -1,5 +1,5 @@
-//! What must hold at the end: after all faults are repaired, the cluster must be one again within a
-//! time limit, run exactly the desired instances, and answer every request.
+//! Liveness checks: once all faults are healed, the cluster must converge within a deadline, run
+//! exactly the desired instances and serve every request.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -24,50 +24,48 @@ use super::seen::Seen;
 use super::world::{MIB, MORNING, Todo, World};
 use crate::net::Host;
 
-/// How long after clocks are corrected schedules must work normally again.
+/// Deadline for schedules to recover after clocks are corrected.
 const RIGHT: Duration = Duration::from_secs(30);
 
-/// Within this time the cluster must settle. The longest waits may follow each other: after a mass
-/// failure (60 s), for the handover of a partition (30 s), for the retry of a failed schedule (30
-/// s), and for redelivered messages.
+/// Convergence deadline. Covers, in sequence, a mass-failure freeze (60 s), a partition handover
+/// (30 s), a schedule retry (30 s) and message redelivery.
 const REST: Duration = Duration::from_secs(150);
 
-/// The cluster has this much longer after each deleted message: a single permit needs minutes for a backlog of messages and
-/// runs, and one message may wait until its deadline and come again.
+/// Deadline extension after each deleted message. A single permit takes minutes to clear a backlog,
+/// and a message may time out and be redelivered.
 const BACKLOG: Duration = Duration::from_secs(30);
 
-/// After this time without room on any disk, at-least-once schedules must have run: the longest pause
-/// after a failed attempt is over.
+/// At-least-once schedules must have run after this long with all disks full. Exceeds the maximum
+/// retry backoff.
 const FULL: Duration = Duration::from_secs(45);
 
 /// After this time without another loss, a mass failure is accepted as real: a minute, and a margin.
 const FROZEN: Duration = Duration::from_secs(62);
 
-/// The longest wait for an answer in a healthy cluster: the pause after many failed starts, and
-/// then a successful start.
+/// Response deadline in a healthy cluster: the maximum start backoff plus one successful start.
 const PROBE: Duration = Duration::from_secs(40);
 
-/// The result of one world.
+/// Result of one simulation.
 #[derive(Debug)]
 pub struct Outcome {
     /// The property that failed, and the evidence.
     pub failure: Option<(&'static str, String)>,
-    /// A hash of everything that happened. Two runs of one script must have the same.
+    /// A hash of the event trace, which must be identical across runs of the same script.
     pub trace: u64,
     pub seen: Seen,
-    /// How much virtual time passed.
+    /// Elapsed virtual time.
     pub lived: Duration,
     /// The last events on each host, if they were logged.
     pub log: Vec<Vec<String>>,
 }
 
-/// What followed when all hosts were probed for a component without an instance.
+/// Starts caused by probing a scaled-to-zero component through every host.
 #[derive(Debug, Default)]
 pub struct Cold {
     starts: usize,
-    /// For each host, the node that its plan had for the first instance when its probe arrived.
+    /// Each host's placement choice for the first instance when its probe arrived.
     firsts: BTreeMap<Host, Option<NodeId>>,
-    /// The nodes that started an instance because their own plan had the first one there.
+    /// Nodes that started an instance because their own plan placed it locally.
     planned: BTreeSet<NodeId>,
 }
 
@@ -83,7 +81,7 @@ impl Cold {
     }
 }
 
-/// Plays a script to its end.
+/// Runs a script to completion.
 pub fn play(script: &Script, is_logged: bool) -> Outcome {
     let mut world = World::new(script, is_logged);
     for step in &script.steps {
@@ -102,7 +100,7 @@ pub fn play(script: &Script, is_logged: bool) -> Outcome {
     world.close()
 }
 
-/// Whether a node takes work, as it says itself.
+/// Whether the node reports itself as active.
 fn is_active(process: &Process) -> bool {
     let status = process.node.view().status();
     let info = status.nodes.get(&process.id);
@@ -146,7 +144,7 @@ impl World {
         }
     }
 
-    /// Notes where the plan of a host would start such a component, when the first request for it arrives.
+    /// Records a host's placement choice for a cold component on the first request.
     pub fn note_first(&mut self, host: Host, name: &maelstrom::base::id::ComponentName) {
         if let Some(first) = self.first_in_plan(host, name)
             && let Some(cold) = self.cold.get_mut(name)
@@ -155,7 +153,7 @@ impl World {
         }
     }
 
-    /// Where the plan of a host has the first instance of such a component. `None` if the host has no plan for it.
+    /// Returns a host's placement of a cold component's first instance, or `None` without a plan.
     fn first_in_plan(
         &self,
         host: Host,
@@ -174,7 +172,7 @@ impl World {
         )
     }
 
-    /// Fails the world if nodes that see each other work the same partition for too long.
+    /// Checks that dual partition ownership between connected nodes is bounded.
     fn check_partitions(&mut self) {
         let now = self.net.now();
         let mut found = None;
@@ -199,8 +197,7 @@ impl World {
         }
     }
 
-    /// Fails the world if a schedule rests because no disk of the cluster has room: its run may be what
-    /// makes room.
+    /// Checks that schedules keep firing when all disks are full, since a run may free space.
     fn check_full(&mut self) {
         let now = self.net.now();
         let is_long = |since: Mono| now.since(since) > FULL;
@@ -234,7 +231,7 @@ impl World {
         }
     }
 
-    /// Fails the world if a node waits for lost nodes for too long.
+    /// Checks that no mass-failure freeze outlasts its deadline.
     fn check_freeze(&mut self) {
         let now = self.net.now();
         let waits = |machine: &super::world::Machine| {
@@ -256,7 +253,7 @@ impl World {
             .sum()
     }
 
-    /// Repairs everything, waits until the cluster has settled, and checks it.
+    /// Heals all faults, waits for convergence and runs the final checks.
     fn come_to_rest(&mut self) {
         self.calm();
         let mut end = self.net.now().after(REST);
@@ -283,7 +280,7 @@ impl World {
             }
         }
         self.probe();
-        // A component whose starts failed during the faults is not started again at once.
+        // A component whose starts failed during the faults may still be in backoff.
         let end = self.net.now().after(PROBE);
         while self.failure.is_none() && !self.book.open.is_empty() && self.net.now() < end {
             let next = self.net.now().after(Duration::from_millis(200));
@@ -296,8 +293,8 @@ impl World {
         }
     }
 
-    /// Starts the first component again, which all event sources need. That it was stopped may show only
-    /// now, if the nodes did not see each other.
+    /// Resumes the first component, which all event sources use. A stop issued during a partition
+    /// may surface only now.
     fn start_first(&mut self) {
         let name = component(0);
         for host in 0..self.machines.len() {
@@ -308,7 +305,7 @@ impl World {
         }
     }
 
-    /// Activates the nodes again that were drained on a node which the others did not see.
+    /// Reactivates nodes whose drain was issued during a partition and surfaced late.
     fn activate(&mut self) {
         for host in 0..self.machines.len() {
             let process = self.machines[host].process.as_ref();
@@ -374,7 +371,7 @@ impl World {
             if machine.hangs.is_some() {
                 return Err(format!("the disk of host {host} hangs"));
             }
-            // Rows that wait for the disk are already in the registry, but are not in force yet.
+            // Rows awaiting persistence are in the registry but not yet effective.
             if process.writer.is_blocked() {
                 return Err(format!("rows of peers wait for the disk of host {host}"));
             }
@@ -398,7 +395,8 @@ impl World {
                     let [own, mut heard] =
                         [other, process].map(|one| one.node.view().status().counters(name, *id));
                     if process.node.owner(name) != Some(process.id) {
-                        // Only the owner gets the trial. At rest no node may count events.
+                        // Only the owner receives bake counters. After convergence no node may have
+                        // events counted.
                         heard.trial.clone_from(&own.trial);
                     }
                     if own != heard {
@@ -418,7 +416,7 @@ impl World {
             }
             let registry = process.writer.replica().registry();
             copies.insert(registry.root());
-            // Runs of schedules never stop.
+            // Schedules keep producing runs indefinitely.
             let is_other =
                 |request: &super::request::Request| !matches!(request.kind, Kind::Run(..));
             let here = machine
@@ -468,8 +466,8 @@ impl World {
         self.check_runs()
     }
 
-    /// Whether a source or its component is gone in a world where disks were set back: all copies may have been
-    /// on such disks. The checks of the registry judge whether a row may be lost.
+    /// Whether a source or its component was lost in a scenario with disk rollbacks, which may have
+    /// hit every replica. The registry checks decide whether the loss is legal.
     fn has_lost_source(&self, name: &str) -> bool {
         let has_it = |process: &Process| {
             process.sources.keys().any(|source| source.as_str() == name)
@@ -497,8 +495,8 @@ impl World {
             let keys: BTreeSet<_> = first.keys().chain(other.keys()).collect();
             if let Some(key) = keys
                 .into_iter()
-                // Runs are recorded each second. Without a direct way, a host gets them with the next
-                // comparison.
+                // Run history changes every second, and without a direct link only arrives by
+                // anti-entropy.
                 .filter(|key| has_all_links || key.kind() != RowKind::RUNS)
                 .find(|key| first.get(*key) != other.get(*key))
             {
@@ -536,7 +534,7 @@ impl World {
         Ok(())
     }
 
-    /// Whether the minimums of all components may not fit.
+    /// Whether memory may be insufficient for the minimum instances of all components.
     pub fn is_memory_scarce(&self) -> bool {
         let Some(process) = &self.machines[0].process else {
             return false;
@@ -625,17 +623,16 @@ impl World {
         Ok(())
     }
 
-    /// Checks every planned time until some seconds ago: it was fired, or its end is recorded. During
-    /// the faults, an at-most-once schedule may skip some, and all attempts of a run may fail before
-    /// they reach an instance.
+    /// Checks that every scheduled time up to a few seconds ago fired or has a recorded outcome.
+    /// During faults, at-most-once schedules may skip runs, and all attempts may fail before
+    /// reaching an instance.
     fn check_runs(&self) -> Result<(), String> {
         let Some(process) = &self.machines[0].process else {
             return Ok(());
         };
         // Later runs may still be in progress.
         let last = Wall(MORNING + self.net.now().0 / 1_000_000 - 6_000);
-        // A clock that is hours ahead makes every planned time too late. Check only the time after
-        // it was corrected.
+        // A clock that is hours ahead makes every run overdue, so check only after its correction.
         let right = Wall(MORNING + self.calm_from.0 / 1_000_000).after(RIGHT);
         let from = if self.book.has_wrong_clock {
             right
@@ -660,7 +657,7 @@ impl World {
                     is_manual: false,
                 };
                 let run = (name.clone(), id);
-                // The newest one comes after the faults.
+                // The latest scheduled time falls after the faults.
                 let is_newest = times.peek().is_none();
                 let is_skipped = |(of, from, to): &(_, Wall, Wall)| {
                     *of == *name && *from < planned && planned < *to
@@ -668,9 +665,9 @@ impl World {
                 let may_be_skipped = planned <= right
                     && (self.noted.contains(&run) || self.skipped.iter().any(is_skipped))
                     && (!is_newest || self.has_no_room(&source.component));
-                // Where memory is short, runs wait for their turn.
+                // Runs queue when memory is scarce.
                 let may_wait = planned.after(PATIENCE) > last && ledger.run(id).is_some();
-                // A slow component needs longer than `RIGHT` for the runs that were caught up.
+                // A slow component needs longer than `RIGHT` to process catch-up runs.
                 let has_overflowed = !is_newest && self.overflowed.contains(&run);
                 let is_excused = may_be_skipped || may_wait || has_overflowed;
                 if !self.book.fired.contains_key(&run) && !is_excused {
@@ -689,7 +686,7 @@ impl World {
             .iter()
             .flat_map(|machine| machine.instances.values());
         let running: BTreeSet<_> = running.map(|instance| instance.component.clone()).collect();
-        // Components without an instance, of which a single one has enough permits for all probes.
+        // Select cold components for which one instance has enough permits for all probes.
         let slots = |name: &maelstrom::base::id::ComponentName| {
             self.shape(name).map_or(0, |shape| shape.slots as usize)
         };

@@ -1,5 +1,4 @@
-//! Carries out the steps of a script: faults of machines, of the network and of the queue service,
-//! and what operators and clients do.
+//! Executes script steps: machine, network and queue faults, and operator and client actions.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -25,24 +24,24 @@ use super::wire::Message;
 use super::world::{MIB, Machine, Todo, World, address, host_name, weather};
 use crate::net::Host;
 
-/// A kind of rows that only the next release knows, and one that no code interprets.
+/// A row kind known only to the next release, and an opaque kind that no code interprets.
 pub const LATER: Kind = Kind(200);
 pub const NOTE: Kind = Kind(100);
 
 /// How long a stopping daemon waits for requests in flight.
 const DRAIN: Duration = Duration::from_secs(8);
 
-/// How long two hosts may take until they have another way to each other, in milliseconds: a dead
-/// connection ends after 5 s, and a process looks for a relay when it is 10 s old.
+/// Time to fall back to a relay, in milliseconds: a dead connection times out after 5 s, and relay
+/// discovery needs 10 s of uptime.
 pub const ROUTE_MS: u64 = 20_000;
 
 /// A write that takes longer counts as failed, as in `src/daemon/registry`.
 pub const HANGS: Duration = Duration::from_secs(2);
 
-/// What a machine keeps that loses memory: room for the largest instance.
+/// Lower bound when shrinking a machine's memory: enough for the largest instance.
 const MEMORY_LEAST: u64 = 128 * MIB;
 
-/// How long a leaving node takes to say goodbye.
+/// Time a node takes to announce its leave.
 const FAREWELL: Duration = Duration::from_millis(50);
 
 pub fn row(doc: &Value) -> Row {
@@ -87,7 +86,8 @@ impl World {
             // change their order.
             Act::Pause { host, .. } if self.machines[host].paused.is_some() => {}
             Act::Pause { host, ms } => {
-                // No whole millisecond: what is due exactly at the end would overtake what was deferred.
+                // Offset by 1 ns so that events due exactly at the end do not overtake deferred
+                // ones.
                 let until = after(ms).after(Duration::from_nanos(1));
                 self.machines[host].paused = Some(until);
                 self.machines[host].resumed = Some(until);
@@ -160,7 +160,7 @@ impl World {
                 self.seen.note("memory lost");
             }
             Act::Hang { host, ms } => {
-                // It may hang already, and its writes wait for the end of that.
+                // Extend any ongoing hang, on which writes are already blocked.
                 let before = self.machines[host].hangs;
                 let (since, until) = before.unwrap_or((now, now));
                 let until = until.max(after(ms));
@@ -261,7 +261,7 @@ impl World {
                 takes_ms,
                 once,
             } => {
-                // A job may not get an event twice, whatever the method of the request.
+                // A job must not receive an event twice, regardless of the HTTP method.
                 let is_job = self.script.mix.components[index].kind == ComponentKind::Job;
                 let once = once || is_job;
                 for _ in 0..count {
@@ -302,7 +302,7 @@ impl World {
         }
     }
 
-    /// The host in whose log the act appears: the one that it names, or the first.
+    /// Returns the host under which an action is logged: its target, or host 0.
     fn host_of(&self, act: &Act) -> Host {
         let doc = serde_json::to_value(act).unwrap_or_default();
         doc["host"]
@@ -313,7 +313,7 @@ impl World {
 
     // ---- the network ----
 
-    /// These hosts count as disturbed until the given time.
+    /// Marks hosts as unhealthy until the given time.
     fn disturb(&mut self, hosts: &[Host], until: Mono) {
         for host in hosts {
             let well = &mut self.machines[*host].well;
@@ -385,7 +385,7 @@ impl World {
         true
     }
 
-    /// Ends the daemon's process. Its instances keep running.
+    /// Terminates the daemon. Its instances keep running.
     pub fn end_process(&mut self, host: Host) {
         let Some(mut process) = self.machines[host].process.take() else {
             return;
@@ -417,7 +417,7 @@ impl World {
         self.finish_jobs(host);
     }
 
-    /// Jobs run to their end without the daemon.
+    /// Lets running jobs complete without the daemon.
     fn finish_jobs(&mut self, host: Host) {
         let now = self.net.now();
         let instances = self.machines[host].instances.values();
@@ -445,8 +445,7 @@ impl World {
         self.turn(host);
     }
 
-    /// Waits until all requests have ended or `by` has passed, while the node accepts no new ones.
-    /// Then the node says goodbye.
+    /// Drains in-flight requests until idle or `by`, then leaves the cluster.
     pub fn finish_stop(&mut self, host: Host, by: Mono, back_ms: u64) {
         let now = self.now(host);
         let is_idle = self.machines[host].flights.is_empty();
@@ -504,8 +503,8 @@ impl World {
         self.boot(host);
     }
 
-    /// A process introduces itself to all nodes with the ID of another one, as the daemon does when it
-    /// starts. Whoever has an ID and answers keeps it.
+    /// Simulates the handshake of a clone with another node's ID. The live original must keep the
+    /// ID.
     fn start_copy(&mut self, host: Host, of: Host) {
         let now = self.net.now();
         let is_well = |machine: &Machine| {
@@ -536,7 +535,7 @@ impl World {
         }
     }
 
-    /// Tells the model which writes may be lost, because no disk holds them any more.
+    /// Marks writes that are no longer on any disk as possibly lost in the model.
     fn forget_writes(&mut self) {
         let machines = &self.machines;
         self.model.lost_disk(|key, dot| {
@@ -548,7 +547,7 @@ impl World {
 
     // ---- operators ----
 
-    /// Changes what is ordered for a component, if that exists.
+    /// Updates a component's operator overrides, if it exists.
     pub fn order(
         &mut self,
         host: Host,
@@ -631,7 +630,8 @@ impl World {
         self.turn(host);
     }
 
-    /// The row with the home of a component, if it has none yet. `None` if its definition means no node.
+    /// Returns the node binding row to write, if the component has none yet. The outer `None` means
+    /// that no node could be resolved.
     fn find_home(
         &mut self,
         host: Host,
@@ -646,8 +646,8 @@ impl World {
         if process.homes.contains_key(name) {
             return Some(None);
         }
-        // A node whose disk was set back may have lost the home. While it is cut off, it takes the component
-        // for a new one, and no node can know better.
+        // A disk rollback may have lost the binding. While partitioned, the node unavoidably treats
+        // the component as new.
         if may_have_forgotten {
             return None;
         }

@@ -1,6 +1,5 @@
-//! What remains on a machine when its daemon ends: the disk and the instances. Also the simulated
-//! runtime, which fails the world if instances reserve more memory than there is, or if two
-//! instances of a strict singleton run.
+//! Machine state that outlives the daemon: disk and instances. The simulated runtime checks that
+//! memory is never overcommitted and that a strict singleton never runs twice.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -32,28 +31,28 @@ use crate::registry::disk::Disk as Rows;
 /// Rejoining takes some time.
 pub const SETTLED: Duration = Duration::from_secs(10);
 
-/// The same limit after all faults have ended. No earlier suspicion lasts longer.
+/// The equivalent of `SETTLED` once all faults have ended. No earlier suspicion outlasts it.
 const CALM: Duration = Duration::from_secs(5);
 
-/// A host behind a router does not hear the goodbye of another such host. It may learn of the goodbye only by
-/// comparing views, which takes this long. Until then a node that has just joined may report a death.
+/// Hosts behind NAT miss each other's leave messages and rely on anti-entropy, which takes this
+/// long. Until then a newly joined node may report a failure.
 const VIEWS_COMPARED: Duration = Duration::from_secs(2);
 
-/// Everything that is durable.
+/// Durable state of a node.
 #[derive(Debug, Default, Clone)]
 pub struct Disk {
     pub rows: Rows,
-    /// Grows with every start of the daemon.
+    /// Start id, increased on every daemon start.
     start: u64,
     pub known: KnownNodes,
-    /// The latest planned time that was granted for each schedule, separately for manual runs.
+    /// Latest granted scheduled time per schedule, tracked separately for manual runs.
     pub granted: BTreeMap<(SourceName, bool), Wall>,
     /// The content of the disk at the last start of the daemon.
     pub before: Option<Box<Self>>,
 }
 
 impl Disk {
-    /// Begins a new start of the daemon, which is durable before any peer learns of it.
+    /// Allocates a start id, which is durable before any peer sees it.
     pub fn begin(&mut self, now: Wall) -> u64 {
         self.before = None;
         self.before = Some(Box::new(self.clone()));
@@ -71,15 +70,16 @@ pub struct Instance {
     pub memory: u64,
     pub strict: bool,
     pub is_frozen: bool,
-    /// How often it was thawed since it last handled a request.
+    /// Thaws since the last handled request.
     pub woken: u32,
-    /// How many requests it has handled.
+    /// Number of requests handled.
     pub handled: u32,
-    /// When it has answered all events that it has. A function takes them one after the other.
+    /// Completion time of its accepted events. Functions process them serially.
     pub busy_until: Mono,
 }
 
-/// An event that thawed an instance may be handled elsewhere meanwhile, but not again and again.
+/// Maximum consecutive thaws without a request. The triggering event may occasionally be handled
+/// elsewhere.
 const WOKEN_MOST: u32 = 8;
 
 /// The registry row of a node, in the format of `src/registry/rows/nodes.rs`.
@@ -93,7 +93,7 @@ pub struct NodeRow {
     pub keeps_bound: bool,
 }
 
-/// A component with what rows of their own say of it.
+/// Merges operator overrides, node binding and volume move into a component.
 fn completed(
     process: &Process,
     (component, version): (Arc<Component>, String),
@@ -124,7 +124,7 @@ impl World {
         keys.iter().for_each(|key| self.define(host, key));
     }
 
-    /// Passes the current value of a row to the node's cores.
+    /// Passes a row's current value to the node's state machines.
     pub fn define(&mut self, host: Host, key: &Key) {
         let now = self.now(host);
         let Some(process) = self.process(host) else {
@@ -326,7 +326,7 @@ impl World {
         }
     }
 
-    /// The current process stops an instance, which ends at the given time.
+    /// Schedules the exit of an instance that the current process is stopping.
     pub fn ends_at(&mut self, host: Host, at: Mono, id: &InstanceId) {
         let by = self.process(host).map(|process| process.start);
         let gone = Todo::Gone(id.clone(), by);
@@ -362,8 +362,7 @@ impl World {
         self.later(host, self.net.now(), Todo::Runtime(id.component(), fact));
     }
 
-    /// Kills a strict singleton whose permission has expired, as the guard process of a real daemon
-    /// does.
+    /// Kills a strict singleton whose lease has expired, as the fencing watchdog does.
     pub fn guard(&mut self, host: Host, name: &ComponentName) {
         let now = self.net.now();
         if self.machines[host]
@@ -409,13 +408,12 @@ impl World {
 
     // ---- membership ----
 
-    /// Called when a node declares a peer down. Fails the world if the peer was healthy or had said
-    /// goodbye.
+    /// Checks that a peer declared down was neither healthy nor gracefully departed.
     pub fn judge_down(&mut self, by: Host, peer: Peer) {
         let now = self.net.now();
         self.last_down = now;
         let about = self.at[&peer.node];
-        // A node that wakes up reads what others have declared during its pause, and that was judged then.
+        // A resumed node replays declarations made during its pause, which were already checked.
         let has_woken = (self.machines[by].resumed).is_some_and(|at| now.since(at) < SETTLED);
         if !self.declared_down.contains(&peer) {
             self.declared_down.push(peer);
@@ -428,14 +426,14 @@ impl World {
             .process
             .as_ref()
             .is_some_and(|one| *one.node.membership().me() == peer && !one.stops);
-        // Worse networks have no guarantee; `--scenario churn` measures them.
+        // There is no guarantee on worse networks; `--scenario churn` measures those.
         let is_fair = !self.torn && self.air.loss <= 100 && self.air.slowest_us <= 20_000;
-        // A pause may last into the calm.
+        // A pause may extend into the recovery phase.
         let calm_from = self.calm_from.max(machine.resumed.unwrap_or_default());
         let is_calm = now.since(calm_from) > CALM;
         // A node that leaves right after a pause may have been declared down during the pause.
         let was_paused = machine.resumed.is_some_and(|at| now.since(at) < SETTLED);
-        // Two hosts behind routers hear of each other only through a host that both reach.
+        // Two hosts behind NAT communicate only through a host that both can reach.
         let is_behind = |host: &Host| self.script.mix.behind_routers.contains(host);
         let are_apart = is_behind(&by) && is_behind(&about);
         let has_route = !are_apart
@@ -469,8 +467,7 @@ impl World {
         }
     }
 
-    /// Called when a node starts to work a partition. Fails the world if the previous node has not
-    /// stopped yet, although the two see each other.
+    /// Checks on partition takeover that a reachable previous owner has finished stopping.
     pub fn judge_take(&mut self, by: Host, source: &SourceName) {
         let now = self.net.now();
         let is_well = |host: Host| {
@@ -479,7 +476,7 @@ impl World {
                 .is_some_and(|since| now.since(since) > SETTLED)
         };
         let leaves = |process: &Process| {
-            // After its drain timeout a node leaves, whatever is under way.
+            // After the drain timeout a node leaves regardless of in-flight work.
             if self.farewells.contains_key(&(process.id, process.start)) {
                 return false;
             }

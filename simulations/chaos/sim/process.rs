@@ -1,7 +1,6 @@
-//! One process of a daemon: the node, the replica of the registry, and what the daemon keeps beside
-//! them.
+//! State of one simulated daemon process: the node, its registry replica and auxiliary state.
 //!
-//! Must know neither the network nor other nodes: the world sends what has to leave.
+//! Has no access to the network or other nodes; the simulator delivers its outputs.
 
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -60,7 +59,7 @@ impl ComponentDefinitions for Components {
     }
 }
 
-/// What one node reports of itself.
+/// A node's self-reported status.
 #[derive(Debug, PartialEq)]
 pub struct NodeStatus {
     info: Option<NodeInfo>,
@@ -75,17 +74,17 @@ pub struct Process {
     pub began: Mono,
     pub node: Node,
     pub writer: Writer,
-    /// How many edits the writer has acknowledged.
+    /// Number of edits acknowledged by the writer.
     pub acknowledged: usize,
-    /// The ways to peers that this node does not reach directly.
+    /// Relay state for peers that are not directly reachable.
     pub detours: BTreeMap<NodeId, Detour>,
-    /// The peers with a connection, and the start of each one's process.
+    /// Connected peers and their start ids.
     pub met: BTreeMap<NodeId, u64>,
     /// For each node, the epoch of the status rows that are held.
     pub epochs: BTreeMap<NodeId, u64>,
-    /// When peers were declared down in the last seconds.
+    /// Times of recent peer failures.
     pub losses: VecDeque<Mono>,
-    /// How many more live members it would take for these losses not to be a mass failure.
+    /// Additional live members needed for these losses not to count as a mass failure.
     pub shortfall: usize,
     pub components: Arc<Components>,
     pub orders: BTreeMap<ComponentName, Orders>,
@@ -102,7 +101,7 @@ pub struct Process {
     /// Requests that arrived at this node and were forwarded to another one.
     pub away: BTreeMap<u64, ForwardedRequest>,
     pub calls: BTreeMap<u64, super::wire::Waits>,
-    /// Whether it accepts requests: the first plan is made.
+    /// Whether it accepts requests, i.e. the first placement plan exists.
     pub is_serving: bool,
     pub stops: bool,
     pub is_draining: bool,
@@ -114,7 +113,7 @@ pub struct Process {
 /// The initial state of a process.
 pub struct InitialState {
     pub me: Peer,
-    /// What people call the node.
+    /// Human-readable node name.
     pub name: String,
     pub replica: Replica,
     pub known: KnownNodes,
@@ -213,7 +212,7 @@ impl Process {
         }
         let membership = self.node.membership();
         let (lost, left) = (self.losses.len(), membership.alive_count() + 1);
-        // `left` is the count at the end of the turn, so the check allows for one more member.
+        // `left` is counted at the end of the tick, so allow for one more member.
         self.shortfall = if lost >= 2 && !membership.is_frozen() {
             (lost * 3).saturating_sub(lost + left + 1)
         } else {
@@ -253,8 +252,8 @@ impl Process {
         }
     }
 
-    /// The run ledger of a schedule. As in the daemon, it is parsed on demand, because most nodes
-    /// never need it.
+    /// Returns a schedule's run history. Parsed lazily, as in the daemon, because most nodes never
+    /// need it.
     pub fn ledger(&self, name: &SourceName) -> Option<&Ledger> {
         let (register, read) = self.ledgers.get(name)?;
         Some(read.get_or_init(|| {
@@ -268,7 +267,7 @@ impl Process {
 
     // ---- for checks ----
 
-    /// Everything that is known of a node's status.
+    /// Returns the local view of a node's status.
     pub fn status_of(&self, node: NodeId) -> NodeStatus {
         let status = self.node.view().status();
         NodeStatus {
@@ -279,7 +278,7 @@ impl Process {
         }
     }
 
-    /// The state in which this node shows one of its instances.
+    /// Returns the state of a local instance.
     pub fn state_of(&self, id: &InstanceId) -> Option<InstanceState> {
         let mut instances = self.node.instances().get(&id.component())?.instances();
         instances.find(|one| one.id == *id).map(|one| one.state)
@@ -338,13 +337,13 @@ impl Process {
         })
     }
 
-    /// How many WebSockets an instance of a component may have.
+    /// Maximum WebSockets per instance of a component.
     pub fn connection_limit(&self, name: &ComponentName) -> u32 {
         let component = self.components.component(name);
         component.map_or(0, |(component, _)| component.connections.get())
     }
 
-    /// Chooses where a request goes that found no free permit on this node, as the proxy does.
+    /// Routes a request that found no free local permit, as the proxy does.
     pub fn destination(
         &mut self,
         name: &ComponentName,

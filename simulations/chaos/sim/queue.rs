@@ -1,9 +1,9 @@
-//! A queue service that behaves like SQS, and the pollers that read it: visibility timeouts,
-//! redelivery in any order, ordered groups, dead letters and lost answers.
+//! Simulated SQS service and its pollers: visibility timeouts, unordered redelivery, FIFO groups,
+//! dead letters and lost responses.
 //!
-//! The pollers are those of the daemon, `maelstrom::source::sqs::consumer::poller`. A message that they deliver becomes
-//! a request like any other. Each source has a prefix, which matches two queues and their dead-letter
-//! queue; one [`Queue`] stores the messages of both.
+//! Uses the daemon's `maelstrom::source::sqs::consumer::poller`; deliveries become ordinary
+//! requests. Each source's prefix matches two queues and their dead-letter queue; one [`Queue`]
+//! stores the messages of both.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU32;
@@ -27,17 +27,17 @@ use crate::net::Host;
 /// After this many receives a message becomes a dead letter.
 const RECEIVES: u32 = 12;
 
-/// How long a received message is invisible, and by how much that time is extended.
+/// Visibility timeout, and the length of each extension.
 const VISIBILITY: Duration = Duration::from_secs(6);
 
-/// The longest wait of a receive. Meanwhile it checks the queue at intervals of `LOOK`.
+/// Long-poll duration. The queue is rechecked every `LOOK`.
 const POLL: Duration = Duration::from_secs(2);
 const LOOK: Duration = Duration::from_millis(200);
 
-/// How many messages of a source may be handled at once.
+/// Maximum in-flight messages per source.
 const CONCURRENCY: NonZeroU32 = NonZeroU32::new(4).expect("not zero");
 
-/// The names of the queues of a source, if they are standard queues and if they are FIFO queues.
+/// Queue names of a source: standard and FIFO variants.
 const NAMES: [[&str; 3]; 2] = [
     ["jobs-a", "jobs-b", "jobs-dead"],
     ["jobs-a.fifo", "jobs-b.fifo", "jobs-dead.fifo"],
@@ -65,9 +65,9 @@ pub struct Queue {
     pub deleted: BTreeSet<u64>,
     pub dead: BTreeSet<u64>,
     next: u64,
-    /// The messages of lost answers. A repeated receive with the same attempt id gets them again.
+    /// Messages from lost responses, returned again to a receive with the same attempt id.
     attempts: BTreeMap<(SourceName, u64, u64), Vec<u64>>,
-    /// Until then the service answers no call.
+    /// End of the service outage.
     pub silent_until: Mono,
 }
 
@@ -88,7 +88,7 @@ impl Poller {
     }
 }
 
-/// Each queue numbers its calls and deliveries by itself. In the world, one number says both.
+/// Packs a queue position and its per-queue call or delivery number into one id.
 fn join(position: usize, number: u64) -> u64 {
     number * 2 + position as u64
 }
@@ -109,8 +109,7 @@ impl Queue {
         self.stored.len()
     }
 
-    /// Called when all faults are over. Messages that were given up before do not count as
-    /// failures; later ones do.
+    /// Resets for the recovery phase. Only messages dead-lettered after this count as failures.
     pub fn calm(&mut self, now: Mono) {
         self.silent_until = now;
         self.dead.clear();
@@ -208,7 +207,7 @@ impl Queue {
         out
     }
 
-    /// Carries out one entry of a call, on the message with this receipt.
+    /// Applies one batch entry to the message with this receipt handle.
     fn entry(
         &mut self,
         now: Mono,
@@ -264,7 +263,7 @@ impl World {
         let Some(process) = self.process(host) else {
             return;
         };
-        // The times are shorter than a definition may have them, so that more happens in a world.
+        // Timeouts are shorter than validation allows, to exercise more behaviour per run.
         let settings = Sqs {
             queue: "jobs".to_owned(),
             prefix: true,
@@ -295,7 +294,7 @@ impl World {
         self.process(host)?.pollers.get_mut(source)
     }
 
-    /// Carries out the outputs of a poller.
+    /// Executes a poller's outputs.
     pub fn run_poller(&mut self, host: Host, source: &SourceName) {
         let Some(at) = index(source) else { return };
         let wall = self.now(host);
@@ -371,7 +370,7 @@ impl World {
             Effect::Deliver { delivery, messages } => {
                 self.deliver_messages(host, source, at, join(position, delivery), &messages);
             }
-            // The component continues to handle it.
+            // The component keeps processing the cancelled delivery.
             Effect::Cancel(_) => {}
             Effect::Delete { call, receipts } => {
                 let delete = |queue: &mut Queue, at: usize| {
@@ -429,8 +428,8 @@ impl World {
             let text = format!("host {host} has {count} messages of {source} at the component");
             self.fail("a poller keeps to the concurrency of its source", text);
         }
-        // Some take longer than the visibility timeout. Not in the final phase: if a single permit serves
-        // everything, the remaining messages would take too long.
+        // Some deliveries outlast the visibility timeout, except in the final phase, where draining
+        // the queue through a single permit would take too long.
         let is_slow = self.chance.below(12) == 0 && !self.is_calm;
         let takes = Duration::from_millis(self.chance.below(if is_slow { 12_000 } else { 400 }));
         let kind = Kind::Delivery(source.clone(), delivery);
@@ -459,7 +458,7 @@ impl World {
         let now = self.net.now();
         let Some(at) = index(source) else { return };
         let answer = if self.queues[at].silent_until > now {
-            // The service may have handed out messages although its answer was lost.
+            // The receive may have succeeded although its response was lost.
             if self.chance.below(2) == 0 {
                 let lost = self.queues[at].receive(now, position(call), max, &mut self.chance);
                 let of = lost
@@ -539,7 +538,7 @@ impl World {
     }
 }
 
-/// Translates the end of a request into the outcome for its message.
+/// Maps a request outcome to a message outcome.
 pub fn outcome(end: &End) -> Outcome {
     match end {
         End::Answered { is_good: true, .. } => Outcome::Done(Report::Good),

@@ -1,6 +1,5 @@
-//! The path of a request: where it arrives, the one hop that it may take, where it waits, which
-//! instance handles it, and the result for its client. The cores make all decisions, and are called
-//! in the same way as by the daemon's proxy.
+//! Simulated request path: ingress, at most one hop, queueing, handling and response. Drives the
+//! same state machines as the daemon's proxy, in the same way.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,23 +24,22 @@ use crate::net::Host;
 
 const MS: Duration = Duration::from_millis(1);
 
-/// How long a client waits.
+/// Client request timeout.
 pub const PATIENCE: Duration = Duration::from_secs(20);
 
-/// How late an answer may be. The core checks deadlines when something happens, and at least this
-/// often.
+/// Tolerated deadline overrun. Deadlines are checked on every event, and at least this often.
 const LATE: Duration = Duration::from_secs(1);
 
 /// How long a node holds a permit for a body that does not arrive.
 const BODY: Duration = Duration::from_secs(5);
 
-/// The pause before a request looks for a node again, as in the proxy.
+/// Delay before routing is retried, as in the proxy.
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// Who sent the request.
+/// Origin of a request.
 #[derive(Debug, Clone)]
 pub enum Kind {
-    /// With `once` it is a POST, which must not be repeated after its body was sent.
+    /// An HTTP client. With `once`, a POST that must not be retried after its body was sent.
     Client {
         once: bool,
     },
@@ -53,26 +51,27 @@ pub enum Kind {
 pub struct Request {
     pub id: u64,
     pub component: ComponentName,
-    /// The host and process that received it.
+    /// The ingress host and process.
     pub entrance: (Host, u64),
     pub takes: Duration,
-    /// Whether the component will answer that it failed.
+    /// Whether the component will respond with an error.
     pub fails: bool,
     pub kind: Kind,
-    /// The messages of the queue that it delivers.
+    /// The queue messages that this request delivers.
     pub messages: Vec<u64>,
     sent: Mono,
     pub deadline: Mono,
-    /// Set if a browser sent it.
+    /// Set for requests from a simulated browser.
     pub visit: Option<Visit>,
     pub dispatch: Dispatch,
-    /// It is a call of another component, and no node has told it that its callee cannot start.
+    /// Whether this is a service mesh call whose callee has not been reported as failing.
     pub may_wait: bool,
-    /// Nodes that refused it since the last pause.
+    /// Nodes that rejected it since the last backoff.
     refused_by: Vec<NodeId>,
     /// Identifies the stream to the other node. Each attempt has a new one.
     hop: u64,
-    /// The core of the entrance redirected the request, and counts it until it waits again or ends.
+    /// Whether the ingress node redirected it. It counts as demand there until it is requeued or
+    /// completes.
     is_redirected: bool,
 }
 
@@ -84,7 +83,7 @@ impl Request {
     }
 }
 
-/// The right to use an instance: one of its permits, or one of its long connections.
+/// A request permit or long-lived connection slot on an instance.
 #[derive(Debug)]
 pub struct Permit {
     pub endpoint: Arc<Endpoint>,
@@ -101,18 +100,18 @@ impl Permit {
     }
 }
 
-/// How a request ended.
+/// Outcome of a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum End {
     Answered {
         is_good: bool,
         version: String,
-        /// The cookie of the response.
+        /// The response's affinity cookie.
         instance: Option<InstanceId>,
     },
     /// It is unknown whether the request was handled.
     Broken,
-    /// The same, because the node that had the request is gone.
+    /// Indeterminate, because the handling node was lost.
     Lost,
     /// The request was not handled.
     Refused,
@@ -123,7 +122,7 @@ pub enum End {
 pub struct ForwardedRequest {
     pub request: Request,
     pub to: NodeId,
-    /// Whether its body was sent, after which some requests must not be repeated.
+    /// Whether the body was sent, after which some requests must not be retried.
     is_sent: bool,
     outstanding: Outstanding,
 }
@@ -216,7 +215,7 @@ impl World {
             ),
         };
         let Some(step) = step else {
-            // The instance of its client is gone.
+            // The sticky instance is gone.
             return self.arrive(host, request);
         };
         match step {
@@ -290,11 +289,10 @@ impl World {
         self.turn(host);
     }
 
-    /// Uses a permit for a request. Only now is the body of a request sent that must not be
-    /// repeated.
+    /// Starts a request under a permit. A non-retryable request's body is sent only now.
     pub fn begin(&mut self, host: Host, permit: Permit, request: Request) {
-        // The same request may come to this node twice, if its first attempt was given up. So each
-        // flight has an id of its own.
+        // An abandoned attempt may bring the same request here twice, so each attempt gets its own
+        // id.
         self.count += 1;
         let (id, entrance, hop) = (self.count, request.entrance.0, request.hop);
         let goes = host == entrance || matches!(request.kind, Kind::Client { once: false });
@@ -319,7 +317,7 @@ impl World {
         }
     }
 
-    /// The other node holds a permit for the request, so its body is sent.
+    /// Sends the body once the peer holds a permit.
     pub fn go(&mut self, host: Host, from: NodeId, id: u64, flight: u64) {
         let Some(process) = self.process(host) else {
             return;
@@ -342,7 +340,7 @@ impl World {
         }
     }
 
-    /// An instance starts to handle the request.
+    /// Starts handling the request on its instance.
     pub fn run(&mut self, host: Host, id: u64) {
         let now = self.net.now();
         let machine = &mut self.machines[host];
@@ -350,8 +348,8 @@ impl World {
             return;
         };
         let Some(instance) = machine.instances.get_mut(&flight.permit.endpoint.instance) else {
-            // The address of the instance no longer answers, so nothing was handled. Report that to
-            // the core, as the proxy does.
+            // The instance is unreachable, so nothing was handled. Report it as suspect, as the
+            // proxy does.
             let instance = flight.permit.endpoint.instance.clone();
             self.later(
                 host,
@@ -373,7 +371,7 @@ impl World {
         instance.woken = 0;
         instance.handled += 1;
         self.book.handles(&flight.request, instance, now);
-        // A job that gets its event after the deadline is ended at once.
+        // A job that receives its event after the deadline is terminated immediately.
         if instance.kind == ComponentKind::Job
             && now < flight.request.deadline
             && let Kind::Run(source, run) = &flight.request.kind
@@ -391,8 +389,7 @@ impl World {
         self.later(host, at, Todo::Ends(id));
     }
 
-    /// Called when a process lost the visibility of a message that a component still handles. Fails
-    /// the world if no fault explains it.
+    /// Checks that a fault explains the expired visibility timeout of an in-flight message.
     pub fn judge_lease(&mut self, message: &str, (host, start): (Host, u64)) {
         let now = self.net.now();
         let machine = &self.machines[host];
@@ -414,7 +411,7 @@ impl World {
         }
     }
 
-    /// The instance finishes the request.
+    /// Completes the request on its instance.
     pub fn ends(&mut self, host: Host, id: u64) {
         let now = self.net.now();
         let Some(flight) = self.machines[host].flights.get(&id) else {
@@ -483,8 +480,7 @@ impl World {
         self.turn(host);
     }
 
-    /// The node that received the request learns how it ended on another node, or that the other
-    /// node did not take it.
+    /// Handles a forwarded request's outcome or rejection on the ingress node.
     pub fn done(
         &mut self,
         host: Host,
@@ -512,7 +508,7 @@ impl World {
                 self.note(host, || {
                     format!("{}: {from} does not take it", away.request.id)
                 });
-                // A node that no longer has the instance of the client may have another one.
+                // A node that lost the sticky instance may still have another one.
                 if away.request.dispatch.instance().is_none() {
                     away.request.refused_by.push(from);
                 }
@@ -523,7 +519,7 @@ impl World {
         }
     }
 
-    /// The connection to a node is lost, and with it all requests that were forwarded there.
+    /// Retries or fails all requests forwarded to a disconnected node.
     pub fn lost(&mut self, host: Host, node: NodeId) {
         let Some(process) = self.process(host) else {
             return;
@@ -628,7 +624,7 @@ impl World {
         }
     }
 
-    /// Fails the world if a request waited past its deadline, unless its process was disturbed.
+    /// Checks that a request did not queue past its deadline on a healthy host.
     fn judge_wait(&mut self, host: Host, request: &Request) {
         let now = self.net.now();
         let late = now.since(request.deadline);
@@ -653,7 +649,7 @@ impl World {
         }
     }
 
-    /// The core sends a waiting request to other nodes.
+    /// Redirects a queued request to other nodes.
     pub fn redirect(&mut self, host: Host, ticket: u64) {
         let Some(mut request) = self.answered_once(host, ticket) else {
             return;
@@ -687,7 +683,7 @@ impl World {
         request
     }
 
-    /// A node does not take the request. The node that received it tries another one or gives up.
+    /// Handles a rejection. The ingress node tries another node or fails the request.
     fn refused(&mut self, by: Host, mut request: Request, failure: Failure) {
         let (entrance, node) = (request.entrance.0, self.machines[by].id);
         if by == entrance {
@@ -705,8 +701,8 @@ impl World {
         self.stream(by, entrance, Message::Done(request.hop, end, None));
     }
 
-    /// Fails the world if a request is given up only because there is no memory for it now, or a call
-    /// because the node of its callee is away.
+    /// Checks that no request fails before its deadline merely for lack of memory, and no mesh call
+    /// because the callee's node is down.
     fn judge_failure(&mut self, request: &Request, failure: &Failure) {
         let has_time = self.net.now().after(LATE) < request.deadline;
         if has_time && matches!(failure, Failure::NoRoom { .. }) {
@@ -719,7 +715,7 @@ impl World {
         }
     }
 
-    /// Tells the core that redirected the request that it is not under way to other nodes any more.
+    /// Notifies the redirecting node that forwarding has finished.
     fn returned(&mut self, request: &mut Request) {
         let (host, start) = request.entrance;
         if std::mem::take(&mut request.is_redirected)
@@ -755,7 +751,7 @@ impl World {
         }
     }
 
-    /// An instance is gone, and all its requests are aborted.
+    /// Aborts all requests of an instance that exited.
     pub fn break_flights(&mut self, host: Host, instance: &InstanceId) {
         let of = |flight: &Flight| flight.permit.endpoint.instance == *instance;
         let ids: Vec<u64> = self.machines[host]

@@ -1,6 +1,6 @@
-//! Revisions that never start, and the way back: reads and writes the registry as
-//! `src/daemon/controllers/rollout.rs` does, and `rollout` decides. Checks what `docs/components.md`
-//! promises of rollouts.
+//! Simulates revisions that never start, and their rollback. Mirrors
+//! `src/daemon/controllers/rollout.rs` around the `rollout` state machine, and checks the
+//! guarantees in `docs/components.md`.
 
 use std::time::Duration;
 
@@ -22,10 +22,10 @@ use super::process::Process;
 use super::world::{Machine, Todo, World};
 use crate::net::Host;
 
-/// The `rollout.deadline` of the worlds.
+/// The simulated `rollout.deadline`.
 pub const DEADLINE: Duration = Duration::from_secs(15);
 
-/// When the runtime gives up an instance that does not become ready: after the deadline.
+/// Readiness timeout of the runtime; longer than the rollout deadline.
 const START_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// After this many failed starts a revision fails, according to the documentation.
@@ -60,7 +60,7 @@ fn revisions_row(name: &ComponentName, all: &Revisions) -> (Key, Option<Row>) {
 }
 
 impl World {
-    /// The component that has revisions. A world has one at most.
+    /// Index of the component with revisions. A scenario has at most one.
     pub fn watched(&self) -> Option<usize> {
         self.script
             .mix
@@ -103,7 +103,7 @@ impl World {
         Some(revisions_row(name, &all))
     }
 
-    /// An instance runs and never becomes ready.
+    /// Simulates an instance that never becomes ready.
     pub fn hangs_at_start(&mut self, host: Host, id: InstanceId) {
         let (name, at) = (id.component(), self.net.now().after(START_TIMEOUT));
         let fact = Fact::StartFailed {
@@ -115,9 +115,9 @@ impl World {
         self.later(host, at, Todo::Runtime(name, fact));
     }
 
-    /// Checks the rollout, now and then again and again.
+    /// Evaluates the rollout and schedules the next evaluation.
     pub fn watch_rollouts(&mut self, host: Host) {
-        // The last checks need a registry that no longer changes.
+        // The final checks need a quiescent registry.
         let Some(index) = self.watched().filter(|_| self.probed.is_empty()) else {
             return;
         };
@@ -203,14 +203,14 @@ impl World {
             status.evidence(name, &current.fingerprint),
             now.wall.since(current.at()),
         );
-        // The worlds have no settings.
+        // Settings are not simulated.
         let decision = evidence
             .decide(&all, (current.number, age), rollout, |_| true)
             .or_else(|| decide(&all, current.number, &observed?, rollout, |_| true))?;
         Some((all, current, decision))
     }
 
-    /// Fails the world if a decision contradicts what the world knows of the versions.
+    /// Checks a rollout decision against the ground truth.
     fn judge_decision(
         &mut self,
         host: Host,
@@ -246,7 +246,8 @@ impl World {
                 "a rollback goes to a revision that worked"
             }
             (Outcome::Failed { problem }, _) if works(current) => {
-                // The owner may not hear that an instance is ready, or the only one may have crashed.
+                // The owner may have missed the readiness report, or the only instance may have
+                // crashed.
                 let may_be_late = now.since(self.put_at[version]) >= DEADLINE
                     && (crashes > 0 || !self.machines.iter().all(is_well));
                 if crashes >= FAILED_STARTS || (problem.starts_with("not ready") && may_be_late) {
@@ -271,7 +272,7 @@ impl World {
         self.fail(property, text);
     }
 
-    /// The current revision on the first host, if it never starts.
+    /// The current revision on the first host, if it is one that always fails to start.
     fn broken_revision(&self) -> Option<(usize, Revision)> {
         let index = self.watched()?;
         let (_, current) = revisions(self.machines[0].process.as_ref()?, &component(index))?;
@@ -280,8 +281,8 @@ impl World {
             .then_some((index, current))
     }
 
-    /// Puts a revision that works, as an operator does, if the cluster had none to go back to or has no
-    /// reason to try the broken one. The cluster must end all other rollouts by itself.
+    /// Deploys a working revision, as an operator would, if there is no rollback target or the
+    /// broken revision is never started. All other rollouts must resolve automatically.
     pub fn repair_revision(&mut self) {
         if let Some((index, broken)) = self.broken_revision()
             && (broken.has_failed()
@@ -292,7 +293,7 @@ impl World {
         }
     }
 
-    /// Checks that the current revision is one that starts.
+    /// Checks that the current revision is able to start.
     pub fn check_revision(&self) -> Result<(), String> {
         match self.broken_revision() {
             Some((_, broken)) => Err(format!(

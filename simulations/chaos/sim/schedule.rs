@@ -1,5 +1,4 @@
-//! Schedules on the node that works their partition: carries out what `maelstrom::source::cron::Worker`
-//! wants.
+//! Drives `maelstrom::source::cron::Worker` on the node that owns a schedule's partition.
 
 use std::time::Duration;
 
@@ -22,20 +21,20 @@ use super::wire::{Ask, Waits};
 use super::world::{Todo, World};
 use crate::net::Host;
 
-/// How long a job is looked for that may go on without its sender, the pause between two questions,
-/// and how long its result is kept: as in `src/source/delivery.rs` and `src/supervisor/job.rs`.
+/// Lookup timeout, poll interval and result retention for jobs that outlive their sender, as in
+/// `src/source/delivery.rs` and `src/supervisor/job.rs`.
 const SEARCH: Duration = Duration::from_secs(16);
 const PAUSE: Duration = Duration::from_millis(500);
 const RESULT_KEPT: Duration = Duration::from_secs(15);
 
-/// The job that has the event of a run.
+/// The job instance executing a run.
 #[derive(Debug)]
 pub struct RunningJob {
     pub host: Host,
     pub instance: InstanceId,
-    /// When a node sent its event.
+    /// Dispatch time of its event.
     pub sent: Mono,
-    /// Whether it was successful, and when it ended.
+    /// Success flag and exit time.
     pub result: Option<(bool, Mono)>,
 }
 
@@ -62,7 +61,7 @@ impl World {
             incarnation: process.start,
         };
         let rng = process.rng.child("schedule");
-        // The node may still have runs from the last time.
+        // The worker may still have runs from a previous ownership.
         process
             .schedule_workers
             .entry(name.clone())
@@ -74,7 +73,7 @@ impl World {
         self.work_schedule(host, name, Input::Start);
     }
 
-    /// Passes an input to the worker of a schedule, and carries out what it wants.
+    /// Passes an input to a schedule's worker and executes its outputs.
     pub fn work_schedule(&mut self, host: Host, name: &SourceName, input: Input) {
         let now = self.now(host);
         let Some(process) = self.process(host) else {
@@ -106,7 +105,7 @@ impl World {
                     self.note(host, || format!("{name}: sends {}", run.id()));
                     self.judge_send(host, name, &run);
                     self.book.sent.insert(name.clone(), now.mono);
-                    // A job outlives a restart more often if it takes its time.
+                    // Longer jobs are more likely to outlive a restart.
                     let longest = if facts.kind == ComponentKind::Job {
                         2_500
                     } else {
@@ -124,7 +123,7 @@ impl World {
                     self.seen.note("run of a job taken over");
                     self.await_job(host, name, &run, now.mono.after(SEARCH), End::Lost);
                 }
-                // The component continues to handle it.
+                // The component keeps processing the cancelled run.
                 Output::Cancel(_) => {}
                 Output::Report { text, .. } => {
                     if text.contains("gave permission") {
@@ -153,10 +152,9 @@ impl World {
         }
     }
 
-    /// Fails the world if a node that stood still fires what others have fired meanwhile. Without room
-    /// on any disk, nobody could write down what was fired; and runs that a clock has dated far ahead
-    /// take the place of the true ones in the ledger. What both sides of a partition have decided may
-    /// be repeated, however late it is sent.
+    /// Checks that a stalled node does not refire runs that others fired meanwhile. Exempt: all
+    /// disks full (nothing could be recorded), clock skew (future-dated runs evict real ones from
+    /// the history), and runs decided on both sides of a partition, however late they are sent.
     fn judge_send(&mut self, host: Host, name: &SourceName, run: &Run) {
         let now = self.net.now();
         let is_well = |since: Mono| now.since(since) > TOGETHER;
@@ -182,8 +180,8 @@ impl World {
         }
     }
 
-    /// Fails the world if a run starts again although its job goes on or was successful, and nothing worse
-    /// has happened than that daemons were restarted.
+    /// Checks that a run is not retried while its job is running or has succeeded, if the only
+    /// faults were daemon restarts.
     pub fn judge_again(&mut self, source: &SourceName, run: &Run) {
         let now = self.net.now();
         let mut jobs = self.jobs.iter();
@@ -198,8 +196,8 @@ impl World {
             of == source && *id == run.id() && *attempt < run.attempt && counts && is_there
         });
         let Some((_, job)) = earlier else { return };
-        // Longer than a job is looked for. During a fault several nodes may have sent the run, and an
-        // attempt that failed is retried.
+        // Longer than the job lookup timeout. During a fault several nodes may have sent the run,
+        // and failed attempts are retried.
         let is_healthy = now.since(self.harmed_at) > SEARCH + TOGETHER && job.sent > self.harmed_at;
         if is_healthy && !self.torn && self.air.loss <= 100 && !self.book.has_wrong_clock {
             let text = format!(
@@ -238,13 +236,12 @@ impl World {
                 let ask = Ask::Grant(source.clone(), id);
                 self.ask(host, node, ask, Waits::Grant(source, id));
             }
-            // The request of the run starts one as well.
+            // The run's request starts an instance anyway.
             Call::StartInstance => {}
         }
     }
 
-    /// Replaces the recorded runs of a schedule, unless they have changed. A disk that hangs returns
-    /// from this when it works again.
+    /// Compare-and-swaps a schedule's run history. Deferred while the disk hangs.
     pub fn record_runs(&mut self, host: Host, name: &SourceName, old: Ledger, new: Ledger) {
         if let Some((_, until)) = self.machines[host].hangs {
             return self.later(host, until, Todo::Records(name.clone(), old, new));
@@ -261,7 +258,7 @@ impl World {
         self.work_schedule(host, name, input);
     }
 
-    /// Grants a planned time if that is allowed. The grant is durable when this returns.
+    /// Grants a scheduled time if allowed. The grant is durable on return.
     pub fn grants(&mut self, host: Host, name: &SourceName, id: RunId) -> bool {
         let now = self.now(host).wall;
         let Some(ledger) = self
@@ -296,8 +293,7 @@ impl World {
         self.end_run(host, name, run, end);
     }
 
-    /// Waits for the result of a job that may go on without its sender. `end`: how the run ended if no
-    /// node has the job.
+    /// Awaits a job that may have outlived its sender. `end` is the outcome if no node has the job.
     pub fn await_job(&mut self, host: Host, name: &SourceName, run: &Run, until: Mono, end: End) {
         let now = self.net.now();
         let Some(job) = self.jobs.get(&(name.clone(), run.key())) else {
@@ -349,7 +345,7 @@ impl World {
             format: 1,
             bytes: ledger.encode().into(),
         };
-        // The ledger keeps the latest ends only, and many runs may end at once.
+        // The history retains only the latest outcomes, and many runs may finish at once.
         let before = self.process(host).and_then(|process| process.ledger(name));
         let open = before.map_or_else(Vec::new, |before| before.open().to_vec());
         let is_full = ledger.ended().len() >= KEPT;
@@ -357,7 +353,7 @@ impl World {
         let dropped = dropped.filter(|id| is_full && ledger.run(*id).is_none());
         let ended = ledger.ended().iter().map(Ended::id);
         let ends: Vec<_> = dropped.chain(ended).map(|id| (name.clone(), id)).collect();
-        // Of many times that are skipped at once, it keeps the latest only, too.
+        // Likewise, only the latest of many skipped runs are retained.
         let is_new = |end: &&Ended| before.is_some_and(|before| !before.is_done(end.id()));
         let skipped = ledger
             .ended()

@@ -1,16 +1,16 @@
-//! The script of one world, drawn from a seed: the mix of faults, and which host does what when.
+//! Scenario scripts generated from a seed: configuration and timed actions.
 //!
-//! A script is plain data that can be stored, replayed and reduced. The world that plays it draws
-//! no random numbers that would change the steps. Must not know how a step is carried out.
+//! A script is plain data that can be stored, replayed and shrunk. Randomness during execution
+//! never changes its steps.
 
 use maelstrom::base::rng::Rng;
 use maelstrom::model::component::Kind;
 use serde::{Deserialize, Serialize};
 
-/// Everything that is needed to play a world again.
+/// A complete, replayable scenario.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Script {
-    /// Decides everything that the steps leave open, such as packet delays and start times.
+    /// Seeds all remaining randomness, such as packet delays and start times.
     pub seed: u64,
     pub hosts: usize,
     pub mix: Mix,
@@ -18,16 +18,16 @@ pub struct Script {
     pub steps: Vec<Step>,
 }
 
-/// The general conditions of a world.
+/// Environment and workload of a scenario.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Mix {
     pub weather: Air,
     /// Hosts with odd and even numbers are in different zones, this many milliseconds apart. With 0
     /// all are in one zone.
     pub zones_ms: u64,
-    /// The largest difference between clocks at the beginning, in milliseconds.
+    /// The maximum initial clock skew, in milliseconds.
     pub skew_ms: u64,
-    /// By how much clocks drift apart per second, in microseconds.
+    /// Clock drift in microseconds per second.
     pub drift_us: u64,
     /// The age at which tombstones may be removed.
     pub keep_deletes_ms: u64,
@@ -35,8 +35,7 @@ pub struct Mix {
     pub schedules: Vec<Plan>,
     /// One entry for each queue: whether it is a FIFO queue.
     pub queues: Vec<bool>,
-    /// Hosts behind a router that forwards no port: another host reaches them once they have sent
-    /// something to it.
+    /// Hosts behind NAT, reachable only by hosts they have contacted first.
     #[serde(default)]
     pub behind_routers: Vec<usize>,
 }
@@ -44,7 +43,7 @@ pub struct Mix {
 /// The conditions of the network. Like `net::Weather`, but serializable.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub struct Air {
-    /// How many of 1,000 packets are lost, and how many arrive twice.
+    /// Packet loss per mille; `twice` is the duplication rate.
     pub loss: u64,
     pub twice: u64,
     pub slowest_us: u64,
@@ -69,17 +68,17 @@ pub struct Shape {
     pub memory_mib: u64,
     /// Whether it is a strict singleton.
     pub strict: bool,
-    /// How many of 100 starts fail.
+    /// Percentage of starts that fail.
     pub bad_starts: u64,
-    /// The host that its definition names, and has its data.
+    /// The host it is bound to, which holds its data.
     #[serde(default)]
     pub home: Option<usize>,
-    /// Whether it has revisions, and the nodes watch its rollouts.
+    /// Whether it has revisions and automatic rollback.
     #[serde(default)]
     pub rolls_back: bool,
 }
 
-/// Why no instance of a revision ever becomes ready.
+/// Failure mode of a revision that never becomes ready.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Defect {
@@ -101,11 +100,11 @@ pub struct Step {
     pub act: Act,
 }
 
-/// One thing that happens. Hosts, components and queues are numbered from 0.
+/// A fault or operation. Hosts, components and queues are indexed from 0.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "act", rename_all = "kebab-case")]
 pub enum Act {
-    /// The machine loses power, and everything that runs on it ends.
+    /// The machine loses power, killing all its processes.
     Power {
         host: usize,
         back_ms: u64,
@@ -122,7 +121,7 @@ pub enum Act {
         host: usize,
         back_ms: u64,
     },
-    /// The daemon is stopped gracefully: it finishes its requests and says goodbye.
+    /// The daemon drains its requests and leaves gracefully.
     Stop {
         host: usize,
         back_ms: u64,
@@ -132,13 +131,14 @@ pub enum Act {
         host: usize,
         ms: u64,
     },
-    /// No packet passes between these hosts and the others. With `one_way`, only packets to these
-    /// hosts are lost.
+    /// Partitions these hosts from the rest. With `one_way`, only their inbound packets are
+    /// dropped.
     Split {
         side: Vec<usize>,
         one_way: bool,
     },
-    /// No packet passes from one host to another, and back with `both_ways`. All others see both.
+    /// Cuts the link from one host to another, and the reverse with `both_ways`. Other links are
+    /// unaffected.
     Link {
         from: usize,
         to: usize,
@@ -148,7 +148,7 @@ pub enum Act {
     Move {
         host: usize,
     },
-    /// One host sees both halves of the others, which do not see each other.
+    /// Partitions the other hosts into two halves that both still reach this one.
     Bridge {
         host: usize,
     },
@@ -171,7 +171,7 @@ pub enum Act {
         host: usize,
         by_ms: i64,
     },
-    /// The disk refuses writes for a while.
+    /// The disk is temporarily full.
     Full {
         host: usize,
         ms: u64,
@@ -181,7 +181,7 @@ pub enum Act {
         host: usize,
         back_ms: u64,
     },
-    /// No write to the disk returns for a while.
+    /// Disk writes temporarily block.
     Hang {
         host: usize,
         ms: u64,
@@ -204,27 +204,27 @@ pub enum Act {
         host: usize,
         of: usize,
     },
-    /// The host runs the next release from now on, and sends rows that others do not know.
+    /// The host upgrades to the next release and sends row kinds unknown to the others.
     Upgrade {
         host: usize,
     },
-    /// A component is put, each time in another version.
+    /// Puts a new version of a component.
     Put {
         host: usize,
         component: usize,
     },
-    /// A component is put in a version that never starts.
+    /// Deploys a revision that always fails to start.
     PutBroken {
         host: usize,
         component: usize,
         defect: Defect,
     },
-    /// Puts a revision that starts, and answers every request with an error.
+    /// Deploys a revision that starts but fails every request.
     PutErring {
         host: usize,
         component: usize,
     },
-    /// Two hosts put the same component at the same moment.
+    /// Two hosts write the same component concurrently.
     Clash {
         host: usize,
         other: usize,
@@ -244,7 +244,7 @@ pub enum Act {
         host: usize,
         component: usize,
     },
-    /// An operator ends the instances of a component that run now.
+    /// An operator terminates a component's current instances.
     End {
         host: usize,
         component: usize,
@@ -255,7 +255,7 @@ pub enum Act {
         to: usize,
         takes_ms: u64,
     },
-    /// A row that no code interprets is put or deleted, which tests the registry itself.
+    /// Writes or deletes an opaque row, to exercise the registry itself.
     Note {
         host: usize,
         key: usize,
@@ -273,7 +273,7 @@ pub enum Act {
         host: usize,
         of: usize,
     },
-    /// Requests arrive at almost the same time.
+    /// A burst of requests.
     Ask {
         host: usize,
         component: usize,
@@ -289,7 +289,7 @@ pub enum Act {
         stays_ms: u64,
         pause_ms: u64,
         has_websocket: bool,
-        /// They are instances on this host that call the service, and no browsers.
+        /// If set, the clients are service mesh callers on this host instead of browsers.
         #[serde(default)]
         caller: Option<usize>,
     },
@@ -298,26 +298,26 @@ pub enum Act {
         queue: usize,
         count: usize,
     },
-    /// The queue service answers no call for a while.
+    /// A temporary outage of the queue service.
     Outage {
         ms: u64,
     },
 }
 
-/// When the faults begin. All nodes know each other by then.
+/// Start of fault injection. Membership has converged by then.
 pub const BEGIN_MS: u64 = 6_000;
 
-/// How long nothing happens before what must go well in a healthy cluster.
+/// Fault-free period before operations that must succeed in a healthy cluster.
 const QUIET_MS: u64 = 14_000;
 
-/// How long no disk of a cluster has room, if that happens.
+/// Duration of a cluster-wide disk-full fault.
 const FULL_MS: u64 = 90_000;
 
 /// The mean time between two steps.
 const PACE_MS: u64 = 450;
 
 impl Act {
-    /// Whether a healthy cluster goes through it without a run that is lost.
+    /// Whether a healthy cluster survives this action without losing a run.
     pub fn is_harmless(&self) -> bool {
         matches!(
             self,
@@ -334,9 +334,8 @@ impl Act {
 }
 
 impl Script {
-    /// Draws the world of a seed. Each seed has its own kinds of faults and their frequencies, so
-    /// that some worlds are full of one kind. If all faults had the same rate everywhere, failures
-    /// that need many of one kind would stay hidden.
+    /// Generates a scenario from a seed, using swarm testing: each seed has its own fault kinds and
+    /// weights. Uniform rates would hide bugs that need many faults of one kind.
     pub fn draw(seed: u64, hosts: (usize, usize)) -> Self {
         let mut root = Rng::from_seed(seed);
         let mut rng = root.child("mix");
@@ -360,7 +359,7 @@ impl Script {
         }
         while at < end {
             let act = match rng.below(10) {
-                // Operators and clients continue, whatever happens.
+                // Operator and client activity continues regardless of faults.
                 0..=6 => draw_operation(&mix, hosts, &mut rng),
                 _ => match pick(&weights, &mut rng) {
                     Some(SLEEP) => {
@@ -374,8 +373,8 @@ impl Script {
             steps.extend(act.map(|act| Step { at_ms: at, act }));
             at += rng.below(2 * PACE_MS);
         }
-        // docs/operations.md forbids both in one cluster: others would take new changes of the restored
-        // node for old ones.
+        // docs/operations.md forbids combining a far-future clock with a disk restore: peers would
+        // treat the restored node's new writes as old.
         let is_ahead =
             |step: &Step| matches!(step.act, Act::Clock { by_ms, .. } if by_ms >= HOUR_MS);
         if steps.iter().any(is_ahead) {
@@ -385,7 +384,7 @@ impl Script {
         if rng.below(3) == 0 {
             steps.extend(draw_surroundings(hosts, end, &mut rng));
         }
-        // All know the first two hosts by name.
+        // The first two hosts are the seeds, so they stay reachable.
         let mut mix = mix;
         if rng.below(4) == 0 {
             mix.behind_routers = (2..hosts).filter(|_| rng.below(3) == 0).collect();
@@ -402,7 +401,7 @@ impl Script {
         let mut rng = root.child("data");
         if rng.below(4) == 0 {
             steps.extend(draw_data(&mut mix, hosts, end, &mut rng));
-            // With its disk, the data of a node are gone.
+            // A wipe would destroy the volume.
             steps.retain(|step| !matches!(step.act, Act::Wipe { .. }));
         }
         let mut rng = root.child("quiet");
@@ -423,7 +422,7 @@ impl Script {
             steps.extend(draw_calls(&mix, hosts, end, &mut rng));
         }
         let mut rng = root.child("moves");
-        // A node with an old disk would take an old copy for the latest one.
+        // A rolled-back node would mistake a stale volume copy for the latest.
         let is_rollback = |step: &Step| matches!(step.act, Act::Rollback { .. });
         if rng.below(3) > 0 && !steps.iter().any(is_rollback) {
             steps.extend(draw_moves(&mix, hosts, end, &mut rng));
@@ -437,10 +436,10 @@ impl Script {
         }
     }
 
-    /// Checks that a script names only hosts, components and queues that it has.
+    /// Validates all host, component and queue indexes.
     ///
     /// # Errors
-    /// The first step that does not.
+    /// The first step with an index out of range.
     pub fn check(&self) -> Result<(), String> {
         let (components, queues) = (
             self.mix.components.len() as u64,
@@ -470,8 +469,8 @@ impl Script {
     }
 }
 
-/// A machine loses its network, is suspended, and wakes with outdated knowledge long after the
-/// network is repaired.
+/// Isolates and suspends a machine, which resumes with stale state long after the network has
+/// healed.
 fn sleep(at: u64, host: usize) -> [Step; 3] {
     let step = |after: u64, act: Act| Step {
         at_ms: at + after,
@@ -554,10 +553,10 @@ impl Mix {
     }
 }
 
-/// How many kinds of faults [`draw_fault`] knows.
+/// Number of fault kinds for [`draw_fault`].
 const KINDS: u64 = 19;
 
-/// The kind that takes several steps, see [`sleep`].
+/// The multi-step fault kind; see [`sleep`].
 const SLEEP: u64 = 18;
 
 fn pick(weights: &[u64], rng: &mut Rng) -> Option<u64> {
@@ -578,8 +577,8 @@ fn draw_fault(kind: u64, mix: &Mix, hosts: usize, rng: &mut Rng) -> Option<Act> 
     let host = rng.below(hosts as u64) as usize;
     let other = (host + 1 + rng.below(hosts as u64 - 1) as usize) % hosts;
     let back_ms = 50 + rng.below(2) * rng.below(12_000) + rng.below(1_500);
-    // Grants and votes are lost with a disk, as docs/event-sources.md says, so worlds that depend
-    // on them keep their disks.
+    // Losing a disk loses its grants and votes (see docs/event-sources.md), so scenarios that
+    // depend on them never lose disks.
     let keeps_grants = mix.schedules.iter().any(|plan| plan.at_most_once)
         || mix.components.iter().any(|shape| shape.strict);
     Some(match kind {
@@ -643,7 +642,7 @@ fn draw_fault(kind: u64, mix: &Mix, hosts: usize, rng: &mut Rng) -> Option<Act> 
     })
 }
 
-/// Faults that others should not notice: single links, new addresses, and disks that hang.
+/// Generates faults that should be masked: cut links, address changes and hung disks.
 fn draw_surroundings(hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec<Step> {
     let kind = rng.below(4);
     let draw = |rng: &mut Rng| {
@@ -667,7 +666,7 @@ fn draw_surroundings(hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec<Step> {
     (0..1 + rng.below(4)).map(|_| draw(rng)).collect()
 }
 
-/// What operators want of some components beside their definitions.
+/// Generates operator overrides: stop, start and terminate.
 fn draw_orders(mix: &Mix, hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec<Step> {
     let draw = |rng: &mut Rng| {
         let host = rng.below(hosts as u64) as usize;
@@ -683,7 +682,7 @@ fn draw_orders(mix: &Mix, hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec<Step>
     (0..2 + rng.below(6)).map(|_| draw(rng)).collect()
 }
 
-/// A component that belongs to one host, and hosts that are renamed.
+/// Adds a node-bound component and generates host renames.
 fn draw_data(mix: &mut Mix, hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec<Step> {
     let (component, home) = (mix.components.len(), rng.below(hosts as u64) as usize);
     mix.components.push(Shape {
@@ -702,7 +701,7 @@ fn draw_data(mix: &mut Mix, hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec<Ste
         let other = (host + 1 + rng.below(hosts as u64 - 1) as usize) % hosts;
         let act = match rng.below(3) {
             0 => Act::Put { host, component },
-            // Often it is the home that is renamed, or another host gets its name.
+            // Rename the bound host, or give its name to another host.
             1 => Act::Rename { host: home, other },
             _ => Act::Rename { host, other: home },
         };
@@ -720,8 +719,8 @@ fn draw_data(mix: &mut Mix, hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec<Ste
     std::iter::once(first).chain(others).collect()
 }
 
-/// Moves of the volume of the component that has a home, if there is one. Requests come meanwhile, and
-/// often a daemon is killed.
+/// Generates volume moves for the node-bound component, if any, with concurrent requests and daemon
+/// kills.
 fn draw_moves(mix: &Mix, hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec<Step> {
     let Some(component) = mix.components.iter().position(|one| one.home.is_some()) else {
         return Vec::new();
@@ -757,7 +756,7 @@ fn draw_moves(mix: &Mix, hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec<Step> 
     steps
 }
 
-/// Browsers that use a service, while the service is changed and other clients come.
+/// Generates browser sessions, with concurrent deploys and other traffic.
 fn draw_visits(mix: &Mix, hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec<Step> {
     let services =
         (0..mix.components.len()).filter(|one| mix.components[*one].kind == Kind::Service);
@@ -781,7 +780,7 @@ fn draw_visits(mix: &Mix, hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec<Step>
             _ => Act::Visit {
                 component,
                 count: 1 + rng.below(4) as usize,
-                // All pages are closed soon after the last fault, and before a drain timeout ends.
+                // Sessions end soon after the last fault, before a drain timeout expires.
                 stays_ms: (2_000 + rng.below(40_000)).min(end_ms + 5_000 - at_ms),
                 pause_ms: [1_500, 5_000, 30_000][rng.below(3) as usize],
                 has_websocket: rng.below(3) > 0,
@@ -793,7 +792,7 @@ fn draw_visits(mix: &Mix, hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec<Step>
     (0..4 + rng.below(8)).map(|_| draw(rng)).collect()
 }
 
-/// Components that call a service, if possible one that lives on one host, whose daemon is then killed.
+/// Generates service mesh calls, preferring a node-bound callee whose daemon is then killed.
 fn draw_calls(mix: &Mix, hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec<Step> {
     let services = mix.components.iter().enumerate();
     let services = services.filter(|(_, shape)| shape.kind == Kind::Service && !shape.rolls_back);
@@ -822,8 +821,8 @@ fn draw_calls(mix: &Mix, hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec<Step> 
     (0..2 + rng.below(5)).map(|_| draw(rng)).collect()
 }
 
-/// A component of which some revisions never start. Often the next one is put before the last one is
-/// judged.
+/// Adds a component with some revisions that never start, often superseded before they are
+/// evaluated.
 fn draw_rollouts(mix: &mut Mix, hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec<Step> {
     let (component, min) = (mix.components.len(), rng.below(4) as u32);
     mix.components.push(Shape {
@@ -867,7 +866,7 @@ fn draw_rollouts(mix: &mut Mix, hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec
     steps
 }
 
-/// Visitors before and after a release, which often answers them with errors.
+/// Generates traffic around a deploy whose revision often returns errors.
 fn draw_trial(component: usize, hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec<Step> {
     let (mut at_ms, is_erring) = (BEGIN_MS + rng.below(end_ms - BEGIN_MS), rng.below(3) > 0);
     let step = |index| {
@@ -910,7 +909,7 @@ fn draw_quiet(hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec<Step> {
     steps
 }
 
-/// Machines that lose memory, or a cluster in which no disk has room.
+/// Generates resource exhaustion: reduced memory, or all disks full.
 fn draw_shortage(hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec<Step> {
     if rng.below(2) == 0 {
         let draw = |rng: &mut Rng| Step {
@@ -922,7 +921,7 @@ fn draw_shortage(hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec<Step> {
         };
         return (0..hosts).map(|_| draw(rng)).collect();
     }
-    // After all other faults, so that nothing else can be the reason why a schedule rests.
+    // Runs after all other faults, so that nothing else can explain a stalled schedule.
     let step = |after: u64, act: Act| Step {
         at_ms: end_ms + after,
         act,

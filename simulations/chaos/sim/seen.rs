@@ -1,8 +1,8 @@
-//! Counts of what happened, by name. A run proves nothing about something that never happened.
+//! Named coverage counters. A run proves nothing about situations it never reached.
 
 use std::collections::BTreeMap;
 
-/// What must happen in at least one world of a long run. Otherwise the run does not test it.
+/// Coverage points that a long seed search must hit at least once.
 pub const SOMETIMES: &[&str] = &[
     "answered",
     "a request failed",

@@ -1,5 +1,6 @@
-//! A revision that starts and answers with errors: counts answers and asks the standby as
-//! `src/proxy/forward/sender.rs` does, and `rollout::Evidence` decides. Checks what `docs/monitoring.md` promises.
+//! Simulates bake time for a revision that returns errors. Counts responses and falls back to the
+//! standby like `src/proxy/forward/sender.rs`, feeding `rollout::Evidence`. Checks the guarantees
+//! in `docs/monitoring.md`.
 
 use std::time::Duration;
 
@@ -13,11 +14,11 @@ use super::script::Act;
 use super::world::World;
 use crate::net::Host;
 
-/// The `rollout.trial` of the worlds.
+/// The simulated bake time (`rollout.trial`).
 pub const TRIAL: Duration = Duration::from_secs(4);
 
 impl World {
-    /// Counts the answer of a flight. Returns whether its client gets an error because the revision is bad.
+    /// Records a response. Returns whether the client gets an error due to the bad revision.
     pub fn count_answer(&mut self, host: Host, flight: u64) -> bool {
         let machine = &self.machines[host];
         let (Some(flight), Some(process)) = (machine.flights.get(&flight), &machine.process) else {
@@ -49,7 +50,7 @@ impl World {
         !is_answered
     }
 
-    /// Fails the world if a decision by answers contradicts what the world knows of the revision.
+    /// Checks a bake verdict against the ground truth.
     pub fn judge_trial(&mut self, host: Host, current: &Revision, decision: &Decision) {
         let is_erring = self.erring.as_ref() == Some(&current.fingerprint);
         let property = match decision.outcome {
@@ -71,7 +72,8 @@ impl World {
         );
     }
 
-    /// If the current revision answers with errors: its component, and whether the cluster can take it back.
+    /// If the current revision returns errors, returns its component and whether automatic rollback
+    /// applies.
     fn erring_revision(&self) -> Option<(usize, bool)> {
         let index = self.watched()?;
         let (all, current) = revisions(self.machines[0].process.as_ref()?, &component(index))?;
@@ -80,7 +82,8 @@ impl World {
         (self.erring.as_ref() == Some(&current.fingerprint)).then_some((index, is_judged))
     }
 
-    /// Visitors come to a revision that answers with errors. If the cluster cannot take it back, an operator does.
+    /// Sends traffic to an erroring revision, or replaces it manually if automatic rollback does
+    /// not apply.
     pub fn visit_erring_revision(&mut self) {
         match self.erring_revision() {
             Some((component, true)) if !self.is_memory_scarce() => self.act(&Act::Ask {

@@ -1,5 +1,5 @@
-//! One turn of a node: carries out everything that the node and the registry writer want, until they
-//! want nothing more.
+//! One node tick: executes the outputs of the node and the registry writer until both are
+//! quiescent.
 
 use std::time::Duration;
 
@@ -24,7 +24,7 @@ use crate::net::Host;
 const MS: Duration = Duration::from_millis(1);
 
 impl Process {
-    /// When the node or the registry writer needs the next call.
+    /// Earliest timeout of the node and the registry writer.
     fn due(&self) -> Option<Mono> {
         let writer = self.writer.poll_timeout();
         writer.into_iter().chain(self.node.poll_timeout()).min()
@@ -32,7 +32,7 @@ impl Process {
 }
 
 impl World {
-    /// Runs a turn of a host. If its actions request another turn, that follows after this one.
+    /// Runs one tick on a host. Re-entrant calls are deferred until it completes.
     pub fn turn(&mut self, host: Host) {
         if let Some(deferred) = &mut self.deferred_turns {
             deferred.insert(host);
@@ -201,7 +201,7 @@ impl World {
 
     // ---- instances ----
 
-    /// Carries out what a component needs, in the runtime or the proxy.
+    /// Executes a component effect in the simulated runtime or proxy.
     fn component_effect(&mut self, host: Host, name: &ComponentName, effect: Effect) {
         let now = self.net.now();
         let ms = |world: &mut Self, least: u64, most: u64| {
@@ -237,7 +237,7 @@ impl World {
                     self.hangs_at_start(host, id);
                 } else if defect.is_some() || (!self.is_calm && self.chance.below(100) < bad) {
                     let (phase, reason) = (Phase::Start, "it does not start".to_owned());
-                    // The next process of the daemon sees that it ended.
+                    // The exit is also visible to a restarted daemon.
                     let exits = Todo::Exits(id.clone(), false);
                     self.net
                         .later(host, ready, Message::Todo(None, exits.into()));
@@ -267,7 +267,7 @@ impl World {
             Effect::Watch(id, ..) => {
                 let ready = ms(self, 1, 50);
                 let instance = self.machines[host].instances.get(&id);
-                // A job answers only if it still waits for its event.
+                // A job reports ready only while still waiting for its event.
                 let has_event = |one: &Instance| one.kind == ComponentKind::Job && one.handled > 0;
                 if instance.is_some_and(|one| self.defects.contains_key(&one.version)) {
                     self.hangs_at_start(host, id);
@@ -277,15 +277,15 @@ impl World {
             }
             Effect::Stop(id, _) => {
                 self.stops(host, name, &id);
-                // Some take as long as they are allowed to.
+                // Some instances use the full grace period.
                 let slowest = [300, 300, 300, 2_000][self.chance.below(4) as usize];
                 let gone = ms(self, 1, slowest);
                 self.ends_at(host, gone, &id);
                 self.later(host, gone, runtime(name, Fact::Stopped(id, Ok(()))));
             }
             Effect::Discard(id) => {
-                // The component is deleted, so the core no longer knows how much memory the
-                // instance reserves.
+                // The component is deleted, so the instance's memory reservation is no longer
+                // tracked.
                 self.forget_memory(host, &id);
                 let gone = ms(self, 1, 300);
                 self.ends_at(host, gone, &id);

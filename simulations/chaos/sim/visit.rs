@@ -1,10 +1,10 @@
-//! Browsers: clients that keep the cookie of their instance, come through any host, and hold
-//! WebSockets open. Checks what `docs/components.md` and `docs/applications.md` promise them.
+//! Simulated browsers: sticky-session clients that enter through any host and hold WebSockets open.
+//! Checks the guarantees in `docs/components.md` and `docs/applications.md`.
 //!
-//! A component that calls another one is played as such a client too: it stays on its host, keeps no
-//! cookie, and its TCP connection holds the callee as a WebSocket does.
+//! Service mesh callers use the same model, with a fixed host, no cookie, and a TCP connection in
+//! place of the WebSocket.
 //!
-//! Their requests take the path of all others, in `request`.
+//! Requests take the normal path in `request`.
 
 use std::time::Duration;
 
@@ -21,45 +21,45 @@ use super::wire::Message;
 use super::world::{Todo, World};
 use crate::net::Host;
 
-/// How long a client waits for its instance, according to the documentation.
+/// Documented maximum wait for the sticky instance.
 const WAITS: Duration = Duration::from_secs(10);
 
-/// How many sweeps, a second apart, may leave a WebSocket open after its instance began to leave: the
-/// documentation says ten seconds.
+/// Maximum one-second sweeps that a WebSocket may stay open on a draining instance; the documented
+/// limit is ten seconds.
 const SWEEPS_MAX: u32 = 10;
 
-/// The idle time after which a service of the worlds is frozen.
+/// Idle time before a simulated service is frozen.
 const IDLE: Duration = Duration::from_secs(2);
 
 #[derive(Debug)]
 pub struct Browser {
     component: ComponentName,
-    /// When the page is closed.
+    /// End of the session.
     until: Mono,
     pause_ms: u64,
     has_websocket: bool,
-    /// Until when the last handshake of its WebSocket may be under way.
+    /// Deadline of the pending WebSocket handshake.
     connects_until: Mono,
     cookie: Option<InstanceId>,
-    /// Its host, if it is an instance that calls the component.
+    /// The caller's host, for a service mesh client.
     caller: Option<Host>,
 }
 
-/// What a browser's request has beside those of other clients.
+/// Browser-specific state of a request.
 #[derive(Debug, Clone)]
 pub struct Visit {
     browser: usize,
     pub opens_websocket: bool,
     cookie: Option<InstanceId>,
     has_arrived: bool,
-    /// It is a call that has found its callee away.
+    /// Whether this mesh call had to wait for an unavailable callee.
     pub has_waited: bool,
     /// The host and process whose instance must get the request. `None` if a fault may prevent that.
     pub expected: Option<(Host, u64)>,
 }
 
 impl Visit {
-    /// The address of its browser.
+    /// The simulated browser's IP address.
     pub fn client(&self) -> std::net::IpAddr {
         [192, 0, 2, self.browser.to_le_bytes()[0]].into()
     }
@@ -69,11 +69,11 @@ impl Visit {
 #[derive(Debug)]
 pub struct WebSocket {
     browser: usize,
-    /// The host and process through which it came.
+    /// Ingress host and process.
     entrance: (Host, u64),
     pub permit: Permit,
     grace: Grace,
-    /// How many sweeps have found its instance leaving.
+    /// Number of sweeps that found its instance draining.
     sweeps: u32,
 }
 
@@ -98,7 +98,7 @@ impl World {
         self.browse(self.browsers.len() - 1);
     }
 
-    /// A browser opens its WebSocket if that is closed, or loads some files at once.
+    /// Reopens a browser's WebSocket if closed, or sends a burst of requests.
     pub fn browse(&mut self, index: usize) {
         let (now, browser) = (self.net.now(), &self.browsers[index]);
         if now >= browser.until {
@@ -149,7 +149,7 @@ impl World {
         }
     }
 
-    /// A browser gets its response, which names the instance.
+    /// Stores the affinity cookie from a response.
     pub fn keep_cookie(&mut self, request: &Request, end: &End) {
         let Some(visit) = &request.visit else { return };
         let browser = &mut self.browsers[visit.browser];
@@ -166,7 +166,8 @@ impl World {
 
     // ---- affinity ----
 
-    /// The process that has this instance, if the instance serves and the process does not stop.
+    /// Returns the process hosting this instance, if the instance is serving and the process is not
+    /// stopping.
     fn keeper_of(&self, id: &InstanceId) -> Option<(Host, u64)> {
         let host = self
             .machines
@@ -180,8 +181,7 @@ impl World {
         (serves && !process.stops).then_some((host, process.start))
     }
 
-    /// Notes where a request must go that has just arrived: to the instance of its cookie, if this host
-    /// has heard of that instance.
+    /// Records that a new request must reach its cookie's instance, if that is in this host's view.
     pub fn expect_return(&self, host: Host, request: &mut Request) {
         let Some(visit) = request.visit.as_mut().filter(|visit| !visit.has_arrived) else {
             return;
@@ -196,8 +196,8 @@ impl World {
         }
     }
 
-    /// Called when a request gets an instance. Fails the world if its client has another one that still
-    /// serves, and has not waited long enough for it.
+    /// Checks session affinity: a request may switch away from a serving instance only after the
+    /// affinity wait.
     pub fn judge_return(&mut self, host: Host, request: &Request, got: &InstanceId) {
         let Some(Visit {
             cookie: Some(cookie),
@@ -225,8 +225,8 @@ impl World {
         }
     }
 
-    /// Called when a request has looked for a free permit. Fails the world if a new client got one of a
-    /// retiring instance. A request from the queue may get one: no other node has taken it.
+    /// Checks that a new client did not acquire a retiring instance. Queued requests are exempt, as
+    /// no other node accepted them.
     pub fn judge_retiring(&mut self, host: Host, request: &Request, got: Option<&Permit>) {
         if self.browsers.is_empty() {
             return;
@@ -254,7 +254,7 @@ impl World {
 
     // ---- WebSockets ----
 
-    /// An instance has accepted a WebSocket. If the request had a permit, others may use that now.
+    /// Registers an accepted WebSocket, exchanging its permit for a connection slot if one is free.
     pub fn open_websocket(&mut self, host: Host, request: &Request, mut permit: Permit) {
         let (Some(visit), Some(process)) = (&request.visit, self.process(host)) else {
             return;
@@ -279,8 +279,8 @@ impl World {
         });
     }
 
-    /// Closes the WebSockets whose page or entrance is gone, and those whose instance leaves. The proxy
-    /// also looks once a second.
+    /// Closes WebSockets whose session or ingress is gone or whose instance is draining. Runs every
+    /// second, as in the proxy.
     pub fn sweep_websockets(&mut self, host: Host) {
         let now = self.net.now();
         let mut closed = Vec::new();
@@ -301,7 +301,7 @@ impl World {
         self.close_websockets(host, closed);
     }
 
-    /// Fails the world unless the node closes a WebSocket if and only if its instance leaves.
+    /// Checks that the node closes a WebSocket if and only if its instance is draining.
     fn judge_websocket(&mut self, host: Host, websocket: &mut WebSocket, is_over: bool) {
         let endpoint = &websocket.permit.endpoint;
         let (id, state) = (
@@ -328,7 +328,7 @@ impl World {
         }
     }
 
-    /// An instance is gone, and its WebSockets with it.
+    /// Closes the WebSockets of an instance that exited.
     pub fn break_websockets(&mut self, host: Host, id: &InstanceId) {
         let all = std::mem::take(&mut self.machines[host].websockets).into_iter();
         let (closed, open) = all.partition(|one| one.permit.endpoint.instance == *id);

@@ -1,9 +1,9 @@
-//! The data of components that have a home, and their moves. Each such component has one volume, with its
-//! own name. An instance writes to the copy of its host when it starts and when it ends, and the world
-//! fails if that copy is not the latest one.
+//! Simulates volumes of node-bound components and their moves. Each such component has one volume
+//! of the same name. Instances write to the local copy on start and exit; writing to a stale copy
+//! fails the run.
 //!
-//! The stages are those of `src/daemon/node/moves/`. The stream between the two nodes is not simulated:
-//! data pass whenever both run and reach each other.
+//! The stages follow `src/daemon/node/moves/`. The stream is not simulated: data flows whenever
+//! both nodes are up and connected.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -19,35 +19,35 @@ use super::faults::row;
 use super::world::{Todo, World};
 use crate::net::Host;
 
-/// How often the source looks at its move.
+/// Interval at which the source advances a move.
 const LOOK: Duration = Duration::from_millis(100);
 
-/// After this time the source gives up, as after the timeouts of the daemon.
+/// Move timeout, modelling the daemon's timeouts.
 const PATIENCE: Duration = Duration::from_secs(30);
 
 /// The copies of one volume.
 #[derive(Debug)]
 pub struct Volume {
-    /// How often instances have written.
+    /// Total number of writes.
     writes: u64,
-    /// How many of these writes each complete copy has.
+    /// Number of writes in each complete copy.
     copies: BTreeMap<Host, u64>,
 }
 
-/// A move that this process carries out.
+/// An outgoing volume move.
 #[derive(Debug, Clone, Copy)]
 pub struct Sending {
-    /// The start of the process that has the other end of the stream.
+    /// Start id of the receiving process.
     receiver: u64,
     until: Mono,
-    /// How much longer the copy takes.
+    /// Remaining copy time.
     left: Duration,
-    /// The writes that the data had when the source began to read them.
+    /// Write count when the source started reading.
     read: Option<u64>,
 }
 
 impl World {
-    /// An instance writes to the volume of its component, if that has one.
+    /// Records a write to the component's volume, if it has one.
     pub fn write_volume(&mut self, host: Host, name: &ComponentName) {
         let Some(volume) = self.volume(name) else {
             return;
@@ -55,7 +55,7 @@ impl World {
         let (has, writes) = (volume.copies.get(&host).copied(), volume.writes);
         volume.writes += 1;
         volume.copies.insert(host, writes + 1);
-        // Before the first write there are no data, and the name may mean any host.
+        // Before the first write there is no data, so any host is valid.
         if writes > 0 && has != Some(writes) {
             let text = format!("{name} runs on host {host}, which has {has:?} of {writes} writes");
             self.fail("an instance has the latest data of its volume", text);
@@ -68,7 +68,8 @@ impl World {
         Some(volume.or_insert(Volume { writes: 0, copies }))
     }
 
-    /// The operator asks every node, so that each one that takes itself for the home may begin.
+    /// Requests the move on every node, so that each that considers itself the bound node may start
+    /// it.
     pub fn move_volume(&mut self, name: &ComponentName, to: Host, takes: Duration) {
         let Some(receiver) = self.process(to).map(|process| process.start) else {
             return;
@@ -99,7 +100,7 @@ impl World {
         }
     }
 
-    /// The source takes the next step of a move.
+    /// Advances a move on the source node.
     pub fn continue_move(&mut self, host: Host, name: &ComponentName) {
         let sending = self.process(host).and_then(|one| one.sending.remove(name));
         if let Some(sending) = sending.and_then(|sending| self.step(host, name, sending))
@@ -112,7 +113,7 @@ impl World {
         self.turn(host);
     }
 
-    /// `None` if the move is over, for whatever reason.
+    /// Advances the move. Returns `None` once it is over, whatever the outcome.
     fn step(&mut self, host: Host, name: &ComponentName, mut sending: Sending) -> Option<Sending> {
         let last = self.process(host)?.moves.get(name)?.clone();
         let to = self.at[&last.to];
@@ -150,7 +151,7 @@ impl World {
         None
     }
 
-    /// Ends the moves of this node that it does not carry out, and corrects homes.
+    /// Fails this node's abandoned moves and corrects node bindings.
     pub fn repair_moves(&mut self, host: Host) {
         let Some(process) = self.process(host) else {
             return;
@@ -171,7 +172,7 @@ impl World {
         }
     }
 
-    /// Writes a move, and the home if that is not the node with the data.
+    /// Writes a move, and updates the node binding if it does not point at the data.
     fn write_move(&mut self, host: Host, name: &ComponentName, last: &VolumeMove) -> bool {
         self.note(host, || format!("writes {last:?}"));
         let key = |kind| Key::new(kind, name.as_str()).expect("a name");

@@ -19,19 +19,19 @@ use super::request::{End, Request};
 use super::world::{Todo, World, address};
 use crate::net::Host;
 
-/// How long a stream tries to get through a broken network: as long as a silent connection lives.
+/// Retransmission limit for stream messages, equal to the connection idle timeout.
 const STREAM: Duration = Duration::from_secs(5);
 
 const RESEND: Duration = Duration::from_millis(250);
 
-/// How long a call waits for its answer.
+/// Default RPC timeout.
 const ANSWER: Duration = Duration::from_secs(2);
 
 /// A message between hosts, or a task that a host schedules for itself.
 #[derive(Debug, Clone)]
 pub enum Message {
     Datagram(NodeId, NodeId, Bytes),
-    /// The system of the other host reports that nobody listens there.
+    /// ICMP port unreachable from the other host.
     Refused(NodeId),
     /// A message on a connection from one process to another.
     Stream(Line, Box<Self>),
@@ -40,25 +40,25 @@ pub enum Message {
     Ask(u64, Ask),
     Answer(u64, Option<Answer>),
     Hop(Box<Request>),
-    /// The other node holds a permit for the request. Contains the ids of the hop and of the
-    /// flight.
+    /// The peer holds a permit and awaits the body. Carries the hop id and in-flight request id.
     Go(u64, u64),
     Body(u64),
-    /// The entrance has given the request up and reset its stream. Contains the id of the flight.
+    /// The ingress node abandoned the request and reset its stream. Carries the in-flight request
+    /// id.
     Reset(u64),
     /// The result of a hop, with the piggybacked load if there is a response.
     Done(u64, Result<End, NotTaken>, Option<u32>),
-    /// A task for the process with this start, or for the host itself.
+    /// A task for the given process incarnation, or for the host itself.
     Todo(Option<u64>, Box<Todo>),
 }
 
-/// The two ends of a connection, and how long it tries to deliver.
+/// Endpoints and delivery deadline of a stream message.
 #[derive(Debug, Clone, Copy)]
 pub struct Line {
     pub from: (NodeId, u64),
     pub to: NodeId,
     until: Mono,
-    /// It went through a third host.
+    /// Whether it passed through a relay.
     is_relayed: bool,
 }
 
@@ -76,10 +76,10 @@ pub enum Answer {
     Granted(bool),
 }
 
-/// What the answer to a call is for.
+/// Context for routing an RPC response.
 #[derive(Debug, Clone)]
 pub enum Waits {
-    /// The number that the node gave to its request.
+    /// Request number assigned by the node.
     Node(u64),
     Runs(SourceName),
     Grant(SourceName, RunId),
@@ -122,8 +122,7 @@ impl World {
         }
     }
 
-    /// Whether packets from one host get to another: the link works, and the sender knows an address
-    /// that leads there.
+    /// Whether the link is up and the sender has a working address for `to`.
     pub fn reaches(&self, host: Host, to: Host) -> bool {
         if self.net.is_cut(host, to) {
             return false;
@@ -143,16 +142,15 @@ impl World {
 
     fn goes_directly(&self, host: Host, to: Host, message: &Message) -> bool {
         if matches!(message, Message::Hello) && !self.script.mix.behind_routers.contains(&to) {
-            // Looks the name up again.
+            // A hello re-resolves the host name.
             return !self.net.is_cut(host, to);
         }
-        // These need an answer on the same connection.
+        // These need a response on the same connection.
         let is_asking = matches!(message, Message::Hop(_) | Message::Ask(..));
         self.reaches(host, to) && (!is_asking || self.reaches(to, host))
     }
 
-    /// The host through which something goes that does not get to another one directly, as
-    /// `src/transport/relay.rs` finds it.
+    /// Selects a relay for a message without a direct route, like `src/transport/relay.rs`.
     fn relay(&mut self, host: Host, to: Host, message: &Message) -> Option<Host> {
         let is_on_open_stream = matches!(
             message,
@@ -210,7 +208,7 @@ impl World {
         is_third && is_up && see(host, relay) && see(relay, to)
     }
 
-    /// Sends something on each connection, so that routers keep it and peers learn a new address.
+    /// Sends keep-alives, which refresh NAT mappings and propagate address changes.
     pub fn keep_alive(&mut self, host: Host) {
         let Some(process) = &self.machines[host].process else {
             return;
@@ -223,13 +221,13 @@ impl World {
         }
     }
 
-    /// A host has received something from another one.
+    /// Records the source address of a received packet.
     fn learn_address(&mut self, host: Host, from: Host) {
         let address = self.machines[from].address;
         self.machines[host].heard.insert(from, address);
     }
 
-    /// Sends a datagram of the membership core.
+    /// Sends a membership datagram.
     pub fn throw(&mut self, host: Host, to: Peer, bytes: Bytes) {
         let Some(other) = self.at.get(&to.node).copied() else {
             return;
@@ -268,7 +266,7 @@ impl World {
         self.turn(host);
     }
 
-    /// Handles the first message of a process. Now both sides know that they are connected.
+    /// Establishes the connection on the first message from a process.
     fn meet(&mut self, host: Host, from: NodeId) {
         let other = self.at[&from];
         let Some(theirs) = self.machines[other]
@@ -295,27 +293,27 @@ impl World {
         };
         process.node.handle_connected(peer, now);
         if before.is_some() {
-            // It is a new process, so everything that was pending with the old one is lost.
+            // The peer restarted, so everything pending with its old process is lost.
             self.lost(host, from);
         }
         self.stream(host, from, Message::Hello);
     }
 
-    /// The connection to a node has ended, or there is still none.
+    /// Handles a closed or failed connection to a node.
     pub fn disconnected(&mut self, host: Host, node: NodeId) {
         let now = self.now(host);
         let Some(process) = self.process(host) else {
             return;
         };
         if process.met.remove(&node).is_none() {
-            // Its requests go through a third host.
+            // Requests to this node are relayed.
             return;
         }
         process.node.handle_closed(node, Evidence::Closed, now);
         self.lost(host, node);
     }
 
-    /// Closes connections on which nothing passes in one of the directions for too long.
+    /// Times out connections that are cut in either direction.
     pub fn close_dead_lines(&mut self, host: Host) {
         let Some(process) = &self.machines[host].process else {
             return;
@@ -368,8 +366,7 @@ impl World {
             .as_ref()
             .is_none_or(|process| (process.id, process.start) != line.from);
         if is_old {
-            // The last messages of a process that has ended may still arrive, but nobody waits for
-            // the answer.
+            // Messages from an exited process may still arrive, but need no response.
             if let Message::Ask(_, ask @ Ask::Node(NodeRequest::StatusDelta(_))) = message {
                 self.answer(host, from, ask);
                 self.turn(host);
@@ -403,7 +400,7 @@ impl World {
             Message::Body(id) => self.run(host, id),
             Message::Reset(id) => self.no_body(host, id),
             Message::Done(id, end, load) => self.done(host, from, id, end, load),
-            // `meet` has handled the greeting. The others never come on a stream.
+            // `meet` already handled the hello. The other variants never arrive on a stream.
             Message::Hello
             | Message::Datagram(..)
             | Message::Refused(_)
@@ -462,7 +459,7 @@ impl World {
         })
     }
 
-    /// Handles the answer to a call, or `None` if there is none.
+    /// Handles an RPC response, or `None` if the call failed.
     pub fn handle_answer(&mut self, host: Host, call: u64, answer: Option<Answer>) {
         let now = self.now(host);
         let Some(process) = self.process(host) else {

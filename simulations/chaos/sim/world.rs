@@ -1,8 +1,7 @@
-//! One world: machines with complete nodes, the network between them, and one queue of everything
-//! that is going to happen.
+//! Discrete-event simulator: machines running full nodes, their network and one event queue.
 //!
-//! Carries out what the cores want, as the daemon does, and returns the results to them. The faults
-//! are in `faults`, the checks in `checks`.
+//! Executes the state machines' outputs as the daemon does and feeds back the results. See `faults`
+//! and `checks`.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
@@ -41,11 +40,10 @@ use crate::registry::model::Model;
 
 pub const MIB: u64 = 1 << 20;
 
-/// An arbitrary morning, in milliseconds since 1970.
+/// Arbitrary start time, in Unix milliseconds.
 pub const MORNING: u64 = 1_790_000_000_000;
 
-/// More messages than this are never in transit in a healthy world: a hundred times the maximum of
-/// some thousand worlds.
+/// Bound on pending events: 100 times the maximum observed in several thousand healthy runs.
 const WAITING_MAX: usize = 300_000;
 
 #[derive(Debug, Clone)]
@@ -53,13 +51,13 @@ const WAITING_MAX: usize = 300_000;
 pub enum Todo {
     /// Retries a stream message that did not get through.
     Resend(Host, Box<Message>),
-    /// Delivers what has arrived while the process was paused.
+    /// Delivers a message buffered while the process was paused.
     Held(Box<Message>),
     Deadline(u64),
     Chores,
     Retry,
     Fact(ComponentName, Fact),
-    /// The runtime reports a fact about an instance.
+    /// An instance event from the runtime.
     Runtime(ComponentName, Fact),
     Arrives(Request),
     Ends(u64),
@@ -72,9 +70,9 @@ pub enum Todo {
     NoBody(u64),
     Overdue(u64),
     Looks(SourceName),
-    /// Looks again for the job of a run, until the given time.
+    /// Polls for a run's job until the given time.
     Awaits(SourceName, Run, Mono, End),
-    /// The disk takes the recorded runs of a schedule, if they are still the old ones.
+    /// Deferred compare-and-swap of a schedule's run history.
     Records(SourceName, Ledger, Ledger),
     Polls(SourceName),
     Called(SourceName, u64, Vec<EntryResult>),
@@ -86,39 +84,39 @@ pub enum Todo {
         attempt: u64,
     },
     Guards(ComponentName),
-    /// An instance ends because the process with this start has stopped it.
+    /// An instance exits after being stopped by the process with this start id.
     Gone(InstanceId, Option<u64>),
-    /// An instance ends by itself, and whether it was successful.
+    /// An instance exits on its own, with a success flag.
     Exits(InstanceId, bool),
     Boots,
-    /// A stopping daemon checks whether its requests have ended. It waits until the given time at
-    /// most, and then stays off for this many milliseconds.
+    /// Checks whether a stopping daemon has drained. Carries the drain deadline and the downtime in
+    /// milliseconds.
     Stopped(Mono, u64),
     Ended(u64),
     Clears,
-    /// The daemon notices that its disk hangs, or that it works again.
+    /// The daemon detects a disk stall or its recovery.
     Hangs,
 }
 
 /// A machine: its disk, its clock, its instances, and the daemon if that is running.
 pub struct Machine {
     pub id: NodeId,
-    /// The host whose first name it has now.
+    /// Index of the host whose initial name this machine currently uses.
     pub named: Host,
     pub disk: Disk,
     pub process: Option<Process>,
-    /// The machine is off, so not even its operating system answers.
+    /// Whether the machine is powered off, so that not even the kernel responds.
     pub is_dark: bool,
     pub paused: Option<Mono>,
-    /// When the last pause of this process ends or has ended.
+    /// End of the process's latest pause.
     pub resumed: Option<Mono>,
-    /// How far the wall clock is ahead, in milliseconds.
+    /// Wall clock offset in milliseconds.
     pub skew: i64,
-    /// How often its address has changed.
+    /// Number of address changes.
     pub address: u8,
-    /// The address from which each other host has last sent something to this one.
+    /// Last source address seen from each other host.
     pub heard: BTreeMap<Host, u8>,
-    /// Since when no write to the disk returns, and until when.
+    /// Start and end of a disk hang.
     pub hangs: Option<(Mono, Mono)>,
     pub instances: BTreeMap<InstanceId, Instance>,
     pub flights: BTreeMap<u64, Flight>,
@@ -129,11 +127,11 @@ pub struct Machine {
     /// Power fails at the next write: before it is durable (`false`) or after. Then the machine
     /// stays off for this many milliseconds.
     pub tears: Option<(bool, u64)>,
-    /// Since when the host has been undisturbed. `None` while a fault affects it.
+    /// Start of the current fault-free period. `None` during a fault.
     pub well: Option<Mono>,
-    /// Until when strict singletons may run without a renewal by the daemon.
+    /// Fencing deadline of each strict singleton, unless renewed.
     pub permits: BTreeMap<ComponentName, Mono>,
-    /// Whether a turn is in progress, and whether another one was requested.
+    /// Whether a tick is in progress, and whether another was requested.
     pub turning: (bool, bool),
 }
 
@@ -147,78 +145,78 @@ pub struct World {
     pub model: Model,
     pub book: Book,
     pub seen: Seen,
-    /// The random numbers of the world itself. The steps come from the script.
+    /// RNG for everything the script does not specify.
     pub chance: Rng,
     pub count: u64,
     pub mtu: usize,
     pub air: Air,
     /// Whether the network between hosts is broken.
     pub torn: bool,
-    /// Since when no disk takes writes.
+    /// Time since which all disks have been full.
     pub full_since: Option<Mono>,
-    /// The last step that was more than a restart.
+    /// Time of the last step more disruptive than a restart.
     pub harmed_at: Mono,
     /// Whether all faults are over.
     pub is_calm: bool,
     pub failure: Option<(&'static str, String)>,
-    /// The last events on each host, for debugging. `None` if nobody will read them.
+    /// Recent events per host, for debugging. `None` if logging is off.
     pub log: Option<Vec<VecDeque<String>>>,
     pub names: u64,
     pub versions: u64,
-    /// For how many seconds each connection has been broken.
+    /// Seconds for which each connection has been broken.
     pub silent: BTreeMap<(Host, NodeId), u64>,
-    /// Whether a disk is restored from an old copy in this world.
+    /// Whether the scenario restores a disk from an old copy.
     pub puts_back: bool,
-    /// When processes said goodbye, by node and start.
+    /// Times of graceful leaves, by node and start id.
     pub farewells: BTreeMap<(NodeId, u64), Mono>,
     /// The peers that some node has declared down.
     pub declared_down: Vec<Peer>,
-    /// Since when all faults are over.
+    /// Start of the recovery phase.
     pub calm_from: Mono,
     pub has_wiped: bool,
     /// Nodes whose disk was replaced.
     pub removed: Vec<NodeId>,
-    /// Which kinds of event sources were acknowledged, and when.
+    /// Flags for the event sources that have been created; `began` is the creation time.
     pub has_sources: bool,
     pub has_schedules: bool,
     pub has_queues: bool,
     pub began: Wall,
-    /// The jobs that got the events of schedules, by run.
+    /// Job instances by cron run.
     pub jobs: BTreeMap<(SourceName, RunKey), RunningJob>,
     /// The attempts that a host decided to send during a partition.
     pub decided_apart: BTreeSet<(Host, SourceName, RunKey)>,
-    /// Runs whose end is in the ledger.
+    /// Runs with a recorded outcome.
     pub noted: BTreeSet<(SourceName, RunId)>,
-    /// Runs that were recorded as skipped because as many runs were open as a ledger allows.
+    /// Runs skipped because the open-run limit was reached.
     pub overflowed: BTreeSet<(SourceName, RunId)>,
-    /// Between which planned times more runs were skipped at once than the ledger keeps.
+    /// Time ranges in which more runs were skipped at once than the history retains.
     pub skipped: Vec<(SourceName, Wall, Wall)>,
-    /// When a node last learned that another one is down.
+    /// Time of the latest down event on any node.
     pub last_down: Mono,
     pub probed: BTreeMap<u64, ComponentName>,
-    /// Components that had no instance when all hosts were probed, and what followed.
+    /// Start statistics of components that were cold when probed.
     pub cold: BTreeMap<ComponentName, Cold>,
     pub browsers: Vec<Browser>,
     pub volumes: BTreeMap<ComponentName, Volume>,
-    /// When each version was put.
+    /// Deploy time of each version.
     pub put_at: BTreeMap<String, Mono>,
     /// The versions that never start.
     pub defects: BTreeMap<String, Defect>,
-    /// The version that starts, and answers every request with an error.
+    /// The version that starts but fails every request.
     pub erring: Option<String>,
-    /// How many instances of each version have crashed or failed to start.
+    /// Crashes and failed starts per version.
     pub crashes: BTreeMap<String, u32>,
     /// Counts delivered messages if set.
     pub traffic: Option<Traffic>,
-    /// If set, turns are not run but collected here, so that one turn handles many messages.
+    /// If set, ticks are deferred here so that one tick handles a batch of messages.
     pub deferred_turns: Option<BTreeSet<Host>>,
 }
 
-/// Used in worlds that restore a disk. The value is so long that a missing member is waited for
-/// until the world ends.
+/// Used in scenarios with a disk restore. Long enough that a missing member is awaited until the
+/// run ends.
 const VOUCH_AFTER_MS: u64 = 10_000;
 
-/// The name that a host has at first.
+/// Initial name of a host.
 pub fn host_name(host: Host) -> String {
     format!("h{host}")
 }
@@ -335,7 +333,8 @@ impl World {
         world
     }
 
-    /// Returns a pseudo-random id as in reality, because the ids decide which node watches which.
+    /// Returns a pseudo-random ID, as in production, because IDs determine which nodes monitor each
+    /// other.
     pub fn new_id(&mut self, host: Host) -> NodeId {
         self.names += 1;
         let id = NodeId(self.names.wrapping_mul(0x9e37_79b9_7f4a_7c15));
@@ -421,7 +420,7 @@ impl World {
                 return if matches!(message, Message::Todo(..)) {
                     self.net.later(host, until, message)
                 } else {
-                    // It is in a socket of this process, and the next one never gets it.
+                    // Buffered in this process's socket, so lost on restart.
                     self.later(host, until, Todo::Held(message.into()))
                 };
             }
@@ -437,7 +436,7 @@ impl World {
                 }
             }
             Message::Stream(line, message) => self.streamed(host, line, *message),
-            // These only come on streams.
+            // These messages only arrive on streams.
             Message::Hello
             | Message::Frame(_)
             | Message::Ask(..)
@@ -463,7 +462,7 @@ impl World {
                 if process.map(|process| process.start) == by {
                     self.instance_gone(host, &id);
                 } else {
-                    // The next process has adopted it, and sees it end.
+                    // A restarted daemon adopted it and observes the exit.
                     self.instance_exits(host, &id, false);
                 }
             }
@@ -605,7 +604,7 @@ impl World {
         self.turn(host);
     }
 
-    /// Tells the daemon whether its disk takes writes, which it learns from the first one.
+    /// Reports disk health to the node. The daemon detects it on the first write.
     pub fn tell_disk(&mut self, host: Host) {
         let now = self.net.now();
         let machine = &self.machines[host];
@@ -620,7 +619,7 @@ impl World {
         }
     }
 
-    /// Regular tasks: looks for other nodes and updates the list of known ones.
+    /// Periodic tasks: connection upkeep, WebSocket sweeps, move repair and peer discovery.
     fn chores(&mut self, host: Host) {
         let now = self.net.now();
         let seeds: Vec<Host> = (0..self.machines.len())

@@ -1,5 +1,4 @@
-//! The registry writer of a node: carries out its outputs with a disk that may be full, hang or lose
-//! its power.
+//! Drives a node's registry writer against a disk that may fill up, hang or lose power.
 
 use maelstrom::crdt::writer::{Commit, Output};
 use maelstrom::crdt::{Key, Row};
@@ -16,7 +15,7 @@ impl World {
         self.write_all(host, vec![rows])
     }
 
-    /// The same for edits that arrive at the same time. Returns true if any was acknowledged.
+    /// Writes a batch of concurrent edits. Returns true if any was acknowledged.
     pub fn write_all(&mut self, host: Host, edits: Vec<Vec<(Key, Option<Row>)>>) -> bool {
         let now = self.now(host);
         let Some(process) = self.process(host) else {
@@ -24,7 +23,7 @@ impl World {
         };
         let before = process.acknowledged;
         for rows in edits {
-            // It fails if the disk blocks the writer, or with an implausible clock.
+            // The edit fails if the writer is blocked on the disk or the clock is implausible.
             _ = model::edit(&mut process.writer, rows, now);
         }
         self.run_writer(host);
@@ -32,7 +31,7 @@ impl World {
         process.is_some_and(|process| process.acknowledged > before)
     }
 
-    /// Returns whether anything was done.
+    /// Executes the writer's outputs. Returns whether there were any.
     pub fn run_writer(&mut self, host: Host) -> bool {
         let (now, mut has_worked) = (self.now(host), false);
         let machine = &self.machines[host];
@@ -61,7 +60,7 @@ impl World {
         has_worked
     }
 
-    /// Returns whether the rows are durable. A disk that hangs counts as one that refuses them.
+    /// Returns whether the commit is durable. A hung disk counts as a failed write.
     fn commit(&mut self, host: Host, commit: &Commit<Vec<Made>>) -> bool {
         if self.machines[host].hangs.is_some() {
             self.seen.note("the disk hung");

@@ -1,15 +1,15 @@
-//! Whether the nodes find each other again and run the right instances.
+//! Checks convergence of membership and instance counts.
 
 use std::collections::BTreeSet;
 
 use super::super::history::{Fault, History, Sample};
 use super::{Verdict, felt, is_calm, node_name, seconds};
 
-/// How long after a fault a node may still be seen as dead. Its return is known within ten seconds;
-/// samples are a second apart, and this machine runs all nodes.
+/// Time after a fault during which a node may still appear dead. Rejoining takes up to ten seconds;
+/// the margin covers one-second sampling and all nodes sharing a machine.
 const REJOIN_MS: u64 = 15_000;
 
-/// Faults that concern nobody but the nodes that they name.
+/// Fault kinds that affect only their target nodes.
 const OF_NODES: [&str; 8] = [
     "kill -9",
     "pause",
@@ -21,7 +21,7 @@ const OF_NODES: [&str; 8] = [
     "cut link",
 ];
 
-/// Long after the last fault, every node that answers must see every node alive.
+/// Long after the last fault, every responding node must see all nodes as alive.
 pub(super) fn none_is_dead_in_calm(history: &History, verdict: &mut Verdict) {
     for sample in &history.samples {
         if is_calm(history, sample.at_ms, sample.at_ms, REJOIN_MS) {
@@ -37,7 +37,7 @@ pub(super) fn none_is_dead_in_calm(history: &History, verdict: &mut Verdict) {
     }
 }
 
-/// While only single nodes are broken, the healthy nodes must see at least each other.
+/// While faults affect only individual nodes, the healthy nodes must still see each other.
 pub(super) fn the_healthy_are_seen(history: &History, verdict: &mut Verdict) {
     for sample in &history.samples {
         let felt: Vec<&Fault> = felt(history, sample.at_ms, sample.at_ms, REJOIN_MS).collect();
@@ -66,7 +66,7 @@ pub(super) fn the_healthy_are_seen(history: &History, verdict: &mut Verdict) {
     }
 }
 
-/// In the last sample, every node must answer and see every node alive, however short the quiet
+/// In the last sample, every node must respond and see all nodes as alive, however short the quiet
 /// phase was.
 pub(super) fn all_see_all_in_the_end(history: &History, verdict: &mut Verdict) {
     let Some(last) = history.samples.last() else {
@@ -86,8 +86,8 @@ pub(super) fn all_see_all_in_the_end(history: &History, verdict: &mut Verdict) {
     }
 }
 
-/// In the quiet phase there must be neither more instances than the definitions want (orphans,
-/// duplicates) nor fewer.
+/// In the quiet phase, instance counts must match the definitions: no orphans, duplicates or
+/// missing instances.
 pub(super) fn instances_are_as_wanted(history: &History, verdict: &mut Verdict) {
     if let (Some((least, most)), Some(last)) = (history.wanted, history.samples.last()) {
         verdict.case(last.at_ms, (least..=most).contains(&last.instances), || {
@@ -99,7 +99,7 @@ pub(super) fn instances_are_as_wanted(history: &History, verdict: &mut Verdict) 
     }
 }
 
-/// Problems that the test program itself noticed and that are in no other record.
+/// Reports harness findings that appear in no other record.
 pub(super) fn nothing_else_was_found(history: &History, verdict: &mut Verdict) {
     verdict.cases += 1;
     for found in &history.found {

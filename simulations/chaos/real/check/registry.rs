@@ -1,21 +1,19 @@
-//! Whether the registry kept what it acknowledged, judged from the writes and from the final
-//! content of each node.
+//! Checks durability of acknowledged writes against each node's final registry state.
 //!
-//! Orders writes only as clients see it: one write is later than another if it began after the
-//! other was answered.
+//! Uses client-observed real-time order: a write follows another if it began after the other's
+//! response.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::super::history::{Answer, Fault, History, Write};
 use super::{AHEAD_MS, Verdict, is_clock_wrong, is_good, node_name, seconds};
 
-/// How long after a fault a node may carry out a write whose client has given up. The request was
-/// in the buffers of a paused process, which handles it when it resumes. A second is a hundred
-/// times the duration of a write.
+/// Time after a fault during which a timed-out write may still be applied: a paused process handles
+/// buffered requests on resume. One second is 100 times the write latency.
 const LATE_WRITE_MS: u64 = 1_000;
 
-/// Writes at two nodes that had not seen each other may be ordered wrongly if they are closer than
-/// this. It is the tolerated difference between correct clocks, ten times what NTP allows.
+/// Concurrent writes on different nodes may be reordered if closer than this. The tolerated skew
+/// between correct clocks, ten times what NTP allows.
 const ORDER_MS: u64 = 500;
 
 /// At the end every node must have the last acknowledged write of each key, or one that was
@@ -83,7 +81,7 @@ pub(super) fn all_hold_the_same(history: &History, verdict: &mut Verdict) {
     }
 }
 
-/// What some nodes have for a key at the end, and what they may have.
+/// A key's final value on a set of nodes, and its permitted values.
 struct End<'a> {
     key: &'a str,
     held: Option<&'a str>,
@@ -107,7 +105,7 @@ impl End<'_> {
     }
 }
 
-/// Leaves out keys without acknowledged writes, because they may have any earlier value.
+/// Collects final states. Skips keys without acknowledged writes, which may hold any earlier value.
 fn ends(history: &History) -> Vec<End<'_>> {
     let mut ends = Vec::new();
     for key in keys(history) {
@@ -140,7 +138,7 @@ fn keys(history: &History) -> BTreeSet<&str> {
         .collect()
 }
 
-/// The values that the answering nodes have for a key at the end, with the names of the nodes.
+/// The final values of a key on the responding nodes, with the names of the nodes holding each.
 fn held<'a>(history: &'a History, key: &str) -> BTreeMap<Option<&'a str>, Vec<String>> {
     let mut held = BTreeMap::<Option<&str>, Vec<String>>::new();
     for (node, end) in &history.ends {
@@ -155,29 +153,29 @@ fn value(value: Option<&str>) -> &str {
     value.unwrap_or("not there")
 }
 
-/// Whether `later` was acknowledged and certainly came after `write`. Of two writes that have not
-/// seen each other, the later one by their nodes' clocks wins.
+/// Whether `later` was acknowledged and definitely follows `write`. Concurrent writes are resolved
+/// by last-writer-wins on node clocks.
 pub(super) fn is_over(history: &History, write: &Write, later: &Write) -> bool {
     let slack = if write.node == later.node {
         0
     } else {
         ORDER_MS
     };
-    // While a clock was wrong the other write may win, even at nodes that overwrote a value with a
-    // timestamp of that clock.
+    // Under clock skew the earlier write may win, even on nodes that only inherited the skewed
+    // timestamp by overwriting a value.
     let is_wrong = |write: &&Write| is_clock_wrong(history, None, write.ended_ms);
     let wrong = [write, later].into_iter().filter(is_wrong).count() as u64 * AHEAD_MS;
     is_good(&later.answer) && done_by(history, write) + slack + wrong < later.at_ms
 }
 
-/// A refused write has no effect. An error of the node itself (5xx) may come after the write.
+/// Whether the write was rejected and so had no effect. A 5xx may occur after the write was
+/// applied.
 fn is_refused(write: &Write) -> bool {
     matches!(write.answer, Answer::Status(300..=499, _))
 }
 
-/// The last moment at which the write may have taken effect. Without an answer this is later than
-/// the client's timeout, because a paused or isolated node handles pending requests when it
-/// resumes.
+/// The latest time at which the write may have taken effect. Without a response this is after the
+/// client's timeout, because a paused or isolated node handles pending requests when it resumes.
 fn done_by(history: &History, write: &Write) -> u64 {
     if is_good(&write.answer) {
         return write.ended_ms;

@@ -1,7 +1,6 @@
-//! Whether requests were answered, by which version, and how often they were handled.
+//! Checks request outcomes, serving versions and delivery counts.
 //!
-//! The guarantees are in `docs/operations.md`; `src/proxy/retry.rs` decides which requests may be
-//! repeated.
+//! The guarantees are in `docs/operations.md`; the retry policy is in `src/proxy/retry.rs`.
 
 use std::collections::BTreeMap;
 
@@ -9,17 +8,15 @@ use super::super::history::{Answer, Fault, History, Request, Write};
 use super::registry::{component_key, is_over, told};
 use super::{RECOVERY_MS, Verdict, felt, is_calm, is_good, node_name, outcome, seconds};
 
-/// How long after a change, without any fault, the previous version may still answer. A node that
-/// was away is seen again after at most ten seconds. Then one node adopts the change, and if that
-/// works all others follow (`series-first`), each with a few seconds until new instances are ready.
+/// Fault-free time after a change during which the previous version may still serve. A node rejoins
+/// within ten seconds. Then one node rolls out, followed by the rest (`series-first`), each needing
+/// a few seconds for readiness.
 const REPLACED_MS: u64 = 20_000;
 
-/// How long two nodes may take until they have another way to each other: a connection that is silent
-/// ends after five seconds.
+/// Deadline for falling back to a relay. An unresponsive connection times out after five seconds.
 const BYPASSED_MS: u64 = 10_000;
 
-/// A request must get a 2xx answer if no fault was active while it was due, waiting or handled, nor
-/// shortly before.
+/// A request must get a 2xx response unless a fault was active during or shortly before it.
 pub(super) fn none_fails_in_calm(history: &History, verdict: &mut Verdict) {
     for request in &history.requests {
         if is_calm(history, request.due_ms, request.ended_ms, RECOVERY_MS) {
@@ -39,7 +36,8 @@ pub(super) fn none_fails_in_calm(history: &History, verdict: &mut Verdict) {
 pub(super) fn orderly_stops_cost_none(history: &History, verdict: &mut Verdict) {
     for request in &history.requests {
         let mut felt = felt(history, request.due_ms, request.ended_ms, RECOVERY_MS).peekable();
-        // Of three nodes only one runs containers, and when it stops they have nowhere to go.
+        // In a three-node cluster only one node runs containers, so they cannot fail over when it
+        // stops.
         let is_alone = history.nodes.len() < 4 && request.component == super::super::work::BOX;
         let is_elsewhere = |fault: &Fault| {
             matches!(fault.kind.as_str(), "restart" | "rolling restart")
@@ -58,7 +56,7 @@ pub(super) fn orderly_stops_cost_none(history: &History, verdict: &mut Verdict) 
     }
 }
 
-/// Two nodes that do not reach each other find a way through a third one, and then no request fails.
+/// No request may fail once two disconnected nodes have fallen back to a relay.
 pub(super) fn cut_links_cost_none(history: &History, verdict: &mut Verdict) {
     for request in &history.requests {
         let mut felt = felt(history, request.due_ms, request.ended_ms, RECOVERY_MS).peekable();
@@ -77,12 +75,12 @@ pub(super) fn cut_links_cost_none(history: &History, verdict: &mut Verdict) {
     }
 }
 
-/// Whatever is broken, a client hears of a failure in a way that clients and proxies know.
+/// Under any fault, error responses must be 502, 503 or 504.
 pub(super) fn failures_are_of_gateways(history: &History, verdict: &mut Verdict) {
     for request in &history.requests {
         let is_known = match &request.answer {
             Answer::Status(status, _) => matches!(status, 200..=299 | 502..=504),
-            // Its entrance died, or was cut off.
+            // The ingress node crashed or was partitioned.
             Answer::Broken(_) => true,
         };
         verdict.case(request.due_ms, is_known, || {
@@ -95,7 +93,7 @@ pub(super) fn failures_are_of_gateways(history: &History, verdict: &mut Verdict)
     }
 }
 
-/// A 2xx answer must come from a component that recorded the request.
+/// A 2xx response must come from a component that recorded the request.
 pub(super) fn answered_is_handled(history: &History, verdict: &mut Verdict) {
     for request in history
         .requests
@@ -112,8 +110,8 @@ pub(super) fn answered_is_handled(history: &History, verdict: &mut Verdict) {
     }
 }
 
-/// A request that is not safe may be repeated only while no byte of it was sent, whatever its
-/// client was told.
+/// A request with an unsafe method may be retried only if no byte was sent, regardless of the
+/// client's response.
 pub(super) fn unsafe_ones_are_handled_once(history: &History, verdict: &mut Verdict) {
     for request in history.requests.iter().filter(|request| !is_safe(request)) {
         verdict.case(request.due_ms, request.handled <= 1, || {
@@ -127,8 +125,8 @@ pub(super) fn unsafe_ones_are_handled_once(history: &History, verdict: &mut Verd
     }
 }
 
-/// A safe request is repeated at most once after it was sent, so that a request that crashes its
-/// instance does not crash all of them.
+/// A safe request is retried at most once after being sent, so that a poison request cannot crash
+/// every instance.
 pub(super) fn safe_ones_are_repeated_once(history: &History, verdict: &mut Verdict) {
     for request in history.requests.iter().filter(|request| is_safe(request)) {
         verdict.case(request.due_ms, request.handled <= 2, || {
@@ -141,9 +139,8 @@ pub(super) fn safe_ones_are_repeated_once(history: &History, verdict: &mut Verdi
     }
 }
 
-/// A version that was replaced or removed must not answer requests that arrive long afterwards.
-/// Versions are known from the writes: instances put the mark of their component's value into each
-/// answer.
+/// A replaced or removed version must not serve requests long afterwards. Each write has a unique
+/// version marker, which instances echo in responses.
 pub(super) fn replaced_versions_are_silent(history: &History, verdict: &mut Verdict) {
     let replaced = replaced(history);
     for request in &history.requests {

@@ -1,24 +1,22 @@
-//! Whether schedules and queues kept the guarantees in `docs/event-sources.md`.
+//! Checks schedules and queues against the guarantees in `docs/event-sources.md`.
 
 use std::collections::BTreeMap;
 
 use super::super::history::{Fire, History, Message};
 use super::{Verdict, is_calm, is_clock_wrong, seconds};
 
-/// How long after a fault a schedule may still fire twice or skip a planned time. A node that was
-/// away is seen again after at most ten seconds, and then partitions move once more.
+/// Time after a fault during which a schedule may still duplicate or skip a run. A node rejoins
+/// within ten seconds, and partitions then rebalance.
 const SEATS_MS: u64 = 10_000;
 
-/// How late a healthy cluster may fire a planned time. Up to this delay it counts as on time
-/// (`cron.missed`).
+/// Maximum firing delay that counts as on time in a healthy cluster (`cron.missed`).
 const LATE_MS: u64 = 5_000;
 
-/// How long after a fault a message may still be delivered twice: the visibility timeout of the
-/// message that a dead node held (10 s, see `queues.rs`), and a handover.
+/// Time after a fault during which redelivery is allowed: the visibility timeout (10 s, see
+/// `queues.rs`) plus a handover.
 const LEASE_MS: u64 = 15_000;
 
-/// A planned time of an at-most-once schedule must never reach components twice, whatever is
-/// broken.
+/// An at-most-once schedule must never deliver a run twice, under any fault.
 pub(super) fn at_most_once(history: &History, verdict: &mut Verdict) {
     for ((source, planned), fires) in planned(history, |fire| fire.at_most_once) {
         let times = handled(&fires);
@@ -32,9 +30,8 @@ pub(super) fn at_most_once(history: &History, verdict: &mut Verdict) {
     }
 }
 
-/// Every planned time of an at-least-once schedule must reach a component at some point. Not judged
-/// while a clock is wrong, because a clock that is ahead skips more planned times than are made up
-/// for.
+/// An at-least-once schedule must eventually deliver every run. Not checked under clock skew: a
+/// fast clock skips more runs than catch-up covers.
 pub(super) fn at_least_once(history: &History, verdict: &mut Verdict) {
     for ((source, planned), fires) in planned(history, |fire| !fire.at_most_once) {
         let at_ms = planned
@@ -51,11 +48,10 @@ pub(super) fn at_least_once(history: &History, verdict: &mut Verdict) {
     }
 }
 
-/// Without faults, each planned time of any schedule must fire exactly once.
+/// Without faults, every scheduled run must fire exactly once.
 pub(super) fn once_in_calm(history: &History, verdict: &mut Verdict) {
     for ((source, planned), fires) in planned(history, |_| true) {
-        // Without the start time of the run, it is unknown which faults were active at the planned
-        // time.
+        // Without the run's start time, scheduled times cannot be correlated with faults.
         let Some(at_ms) = planned
             .checked_sub(history.began)
             .filter(|_| history.began > 0)
@@ -168,7 +164,7 @@ pub(super) fn groups_keep_their_order(history: &History, verdict: &mut Verdict) 
     }
 }
 
-/// Everything that is known of each planned time.
+/// Groups the records by source and scheduled time.
 fn planned(history: &History, chosen: impl Fn(&Fire) -> bool) -> BTreeMap<(&str, u64), Vec<&Fire>> {
     let mut planned = BTreeMap::<(&str, u64), Vec<&Fire>>::new();
     for fire in history.fires.iter().filter(|fire| chosen(fire)) {
@@ -180,7 +176,7 @@ fn planned(history: &History, chosen: impl Fn(&Fire) -> bool) -> BTreeMap<(&str,
     planned
 }
 
-/// When components handled the planned time.
+/// Formats the times at which components handled the run.
 fn handled(fires: &[&Fire]) -> Vec<String> {
     fires
         .iter()
@@ -189,8 +185,7 @@ fn handled(fires: &[&Fire]) -> Vec<String> {
         .collect()
 }
 
-/// The time of the last record of a planned time. If there are two runs, the second is the
-/// violation.
+/// Time of a scheduled run's last record. With a duplicate, the second is the violation.
 fn at(fires: &[&Fire]) -> u64 {
     fires
         .iter()

@@ -1,5 +1,4 @@
-//! Small made-up histories: for each property one that violates it, and a similar one that does
-//! not.
+//! Synthetic histories: for each property, one that violates it and a similar one that does not.
 
 use super::super::history::{Answer, Fire, History, Message, Write};
 use super::super::made_up::{
@@ -105,7 +104,7 @@ fn the_order_of_writes_under_a_shifted_clock_is_not_judged() {
     assert_eq!(violated(&history), ["an acknowledged write is never lost"]);
     history.faults = vec![fault("clock ahead", &[0], 100, 1_000)];
     is_well(&history);
-    // Long after the clock shift, the order is judged again.
+    // Long after the clock shift, ordering is checked again.
     history.writes[1] = write(45_000, "component api", "v2", ok(""));
     assert_eq!(violated(&history), ["an acknowledged write is never lost"]);
 }

@@ -1,6 +1,6 @@
-//! How each kind of fault affected users: failures, waiting times, and for how long.
+//! Computes the user impact of each fault kind: failures, latency and duration.
 //!
-//! Only calculates; `report.rs` writes.
+//! Rendered by `report.rs`.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use super::super::check::{RECOVERY_MS, is_felt, is_good};
 use super::super::history::{Fault, History, Request};
 use super::super::timeline::quantile;
 
-/// The latencies of answers as text, or dashes if there were none.
+/// Formatted response latencies, or dashes without samples.
 #[derive(Debug)]
 pub struct Quantiles {
     pub p50: String,

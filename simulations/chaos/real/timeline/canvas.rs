@@ -1,6 +1,4 @@
-//! SVG output, and the time axis that all rows share.
-//!
-//! Knows shapes, colours and escaping, but not what they mean.
+//! SVG primitives, colours, escaping and the shared time axis.
 
 use std::fmt::Write as _;
 
@@ -18,7 +16,7 @@ pub const RIGHT: f64 = 1330.0;
 /// The colour of failures, used for nothing else.
 pub const BAD: &str = "#d0021b";
 
-/// The colour of everything that is correct.
+/// The colour for success.
 pub const GOOD: &str = "#1a7f37";
 
 const STYLE: &str = "text{font-family:'DejaVu Sans',Verdana,'Helvetica Neue',Arial,sans-serif;font-size:12px}\
@@ -99,7 +97,7 @@ impl Canvas {
         self.put(format_args!(r#"<path d="{path}" fill="{colour}"/>"#));
     }
 
-    /// A path as a line.
+    /// Strokes a path.
     pub fn drawn(&mut self, path: &str, colour: &str) {
         self.put(format_args!(
             r#"<path d="{path}" fill="none" stroke="{colour}" stroke-width="1.6"/>"#

@@ -1,7 +1,6 @@
-//! Draws faults as bars, with one lane for each kind and more lanes where faults of one kind would
-//! overlap.
+//! Draws faults as bars, one lane per kind plus extra lanes for overlaps.
 //!
-//! Knows no kind by name, so new kinds get a colour like all others.
+//! Colours are assigned generically, so new kinds need no change here.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +8,7 @@ use super::super::check::{seconds, struck};
 use super::super::history::{Fault, History};
 use super::canvas::{Axis, Canvas, LEFT, RIGHT};
 
-/// Easy to tell apart. None is the red of failures.
+/// Distinguishable palette that excludes the failure red.
 const COLOURS: [&str; 14] = [
     "#6a3d9a", "#1f78b4", "#e08214", "#2a9d8f", "#8c564b", "#5c6bc0", "#b8860b", "#0097a7",
     "#ad5aa3", "#607d3b", "#7b8794", "#3f51b5", "#a1662f", "#4b8b3b",
@@ -18,8 +17,8 @@ const COLOURS: [&str; 14] = [
 /// The height of a lane, including the space below it.
 const LANE: f64 = 18.0;
 
-/// The width of a letter of the small class. A little more than the average, so that labels end
-/// before the next bar.
+/// Character width of the small text class, slightly above average so that labels end before the
+/// next bar.
 const LETTER: f64 = 6.6;
 
 /// All kinds with their colours, sorted by name, which keeps related kinds together.
@@ -52,7 +51,7 @@ pub fn draw(canvas: &mut Canvas, history: &History, axis: &Axis, top: f64) -> f6
             r#"rx="2""#,
             "",
         );
-        // Where the last bar of each lane ends, including its label.
+        // Right edge of each lane's last bar, including its label.
         let mut ends: Vec<f64> = Vec::new();
         let mut faults: Vec<&Fault> = history
             .faults
@@ -116,7 +115,7 @@ pub fn shade(canvas: &mut Canvas, history: &History, axis: &Axis, top: f64, bott
     }
 }
 
-/// The affected nodes, as short as possible.
+/// A compact label for the affected nodes.
 fn whom(history: &History, fault: &Fault) -> String {
     if fault.nodes.is_empty() || fault.nodes.len() >= history.nodes.len() {
         return "all".to_owned();

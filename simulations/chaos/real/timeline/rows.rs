@@ -12,7 +12,7 @@ use super::series::pieces;
 
 type Row = fn(&mut Canvas, &History, &Axis, f64) -> f64;
 
-/// Ordered from what users notice to its causes.
+/// All rows, ordered from user-visible symptoms to causes.
 pub const ALL: [Row; 5] = [requests, latency, members, instances, queued];
 
 /// Pale enough to show the faults behind it.
@@ -116,7 +116,7 @@ fn latency(canvas: &mut Canvas, history: &History, axis: &Axis, top: f64) -> f64
     let mut path = String::new();
     let mut pen = 'M';
     for piece in &pieces {
-        // The line is interrupted where no request was answered.
+        // Leave a gap in the line where no request succeeded.
         let Some(p99) = piece.p99_ms else {
             pen = 'M';
             continue;
@@ -134,8 +134,8 @@ fn latency(canvas: &mut Canvas, history: &History, axis: &Axis, top: f64) -> f64
     top + height
 }
 
-/// One line for each node shows how many nodes it sees alive: pale for all, strong for few, dark if
-/// it does not answer.
+/// Draws one lane per node showing how many nodes it sees as alive: pale for all, saturated for
+/// few, dark if unresponsive.
 fn members(canvas: &mut Canvas, history: &History, axis: &Axis, top: f64) -> f64 {
     let line = 17.0;
     name(canvas, top + 2.0, "nodes seen alive by", &[]);
@@ -172,7 +172,7 @@ fn members(canvas: &mut Canvas, history: &History, axis: &Axis, top: f64) -> f64
                 "",
                 &about,
             );
-            // If all are seen, the colour says enough.
+            // Full membership needs no label.
             let is_all = seen(first).is_some_and(|seen| seen as usize >= history.nodes.len());
             if to - from > 11.0 && !is_all {
                 let seen = seen(first).map_or_else(|| "–".to_owned(), |seen| seen.to_string());
