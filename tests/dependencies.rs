@@ -1,7 +1,6 @@
-//! Checks the dependency tree against deny.toml: licences, banned crates, sources; that the required
-//! crates are used; and that the cores and `maelctl` build without the crates of the daemon. Needs
-//! only cargo, so it runs wherever the tests run. `cargo deny` in the public workflow also checks
-//! advisories.
+//! Checks the dependency tree against deny.toml (licences, bans, sources), that required crates are
+//! used, and that the state machines and `maelctl` build without daemon dependencies. Needs only
+//! cargo. `cargo deny` in the public workflow also checks advisories.
 
 #[expect(dead_code, reason = "only tidy reports line numbers")]
 #[path = "support/rust_source.rs"]
@@ -299,7 +298,7 @@ fn texts(list: &Toml) -> BTreeSet<String> {
         .collect()
 }
 
-/// What a command of cargo prints.
+/// Runs cargo and returns its stdout.
 fn cargo(words: &[&str]) -> String {
     let output = Command::new(env!("CARGO"))
         .args(words)

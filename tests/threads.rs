@@ -1,7 +1,7 @@
-//! The permits of `src/activation/endpoints/permits.rs` with threads: loom runs that very file in every order of
-//! steps, and with every stale read, that the memory model allows on any processor.
+//! Model-checks `src/activation/endpoints/permits.rs` with loom, under every interleaving and stale
+//! read that the memory model allows.
 //!
-//! A mutant whose fences do nothing must fail.
+//! A mutant with no-op fences must fail.
 
 #[path = "../src/activation/endpoints/permits.rs"]
 #[allow(dead_code, unreachable_pub, reason = "these tests use a part of it")]
@@ -22,7 +22,7 @@ std::thread_local! {
     static HAS_FENCES: Cell<bool> = const { Cell::new(true) };
 }
 
-/// What `permits` gets in place of `std::sync::atomic`.
+/// Replaces `std::sync::atomic` in `permits`.
 mod atomic {
     pub(crate) use loom::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 
@@ -115,7 +115,7 @@ fn without_fences_an_instance_with_a_connection_is_closed() {
     loom::model(connect_while_closing);
 }
 
-/// One thread does what a dropped `Permit` does, the other what the queue of an `Activation` does.
+/// Races the release of a `Permit` against an `Activation` enqueueing a waiter.
 fn release_while_queueing() {
     let (endpoints, endpoint) = component(1);
     assert!(endpoint.try_acquire());

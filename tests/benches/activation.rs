@@ -1,10 +1,8 @@
-//! How long a request waits for an instance that is stopped or frozen. Each figure of the whole
-//! daemon is measured in alternation with the same start without the daemon.
+//! Cold start and thaw latency, interleaved with a baseline of the same start without the daemon.
 //!
-//! Run by `./scripts/bench activation`. Prints a table, then `name=value` lines, and says what
-//! could not be measured. `--events` only measures single events of a function. `--bursts ROUNDS` only
-//! measures 20 events at once: their times differ by about 1 %, so they need more rounds than the
-//! others.
+//! Run by `./scripts/bench activation`. Prints a table, `name=value` lines and any skipped
+//! measurements. `--events` measures only single function events. `--bursts ROUNDS` measures only
+//! bursts of 20 events, whose times differ by about 1 % and so need more rounds.
 
 #![allow(
     clippy::disallowed_methods,
@@ -25,7 +23,7 @@ use cluster::daemon::{Daemon, Docker, IMAGE, SOCKET, first_200, free_port, get, 
 
 const PROCESS_ROUNDS: usize = 60;
 const DOCKER_ROUNDS: usize = 20;
-/// An event takes less than a millisecond, and single ones take twice as long as others.
+/// Many rounds, since events take under a millisecond and vary by a factor of two.
 const EVENT_ROUNDS: usize = 2000;
 
 fn main() {
@@ -172,7 +170,7 @@ fn process(figures: &mut Figures) {
 const BARE_COMMAND: &str = "a command by itself";
 const JOB: &str = "the same command as a job";
 
-/// A job compared with its command.
+/// Measures a job against running its command directly.
 fn job(figures: &mut Figures) {
     let daemon = Daemon::start("process");
     daemon.put(
@@ -218,7 +216,7 @@ fn put_function(daemon: &Daemon, more: serde_json::Value) {
     daemon.put("sources", "function", source);
 }
 
-/// An event of a function that is frozen between events.
+/// Measures event latency of a function that is frozen between events.
 fn events(figures: &mut Figures) {
     let daemon = Daemon::start("process");
     put_function(&daemon, serde_json::json!({"max": 1}));
@@ -248,7 +246,7 @@ fn events(figures: &mut Figures) {
 const BARE_CONTAINER: &str = "a command in a container by itself";
 const JOB_IN_CONTAINER: &str = "the same as a job in a container";
 
-/// A job in a container compared with its command in a container of the same kind.
+/// Measures a containerized job against running the same container directly.
 fn job_in_container(figures: &mut Figures) {
     let daemon = Daemon::start("docker");
     let command = ["/bin/busybox", "true"];
@@ -274,7 +272,7 @@ fn job_in_container(figures: &mut Figures) {
     figures.push((JOB_IN_CONTAINER.into(), ours));
 }
 
-/// The limits of instances for 20 events: one for each event, and fixed numbers.
+/// Instance limits tested with a 20-event burst.
 const BURSTS: [u32; 4] = [20, 1, 2, 4];
 const BURST_ROUNDS: usize = 9;
 
@@ -282,8 +280,7 @@ fn burst_name(max: u32) -> String {
     format!("20 events at once, cold, at most {max} instances")
 }
 
-/// The time for 20 events that come at once to a stopped function, whose start takes 200 ms of a
-/// processor.
+/// Measures a burst of 20 events to a cold function whose start takes 200 ms of CPU time.
 fn bursts(figures: &mut Figures, rounds: usize) {
     let daemon = Daemon::start("process");
     let mut times = BURSTS.map(|_| Vec::new());
@@ -315,8 +312,7 @@ fn bursts(figures: &mut Figures, rounds: usize) {
 const LOCAL: &str = "three nodes, cold, enters where it starts";
 const REMOTE: &str = "three nodes, cold, enters elsewhere";
 
-/// How much longer a cold request takes if it arrives at another node than the one that starts the
-/// instance.
+/// Measures the extra cold start latency when the instance starts on a node other than the ingress.
 fn across_nodes(figures: &mut Figures) {
     let cluster = Cluster::start_with("across", 3, &["--log", "info"]);
     let this = std::env::current_exe()
@@ -356,7 +352,7 @@ fn across_nodes(figures: &mut Figures) {
             None => other += 1,
         }
         cluster.until("the instance stops", || !cluster.nodes.iter().any(runs));
-        // The nodes learn of it with a short delay.
+        // Wait for status to propagate.
         std::thread::sleep(Duration::from_millis(100));
     }
     println!(
@@ -431,7 +427,7 @@ fn frozen(figures: &mut Figures, runtime: &str) {
     figures.push((format!("{runtime}, frozen, through maelstromd"), times));
 }
 
-/// A function that answers each event with a text.
+/// A Lambda function that returns a string for each event.
 fn function(api: &str) -> std::io::Result<()> {
     if std::env::var_os("BUSY").is_some() {
         while processor_time() < Duration::from_millis(200) {}
@@ -451,7 +447,7 @@ fn function(api: &str) -> std::io::Result<()> {
     }
 }
 
-/// What this thread has computed so far.
+/// CPU time consumed by this thread.
 fn processor_time() -> Duration {
     let text = std::fs::read_to_string("/proc/thread-self/schedstat").expect("Linux has it");
     let nanoseconds = text
@@ -461,7 +457,7 @@ fn processor_time() -> Duration {
     Duration::from_nanos(nanoseconds.expect("a number"))
 }
 
-/// Reads an answer of the Runtime API and returns the id of the event, if it has one.
+/// Reads a Runtime API response and returns its request id, if any.
 fn read_answer(answers: &mut impl std::io::BufRead) -> std::io::Result<String> {
     let (mut id, mut length) = (String::new(), 0);
     loop {
@@ -488,7 +484,8 @@ fn read_answer(answers: &mut impl std::io::BufRead) -> std::io::Result<String> {
     Ok(id)
 }
 
-/// The component: answers 200 to every request, one thread per connection, ready at once.
+/// The benchmark component: immediately ready, one thread per connection, returns 200 for every
+/// request.
 fn backend() -> ! {
     let port: u16 = std::env::var("PORT")
         .ok()

@@ -1,8 +1,8 @@
-//! TCP connections between components on one node: throughput beside HAProxy in front of the same server,
-//! and the memory of silent connections. Run by `./scripts/bench calls [--rounds N] [--seconds N]`.
+//! Service mesh TCP on one node: throughput versus HAProxy, and memory of idle connections. Run by
+//! `./scripts/bench calls [--rounds N] [--seconds N]`.
 //!
-//! Rounds are interleaved, and a ratio is the median of those of the rounds. `bench counts` has the
-//! calls that are requests.
+//! Rounds are interleaved; ratios are medians of per-round ratios. `bench counts` covers HTTP
+//! calls.
 
 #![expect(
     clippy::print_stderr,
@@ -26,7 +26,7 @@ mod bench;
 
 use bench::{Lines, Process, START, free_address, median, number, own_mib, put, start_caller};
 
-/// What a client sends first: the server then sends without an end, or only this byte.
+/// Command bytes: stream indefinitely, or echo one byte.
 const STREAM: u8 = b's';
 const PING: u8 = b'p';
 
@@ -88,7 +88,7 @@ fn serve() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A connection that has reached the server.
+/// Connects and completes one round trip.
 fn ping(address: SocketAddr) -> anyhow::Result<TcpStream> {
     let mut stream = TcpStream::connect(address)?;
     stream.set_read_timeout(Some(START))?;
@@ -97,7 +97,7 @@ fn ping(address: SocketAddr) -> anyhow::Result<TcpStream> {
     Ok(stream)
 }
 
-/// Megabytes per second of one stream, and microseconds for one byte there and back.
+/// Measures single-stream throughput in MB/s and round-trip time in microseconds.
 fn measure(address: SocketAddr, time: Duration) -> anyhow::Result<[f64; 2]> {
     let mut stream = ping(address)?;
     let (begun, mut trips) = (Instant::now(), 0.0);

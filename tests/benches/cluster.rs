@@ -23,12 +23,11 @@ mod support;
 
 use support::{Ports, exchange, free_port, quantile};
 
-/// The longest wait until all nodes know something.
+/// Timeout for an event to reach all nodes.
 const PATIENCE: Duration = Duration::from_secs(30);
-/// How long crashes and leaves of one cluster are repeated. The output says if that allowed fewer
-/// rounds than planned.
+/// Time budget for a cluster's crash and leave rounds. The output shows if it cut them short.
 const ROUNDS: Duration = Duration::from_secs(150);
-/// How long the cluster is idle while bytes are counted.
+/// Measurement window for idle traffic.
 const IDLE: Duration = Duration::from_secs(20);
 
 type Lines = Arc<Mutex<Vec<(Instant, String)>>>;
@@ -152,7 +151,7 @@ fn strs(parts: &[String]) -> Vec<&str> {
     parts.iter().map(String::as_str).collect()
 }
 
-/// The figures of one cluster, in the order of the table.
+/// Measures one cluster. Results are in table order.
 fn measure(name: &str, count: usize, cluster: &mut dyn Cluster) -> Vec<(String, f64)> {
     let (changes, deaths) = if count > 10 { (60, 8) } else { (100, 15) };
     for index in 0..count {

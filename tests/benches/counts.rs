@@ -35,11 +35,11 @@ use backend::PIECE;
 use bench::{Process, exchange, free_address, put};
 
 const RECORD: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/benches/counts.txt");
-/// A count fails if it is more than so many times the recorded one.
+/// Maximum allowed ratio of a count to its baseline.
 const ALLOWED: f64 = 1.05;
-/// How often each series is sent.
+/// Repetitions of each series.
 const ROUNDS: usize = 5;
-/// The longest time for a step of a daemon, which is slow and has a slow clock.
+/// Timeout per step; the daemon runs under callgrind with a slowed clock.
 const PATIENCE: Duration = Duration::from_secs(180);
 const ALLOCATORS: [&str; 4] = ["malloc", "calloc", "realloc", "posix_memalign"];
 
@@ -143,7 +143,7 @@ fn measure(daemon: &Path) -> anyhow::Result<Vec<(String, f64)>> {
     counts.extend(count("http1", &mut [&mut home], http1(http)?, 40)?);
     counts.extend(count("http2", &mut [&mut home], http2(http)?, 40)?);
     counts.extend(count("websocket", &mut [&mut home], websocket(http)?, 100)?);
-    // Its client and instance take turns within a body.
+    // Client and instance alternate within a body, so buffering must be off.
     let mut streaming = component.clone();
     streaming["buffer"] = false.into();
     put(home.api, "/v1/components/bench", &streaming)?;
@@ -184,7 +184,8 @@ fn count(
             .try_for_each(|node| node.collect(&mut cost))?;
         Ok(cost)
     };
-    // The first 250 requests of a connection allocate less: its first buffers are not used up.
+    // Warm up first: a connection's first 250 requests allocate less, until its initial buffers are
+    // used up.
     series(10 * short)?;
     let (mut few, mut many) = (Vec::new(), Vec::new());
     for _ in 0..ROUNDS {
@@ -211,8 +212,8 @@ struct Cost {
 }
 
 impl Cost {
-    /// Adds what `daemon` has done according to a file of callgrind
-    /// (<https://valgrind.org/docs/manual/cl-format.html>).
+    /// Adds the costs of `daemon` from a callgrind dump
+    /// (`https://valgrind.org/docs/manual/cl-format.html`).
     fn add(&mut self, daemon: &Path, dump: &str) -> Option<()> {
         let cost = |line: &str| line.split(' ').nth(1)?.parse::<u64>().ok();
         let (mut is_ours, mut calls_libc, mut callee) = (false, false, "");
@@ -247,10 +248,10 @@ struct Node {
     process: Process,
     daemon: PathBuf,
     data: PathBuf,
-    /// Also the address for peers, over UDP.
+    /// The HTTP address, also used for peer traffic over UDP.
     http: SocketAddr,
     api: SocketAddr,
-    /// How many files of callgrind were read.
+    /// Number of callgrind dumps read.
     dumps: u32,
 }
 
@@ -261,7 +262,7 @@ impl Node {
         command
             .args(["--quiet", "--tool=callgrind", "--vgdb=no"])
             .args(["--compress-strings=no", "--compress-pos=no"])
-            // The daemon calls it once for each new connection.
+            // The daemon calls `getsockname` once per new connection.
             .arg("--dump-before=getsockname")
             .arg(format!("--callgrind-out-file={}.out", data.display()))
             .arg(daemon)
@@ -272,12 +273,12 @@ impl Node {
             // With the slow clock, the daemon must not wait for its connections when it stops.
             .args(["--drain-timeout", "1ms"])
             .args(more)
-            // The caller writes its address into a folder of this user.
+            // The caller writes its address to a directory owned by this user.
             .env("MAEL_RUN_AS", "root")
             .env("TOKIO_WORKER_THREADS", "1")
             .env("LD_PRELOAD", "/usr/$LIB/faketime/libfaketime.so.1")
             .env("FAKETIME", "+0 x0.02")
-            // Otherwise some processors copy with `rep movsb`, which counts once for each byte.
+            // Otherwise some CPUs copy with `rep movsb`, which counts once per byte.
             .env(
                 "GLIBC_TUNABLES",
                 "glibc.cpu.x86_rep_movsb_threshold=0x10000000:glibc.cpu.x86_rep_stosb_threshold=0x10000000",
@@ -292,7 +293,7 @@ impl Node {
         })
     }
 
-    /// Adds what the daemon has done since the last call.
+    /// Adds the costs since the last call.
     fn collect(&mut self, cost: &mut Cost) -> anyhow::Result<()> {
         // The new connection makes callgrind write a file, before the response.
         until_ok(self.http, maelstrom::proxy::ingress::HEALTH)?;
@@ -371,7 +372,7 @@ fn http1(address: SocketAddr) -> anyhow::Result<Client> {
     }))
 }
 
-/// Writes its frames by hand, because a library decides by itself when it writes.
+/// HTTP/2 client with hand-built frames, since a library's write timing is not deterministic.
 fn http2(address: SocketAddr) -> anyhow::Result<Client> {
     const SETTINGS: &[u8] = b"\0\0\0\x04\0\0\0\0\0";
     const SETTINGS_ACK: &[u8] = b"\0\0\0\x04\x01\0\0\0\0";

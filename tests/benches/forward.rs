@@ -1,11 +1,9 @@
-//! Requests that arrive at one node and are served by another: failures, added latency, processor
-//! time compared with nginx in front of nginx over TLS, large bodies, many WebSockets. Run by
-//! `./scripts/bench forward [--requests N] [--rounds N]`.
+//! Cross-node forwarding: failures, added latency, CPU time versus two chained nginx over TLS,
+//! large bodies and many WebSockets. Run by `./scripts/bench forward [--requests N] [--rounds N]`.
 //!
-//! There are three nodes and one instance. "Here" is the node with the instance, "away" is another
-//! one, and "relayed" the third, whose packets to "here" are dropped (as root, by iptables), so that
-//! its requests go through "away"; all rounds are interleaved. Processor time is that of the daemons
-//! or of nginx. The instance is the same program on both sides and is not counted.
+//! Three nodes, one instance. "Here" hosts the instance and "away" forwards to it. "Relayed" is cut
+//! off from "here" (by iptables, as root) and goes through "away". Rounds are interleaved. CPU time
+//! covers the daemons or nginx, not the backend, which is identical for both.
 
 #![expect(
     clippy::print_stdout,
@@ -44,17 +42,15 @@ use cluster::daemon::quantile;
 use load::{Answer, Closed, Connection};
 
 const HOST: &str = "bench.localhost";
-/// Enough connections to keep the nodes busy. The test of all entrances opens this many to each.
+/// Enough connections to saturate the nodes. The all-nodes test opens this many to each.
 const CONNECTIONS: usize = 32;
-/// How many requests a sample sends: `ALONE` over one connection to measure latency, `BUSY` over
-/// many to measure processor time.
+/// Requests per sample: `ALONE` on one connection for latency, `BUSY` on many for CPU time.
 const ALONE: u64 = 3_000;
 const BUSY: u64 = 15_000;
 /// The size of the large body in bytes.
 const LARGE: u64 = 1 << 30;
 const SOCKETS: usize = 2_000;
-/// How long the open WebSockets are silent. Long enough to notice an idle timeout of the streams
-/// between nodes.
+/// WebSocket idle time; long enough to expose an idle timeout on inter-node streams.
 const SILENCE: Duration = Duration::from_secs(5);
 
 fn main() -> ExitCode {
@@ -162,7 +158,7 @@ impl Rig {
         let ports = [self.home, self.relayed()].map(|place| self.cluster.nodes[place].peer.port());
         let cut = Cut(ports);
         cut.change("-I")?;
-        // Its connections end after five seconds without an answer.
+        // Existing connections time out after five seconds.
         std::thread::sleep(Duration::from_secs(7));
         wait_for_answer(self.address(self.relayed()), HOST)?;
         Ok(cut)
@@ -176,7 +172,7 @@ impl Rig {
         self.cluster.nodes[place].pid()
     }
 
-    /// Processor time of all nodes. Those that are not on the path of a request do nothing.
+    /// Total CPU time of all nodes. Those off the request path are idle.
     fn cpu(&self) -> f64 {
         (0..3).map(|place| cpu_seconds(self.pid(place))).sum()
     }
@@ -245,7 +241,7 @@ impl Rig {
             );
         }
         let over = |one: usize, other: usize, column: usize, combine: fn(f64, f64) -> f64| {
-            // Compare within each round, because a slow phase of the machine affects both.
+            // Compare within each round, so that machine noise affects both sides equally.
             let pairs = routes[one].samples.iter().zip(&routes[other].samples);
             median(pairs.map(|(one, other)| combine(one[column], other[column])))
         };
@@ -461,8 +457,8 @@ struct Route<'a> {
     name: &'static str,
     address: SocketAddr,
     cpu: Box<dyn Fn() -> f64 + 'a>,
-    /// p50 and p99 of a single connection, p50 and p99 under load, requests per second, processor
-    /// time per request. Times are in microseconds.
+    /// Single-connection p50 and p99, loaded p50 and p99, requests per second and CPU time per
+    /// request. Times are in microseconds.
     samples: Vec<[f64; 6]>,
 }
 
@@ -514,13 +510,12 @@ impl<'a> Route<'a> {
     }
 }
 
-/// Two nginx servers in a row, connected by persistent TLS connections, in front of the same
-/// backend program.
+/// Two chained nginx proxies with persistent TLS connections, in front of the same backend.
 struct Peers {
     front: Process,
     front_address: SocketAddr,
     back: Process,
-    /// Where the second nginx accepts requests without TLS.
+    /// Plaintext address of the second nginx.
     back_plain: SocketAddr,
     _backend: Process,
 }

@@ -20,10 +20,10 @@ use maelstrom::placement::{
 
 const MIB: u64 = 1 << 20;
 
-/// How many changes of the desired count are measured: more than enough for a 99th percentile.
+/// Desired count changes to sample; enough for a p99.
 const CHANGES: usize = 200;
 
-/// How many nodes are lost, return or join. Each change takes some milliseconds.
+/// Node losses, returns and joins to sample. Each takes a few milliseconds.
 const NODES: usize = 60;
 
 fn main() {
@@ -152,7 +152,7 @@ impl Moves {
     }
 }
 
-/// The number of instances that run elsewhere afterwards.
+/// The number of instances that moved to another node.
 fn moved(before: &Targets, after: &Targets) -> u64 {
     let came = after
         .iter()

@@ -1,12 +1,10 @@
-//! Compares the proxy's warm path with nginx and HAProxy: processor time per request, latency,
+//! Compares the proxy's warm path with nginx and HAProxy: CPU time per request, latency and
 //! throughput.
 //!
-//! All of them run in front of the same backend on loopback, use persistent connections to it,
-//! route by host name and set the forwarded headers. Rounds are interleaved and the result is the
-//! median, because a machine's speed varies. Processor time covers only the processes of the proxy;
-//! the backend is another process of this program. `--against FILE` also measures another
-//! `maelstromd`, such as that of the last release. `--open 5000` also measures a daemon with so many
-//! open WebSockets that say nothing.
+//! All proxy to the same loopback backend over persistent connections, route by host and set
+//! forwarded headers. Rounds are interleaved and medians reported, to offset machine noise. CPU
+//! time excludes the backend. `--against FILE` adds another `maelstromd`, such as the last release.
+//! `--open 5000` adds a daemon with that many idle WebSockets.
 
 #![expect(
     clippy::print_stdout,
@@ -83,7 +81,7 @@ struct Sample {
 struct Peer {
     name: &'static str,
     address: SocketAddr,
-    /// `None` for the backend itself, whose processor time is not measured.
+    /// `None` for the backend itself, whose CPU time is not measured.
     process: Option<Process>,
 }
 
@@ -184,7 +182,7 @@ fn compare(arguments: &[String]) -> anyhow::Result<ExitCode> {
     })
 }
 
-/// Opens so many WebSockets through the proxy. Each has its own connection.
+/// Opens `count` WebSockets through the proxy, one connection each.
 fn open_websockets(address: SocketAddr, count: u64) -> anyhow::Result<Vec<TcpStream>> {
     backend::allow_many_files()?;
     let open = |_| {
@@ -306,7 +304,7 @@ fn report(peers: &[Peer], samples: &BTreeMap<(&str, u32), Vec<Sample>>) {
             lines.put(&format!("proxy.{}_c1_added_{column}", peer.name), added, 0);
         }
     }
-    // Compare within each round, because a slow phase of the machine affects both.
+    // Compare within each round, so that machine noise affects both sides equally.
     if let (Some(ours), Some(theirs)) = (
         samples.get(&(OURS, RATIO_AT)),
         samples.get(&("nginx", RATIO_AT)),

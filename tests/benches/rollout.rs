@@ -1,11 +1,10 @@
-//! How clients are affected by an update, a drain, a graceful stop and a crash: 1,000 requests per
-//! second at fixed times, to all live nodes of three. Run by
+//! Client impact of an update, a drain, a graceful stop and a crash, under an open-loop load of
+//! 1,000 requests per second on three nodes. Run by
 //! `./scripts/bench rollout [--rate N] [update] [drain] [sigterm] [kill]`.
 //!
-//! The instance records the id of every request before it answers, so a request that was executed
-//! twice is found. Half of the requests are GETs, half POSTs with a body. The client behaves like a
-//! load balancer: it keeps connections, checks whether one was closed before it uses it, and stops
-//! using a node that refuses connections.
+//! Instances log each request id before responding, which exposes duplicate execution. Half the
+//! requests are GETs, half POSTs with a body. Like a load balancer, the client pools connections,
+//! checks them before reuse and skips nodes that refuse connections.
 
 #![expect(clippy::print_stdout, reason = "a benchmark reports to the terminal")]
 #![expect(
@@ -38,16 +37,16 @@ use load::{Entrances, Open, RequestResult};
 
 const HOST: &str = "api.localhost";
 const RATE: u64 = 1_000;
-/// How many milliseconds the instance works on a request, so that some are always in flight.
+/// Handler latency in milliseconds, so that requests are always in flight.
 const WORK: u64 = 20;
-/// How long the load runs before the event, and how long after it.
+/// Load duration before and after the disruption.
 const BEFORE: Duration = Duration::from_secs(3);
 const AFTER: Duration = Duration::from_secs(4);
-/// How long the event may take.
+/// Timeout for the disruption to complete.
 const LONGEST: Duration = Duration::from_secs(40);
-/// An answer that took at least this long was disturbed. It is four times the undisturbed p99.
+/// Latency at which a response counts as affected: four times the baseline p99.
 const DISTURBED_MS: f64 = 100.0;
-/// The distance between the first request ids of two phases.
+/// The size of each phase's request ID range.
 const PHASE: u64 = 10_000_000;
 const PHASES: [&str; 4] = ["update", "drain", "sigterm", "kill"];
 
@@ -178,7 +177,7 @@ impl Rig {
             .map_or(0, |(place, _)| place)
     }
 
-    /// Whether at least two instances are ready, all are, and every node answers with the newest
+    /// Whether there are at least two instances, all ready, and every node serves the newest
     /// version.
     fn is_current(&self) -> bool {
         let ready = |instance: &serde_json::Value| instance["state"] == "ready";
@@ -237,7 +236,7 @@ impl Rig {
     }
 
     fn node_command(&self, command: &str, place: usize) {
-        // Send the command to another node than the one it concerns.
+        // Send the command through a node other than its target.
         let node = &self.cluster.nodes[(place + 1) % self.cluster.nodes.len()];
         let name = self.cluster.nodes[place].get_json("/v1/version")["node"]
             .as_str()
@@ -340,8 +339,7 @@ fn report(phase: &str, shots: &[RequestResult], record: &Record, event: Event, l
         );
         return;
     }
-    // Requests that the killed node had: they arrived there before its process was gone, or another
-    // node had forwarded them to an instance there.
+    // Requests in flight on the killed node, received directly or forwarded to it.
     let was_there = |shot: &RequestResult| {
         let lost = shot
             .result

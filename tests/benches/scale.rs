@@ -36,16 +36,16 @@ use cluster::daemon::{Daemon, quantile};
 use load::{Answer, Closed};
 
 const HOST: &str = "scale.localhost";
-/// How many requests an instance handles at once.
+/// Concurrent requests per instance.
 const CONCURRENCY: usize = 5;
 const NEEDED: usize = 20;
-/// How many milliseconds the instance works on a request.
+/// Handler latency in milliseconds.
 const WORK_MS: u64 = 250;
-/// How long the load lasts: forty requests on each connection.
+/// Load duration: forty requests per connection.
 const STEP: Duration = Duration::from_secs(10);
-/// How long an instance may be idle before it stops.
+/// Instance idle timeout.
 const IDLE: &str = "3s";
-/// How long scaling to zero may take.
+/// Timeout for scaling to zero.
 const LONGEST: Duration = Duration::from_secs(60);
 
 fn main() -> ExitCode {
@@ -100,10 +100,9 @@ struct Figures {
     reactions: Vec<f64>,
     to_needed: Vec<f64>,
     to_zero: Vec<f64>,
-    /// The most instances that lived at once.
+    /// Peak number of concurrent instances.
     most: usize,
-    /// The most instances beyond the needed number that one round started, whether or not they
-    /// lived at once.
+    /// Maximum excess starts in one round, concurrent or not.
     started_over: usize,
     failed: u64,
 }

@@ -1,9 +1,8 @@
-//! What a cluster uses after hours: memory, descriptors, threads and disk of three nodes, once a
-//! minute, under a little of everything. Run by `./scripts/bench soak [--minutes N]`, two hours by
-//! default.
+//! Soak test: samples memory, file descriptors, threads and disk of three nodes every minute under
+//! mixed load. Run by `./scripts/bench soak [--minutes N]`, two hours by default.
 //!
-//! 60 requests per second come to the three nodes on new connections, one instance answers them, a
-//! schedule fires each second, and each minute a component changes.
+//! The load is 60 requests per second on new connections to one instance, a cron run every second
+//! and a component change every minute.
 
 #![expect(
     clippy::print_stdout,
@@ -39,7 +38,7 @@ const HOST: &str = "bench.localhost";
 const RATE: u64 = 60;
 const CONNECTIONS: usize = 6;
 
-/// Growth counts from here: until then each buffer and cache is used for the first time.
+/// Warm-up excluded from growth, while buffers and caches fill.
 const WARM_MINUTES: u64 = 10;
 
 fn main() -> ExitCode {
@@ -58,11 +57,11 @@ fn main() -> ExitCode {
     }
 }
 
-/// What one node uses.
+/// Resource usage of one node.
 #[derive(Debug, Clone, Copy)]
 struct Use {
     memory_mib: f64,
-    /// The part of it that is no page of the program or of a file.
+    /// Anonymous memory, excluding file-backed pages.
     own_mib: f64,
     descriptors: usize,
     threads: usize,
@@ -85,7 +84,7 @@ impl Use {
     }
 }
 
-/// The bytes that the files below a folder take.
+/// Disk usage of a directory tree in bytes.
 fn disk(folder: &Path) -> u64 {
     use std::os::unix::fs::MetadataExt as _;
     let entries = std::fs::read_dir(folder).into_iter().flatten().flatten();

@@ -42,15 +42,15 @@ use queue::{Kind, Server};
 /// Enough for a round of some seconds.
 const MESSAGES: u64 = 3_000;
 const ROUNDS: u64 = 5;
-/// How many messages the component handles at once, for both consumers.
+/// Concurrent messages for both consumers.
 const CONCURRENCY: u64 = 20;
-/// How many milliseconds the component works on a message, like a small database query.
+/// Handler latency in milliseconds, like a small database query.
 const WORK: u64 = 5;
 /// The number of messages per receive and per delete.
 const TEN: i32 = 10;
-/// How long an idle queue is observed: three long polls.
+/// Measurement window for an idle queue: three long polls.
 const IDLE: Duration = Duration::from_secs(60);
-/// How long a round may take.
+/// Timeout per round.
 const LONGEST: Duration = Duration::from_secs(120);
 
 fn main() -> ExitCode {
@@ -96,8 +96,7 @@ impl Setup {
 struct Round {
     rate: f64,
     calls: f64,
-    /// The node's processor time per message. `None` for the plain loop, which runs in this
-    /// process.
+    /// The node's CPU time per message. `None` for the baseline loop, which runs in this process.
     cpu_us: Option<f64>,
 }
 
@@ -194,7 +193,7 @@ async fn rate(setup: &Setup, rounds: u64, server: &Server, lines: &mut Lines) {
                     ours.push(done)
                 }
             }
-            // Let pending answers arrive, so that they count for this round.
+            // Wait for pending responses, so that they count towards this round.
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
     }
@@ -320,7 +319,7 @@ async fn consume(
     }
 }
 
-/// Whether the component answered 200.
+/// Posts a message and returns whether the response status was 200.
 async fn post(stream: &mut TcpStream, path: &str, body: &str) -> bool {
     let request = format!(
         "POST {path} HTTP/1.1\r\nHost: x\r\nContent-Length: {}\r\n\r\n{body}",

@@ -1,4 +1,4 @@
-//! Who may do what with the admin API: tokens over TLS, their roles and names, and who the events name.
+//! Admin API authorization: tokens over TLS, roles, name scopes and audit attribution.
 
 use std::net::TcpStream;
 use std::path::Path;
@@ -12,8 +12,8 @@ use crate::support::laptop::{assert_has, outcome};
 use crate::support::maelctl::{address, command, expect, maelctl_at};
 use crate::support::sample::testapp;
 
-/// The methods and paths that a token below `admin` must be refused. It is written down a second time here, so that
-/// a role cannot be lowered by one line.
+/// Admin-only endpoints. Deliberately duplicated here so that a one-line change cannot lower a
+/// required role.
 const ONLY_ADMIN: &str = "PUT alerts/x, DELETE alerts/x, POST alerts/x/test, GET backup, PUT certificates/x, \
     DELETE certificates/x, PATCH nodes/x, DELETE nodes/x, POST nodes/x/cordon, POST nodes/x/drain, \
     POST nodes/x/uncordon, POST queues/x/peek, POST queues/x/purge, POST queues/x/redrive, GET rotation, \
@@ -46,7 +46,7 @@ fn call(node: &Daemon, token: &str, line: &str, body: &Value) -> (u16, String) {
     )
 }
 
-/// `maelctl` on another machine, which has nothing but the token.
+/// Runs `maelctl` as a remote client that has only the token.
 fn remote(token: &str, line: &str) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_maelctl"));
     command
@@ -80,7 +80,7 @@ fn each_endpoint_answers_the_roles_that_it_is_for_and_no_lower_one() {
                 None => usize::from(method != "get" || line == "GET calls/x"),
             };
             for (role, token) in tokens.iter().enumerate() {
-                // The parameter is unknown, so that no handler does anything.
+                // An unknown query parameter keeps the handlers from having side effects.
                 let (status, body) = call(&node, token, &format!("{line}?unknown=1"), &Value::Null);
                 assert_eq!(
                     body.contains("may not"),
@@ -232,7 +232,7 @@ fn a_deploy_token_does_not_enter_an_instance_of_an_earlier_revision() {
         .as_str()
         .expect("an ID")
         .to_owned();
-    // It cannot start, so the old instance stays.
+    // The new revision cannot start, so the old instance keeps running.
     let plain = json!({"image": "shop:1", "pull": "never", "min": 1, "max": 1});
     node.put("components", "shop", &plain.to_string());
 
@@ -249,7 +249,7 @@ fn a_deploy_token_does_not_enter_an_instance_of_an_earlier_revision() {
 #[test]
 #[ignore = "requires curl"]
 fn ci_deploys_over_tls_with_one_variable_until_its_token_is_revoked() {
-    // A node on every address has TLS, also for clients of its own machine.
+    // A node bound to the wildcard address uses TLS even for local clients.
     let start = |name: &str| {
         let node = Daemon::start_changed(dir(name), "process", |command| {
             let mut words = Vec::from_iter(

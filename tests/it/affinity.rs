@@ -1,5 +1,5 @@
-//! Pages that stay open while instances come and go: a client comes back to its instance through
-//! every node, and finds the files of its version.
+//! Session affinity and the asset cache: clients return to their instance through any node and get
+//! the assets of their version.
 
 use std::io::Write as _;
 use std::net::{SocketAddr, TcpStream};
@@ -12,7 +12,7 @@ use crate::support::sample::testapp;
 
 const COOKIE: &str = "maelstrom-instance-shop=";
 
-/// The answer to a GET, and the value of our cookie if it sets one.
+/// Returns a GET's response and the affinity cookie, if set.
 fn get(entrance: SocketAddr, cookie: &str) -> (String, Option<String>) {
     let mut stream = TcpStream::connect(entrance).expect("accepted");
     let request = format!(
@@ -80,14 +80,14 @@ fn a_client_that_floods_an_instance_by_its_cookie_waits_behind_other_clients() {
              X-Forwarded-For: {client}\r\nCookie: {COOKIE}{cookie}\r\n\r\n"
         )
     };
-    // Through the other node, which must pass on who the client is.
+    // Go through the other node, which must forward the client address.
     let connect = || TcpStream::connect(cluster.nodes[1].http).expect("accepted");
     let served = || -> usize {
         let (_, count) = exchange(connect(), &request("192.0.2.7", "/count"));
         count.parse().expect(&count)
     };
     let before = served();
-    // The addresses of one IPv6 network are one client.
+    // Addresses in the same IPv6 network count as one client.
     let flood = (0..40).map(|at| {
         let (mut stream, request) = (
             connect(),

@@ -15,7 +15,7 @@ use crate::support::maelctl::code_and_text;
 /// The first line and the body of each request.
 type Requests = Arc<Mutex<Vec<(String, Value)>>>;
 
-/// Starts a receiver that answers with this status, and returns its URL.
+/// Starts a receiver that responds with this status, and returns its URL.
 fn receiver(status: u16) -> (String, Requests) {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let url = format!("http://{}/hush", listener.local_addr().expect("an address"));
@@ -108,7 +108,7 @@ fn the_death_of_the_sending_node_is_told_once_and_so_is_its_return() {
     });
 
     let mut heard = heard();
-    // On an overloaded machine a live node may be taken for dead, and then two nodes send.
+    // Under load, a false failure detection can make two nodes send.
     let deaths = cluster
         .nodes
         .iter()

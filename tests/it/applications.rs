@@ -1,5 +1,5 @@
-//! Runs the commands of `docs/applications.md` exactly as they are written, with Debian's programs. A node that is
-//! root gives each another user.
+//! Runs the commands in `docs/applications.md` verbatim against Debian's packages. A root node runs
+//! each under a separate user.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -7,10 +7,10 @@ use std::process::{Command, Stdio};
 use crate::support::cluster::dir;
 use crate::support::daemon::free_port;
 
-/// How the output of each example begins.
+/// Prefix of each example's output.
 const GREETING: &str = "Hello from ";
 
-/// The examples of the page that print a greeting, each with the name of its program.
+/// Returns the documented examples that print a greeting, with their application names.
 fn examples() -> Vec<(&'static str, &'static str)> {
     let page = include_str!("../../docs/applications.md");
     let blocks = page

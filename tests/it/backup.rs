@@ -1,4 +1,4 @@
-//! A backup of a running cluster, and what is there after all its nodes were lost.
+//! Backup of a running cluster, and restore after losing all nodes.
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
@@ -21,7 +21,7 @@ fn a_cluster_that_lost_all_nodes_continues_from_its_backup_and_repeats_no_run_th
     cron::component(node);
     let peek = json!({"kind": "job", "command": ["sh", "-c", "echo password=$PASSWORD"]});
     node.put("components", "peek", &peek.to_string());
-    // The machine that comes after n1 may have its name.
+    // The replacement for n1 may reuse its name.
     let bound = json!({"kind": "job", "command": ["echo", "there"], "constraints": ["node=n1"]});
     node.put("components", "bound", &bound.to_string());
     let put = [
@@ -43,13 +43,13 @@ fn a_cluster_that_lost_all_nodes_continues_from_its_backup_and_repeats_no_run_th
     cluster.until("both run", || has_fired(&often, 4) && has_fired(&once, 2));
     cluster.everywhere("/v1/sources/once", 200);
 
-    // The last two may be under way.
+    // The last two runs may still be in flight.
     let known: Vec<u64> = cron::planned(&cron::fired(&often))
         .into_keys()
         .rev()
         .skip(2)
         .collect();
-    // Any node has it all. The second backup replaces the first one.
+    // Any node has the full state. The second backup overwrites the first.
     let path = file.to_string_lossy().into_owned();
     for _ in 0..2 {
         let (code, text) = code_and_text(&cluster.nodes[1], &["backup", &path]);

@@ -1,7 +1,7 @@
-//! Calls between components: names, ports, what waits and what fails, and what stays private.
+//! Service mesh: name resolution, ports, queueing, failures and isolation.
 //!
-//! A caller here is the sample component, which passes each connection on to the address in `FORWARD`.
-//! Where a test speaks for a program itself, it connects to the address in the program's variables.
+//! The caller is the sample component, which proxies each connection to `FORWARD`. Tests that act
+//! as the caller connect to the address in its environment.
 
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::{Shutdown, SocketAddr, TcpStream};
@@ -44,7 +44,7 @@ fn route(node: &Daemon, component: &str) {
     node.put("sources", component, &source.to_string());
 }
 
-/// Starts a program on this node that calls these components. Returns the address of each.
+/// Starts a caller that uses these components. Returns the address of each.
 fn caller<const N: usize>(node: &Daemon, uses: [&str; N], more: Value) -> [SocketAddr; N] {
     let document = json!({"command": [testapp()], "uses": &uses[..], "min": 1, "max": 1});
     put(node, "caller", document, more);
@@ -94,7 +94,7 @@ fn five_thousand_connections_wake_a_callee_on_another_node_and_stay_half_open() 
     let [db] = caller(node, ["db"], json!({"constraints": ["node=n0"]}));
     assert_eq!(node.instances().len(), 1, "the callee sleeps");
 
-    // In bursts. With all at once, a debug build on a busy machine answers no probe for seconds.
+    // Connect in bursts; otherwise a debug build under load misses probes for seconds.
     let mut all = Vec::new();
     for _ in 0..20 {
         let burst = Vec::from_iter((0..250).map(|_| connect(db)));
@@ -262,7 +262,8 @@ fn a_caller_that_makes_its_sockets_block_delays_nobody_else() {
     let node = Daemon::start("process");
     program(&node, "web", json!({}));
     route(&node, "web");
-    // In the place of its keeper, it gives the node a socket, and later clears the flag that both share.
+    // Impersonates the socket holder: passes the node a socket, then clears the shared `O_NONBLOCK`
+    // flag.
     let script = r#"
 import glob, os, socket, time
 folder = glob.glob(f"/dev/shm/maelstrom-*/{os.environ['MAELSTROM_INSTANCE_ID']}/calls")[0]
@@ -367,7 +368,7 @@ fn a_container_reaches_any_port_of_its_callees_by_name_and_no_other_container() 
         put(&node, name, document, json!({"stop": {"grace": "1s"}}));
         route(&node, name);
     };
-    // Callers and callees all listen on port 8080, and both callers say `db`.
+    // All containers listen on port 8080, and both callers use the name `db`.
     for project in ["one", "two"] {
         let (db, web) = (format!("{project}-db"), format!("{project}-web"));
         container(&db, json!({}), &[]);

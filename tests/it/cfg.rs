@@ -53,7 +53,7 @@ fn ask(address: SocketAddr, path: &str) -> (u16, String) {
         .unwrap_or_default()
 }
 
-/// An environment variable of the instance that answers.
+/// Reads an environment variable of the responding instance.
 fn variable(node: &Daemon, name: &str) -> String {
     let (_, env) = ask(node.http, "/env");
     let value = env
@@ -91,7 +91,7 @@ fn holds(bytes: &[u8], part: &str) -> bool {
         .any(|window| window == part.as_bytes())
 }
 
-/// All API answers and `maelctl` output that could show a setting.
+/// Collects all API responses and `maelctl` output that could leak a setting.
 fn shown(node: &Daemon) -> Vec<(String, String)> {
     let paths = [
         "/v1/cfg",

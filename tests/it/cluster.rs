@@ -184,7 +184,7 @@ fn a_node_whose_registry_is_gone_or_damaged_joins_its_cluster_again_by_itself() 
     for damage in damages {
         let (dir, site) = cluster.kill_9(2);
         damage(&dir.join("registry.redb"));
-        // As the unit of the package starts it: without token and addresses.
+        // Start it like the packaged systemd unit: without a token or seeds.
         let back = Daemon::start_at(dir, "process", site, &["--name", "n2"]);
         cluster.nodes.push(back);
         cluster.everywhere("/v1/components/kept", 200);
@@ -274,7 +274,7 @@ fn the_first_signal_to_a_node_that_ends_because_it_was_removed_does_not_cut_off_
         cluster.nodes[2].log().contains("stopping: ")
     });
     cluster.nodes[2].signal("TERM");
-    // Time for a wrong reaction to the signal.
+    // Allow time for an incorrect reaction to the signal.
     std::thread::sleep(Duration::from_millis(200));
     std::fs::write(may_end, "").expect("written");
     assert_eq!(request.join().expect("an answer"), 200);
@@ -312,11 +312,11 @@ fn nodes_that_are_not_found_after_a_start_are_listed_as_down_and_logged_as_a_war
     cluster.until("its disk has their names", || {
         let file = cluster.nodes[0].dir.join("registry.redb");
         let bytes = std::fs::read(file).unwrap_or_default();
-        // A name is stored after its length.
+        // Names are stored length-prefixed.
         let has = |name: &[u8]| bytes.windows(name.len()).any(|part| part == name);
         has(b"\x02n1") && has(b"\x02n2")
     });
-    // What was written before an acknowledged put is durable.
+    // An acknowledged put makes earlier writes durable.
     put(&cluster.nodes[0], "later");
     let first = cluster.kill_9(0);
     // Stop the others, as if they had new addresses.
@@ -339,7 +339,7 @@ fn a_new_node_needs_only_a_token_and_one_that_finds_no_peer_says_so_and_runs_no_
     let token = ["--token", &token];
     let joined = Daemon::start_at(dir("token-joined"), "process", Ports::free(), &token);
     cluster.until("it has joined", || count(&joined, "alive") == 2);
-    // A join token cannot be used without a node. The demo hands out the secret itself.
+    // A join token needs a live node, so use the cluster secret directly, as the demo does.
     let secret = std::fs::read_to_string(cluster.nodes[0].dir.join("token")).expect("a file");
     let token = ["--token", secret.trim()];
     drop((joined, cluster));
@@ -379,7 +379,7 @@ fn a_token_of_another_cluster_is_refused_with_an_explanation() {
         stranger.log().contains("another cluster")
             && cluster.nodes[0].log().contains("another cluster")
     });
-    // A data directory with content cannot change its cluster.
+    // A node with a non-empty data directory cannot join a different cluster.
     let home = other.nodes.remove(0).kill_9();
     let mut command = Daemon::command(&home, "process", Ports::free());
     let status = command

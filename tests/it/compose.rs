@@ -1,5 +1,5 @@
-//! The compose files of `tests/projects` run as they are, on nodes that each have a Docker engine without their
-//! images. The engine of this machine is that of the laptop.
+//! Applies the compose files in `tests/projects` unmodified, on nodes whose Docker engines lack the
+//! images. The host's engine acts as the client's.
 
 use std::path::Path;
 use std::process::Command;
@@ -9,7 +9,7 @@ use crate::support::daemon::Daemon;
 use crate::support::laptop::{Laptop, assert_has, outcome};
 use crate::support::machines::Machines;
 
-/// A laptop with the sample projects and their images.
+/// Creates a client machine with the sample projects and their images.
 fn laptop() -> Laptop {
     let laptop = Laptop::new();
     let samples = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/projects/.");
@@ -30,7 +30,7 @@ fn laptop() -> Laptop {
     laptop
 }
 
-/// One project on its way through a test.
+/// A sample project under test.
 struct Sample<'a> {
     laptop: &'a Laptop,
     cluster: &'a Cluster,
@@ -54,7 +54,7 @@ impl Sample<'_> {
         )
     }
 
-    /// The page at the last node, which may learn of the route a moment later.
+    /// Fetches a page from the last node, waiting for the route to replicate.
     fn page(&self, path: &str) -> String {
         let (node, mut answer) = (
             self.cluster.nodes.last().expect("a node"),
@@ -74,7 +74,7 @@ impl Sample<'_> {
 }
 
 fn one_service(sample: &Sample<'_>) {
-    // A first release that fails has filled the volume, which must be seen and removable.
+    // A failed first release has already seeded the volume, which must be visible and removable.
     sample.laptop.write("data/notes/old", "a first try");
     let broken = "services: {notes: {entrypoint: [sh, -c, exit 1]}}";
     sample.laptop.write("broken.yaml", broken);
@@ -243,7 +243,8 @@ fn limits_and_profiles(sample: &Sample<'_>) {
     let instances = sample.run(0, "ps -o name");
     assert_eq!(instances.matches("limits-web-").count(), 2, "{instances}");
     assert!(!instances.contains("tools"), "{instances}");
-    // Not those of the command itself: `runc exec` before 1.1.13 at times raises the soft limit (runc issue 4195).
+    // Check PID 1, not the exec'd command: `runc exec` before 1.1.13 sometimes raises the soft
+    // limit (runc issue 4195).
     assert_has(
         &sample.exec("web", "grep files /proc/1/limits"),
         &["4096", "8192"],
@@ -289,13 +290,13 @@ fn run_samples(test: &str, nodes: u8) {
         "    build:",
         &format!("    image: sample-{test}\n    build:"),
     );
-    // Two builds with a step in common would take each other's cache, and so change their images.
+    // Builds with a common step would share cache entries, which changes their images.
     laptop.edit(
         "07/Dockerfile",
         "ARG VERSION",
         &format!("LABEL test={test}\nARG VERSION"),
     );
-    // Four at a time, no more: a program of the samples gives up on a call after three seconds.
+    // At most four at a time: the sample applications time out calls after three seconds.
     std::thread::scope(|scope| {
         for part in SAMPLES.chunks(3) {
             scope.spawn(move || {

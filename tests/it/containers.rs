@@ -53,7 +53,7 @@ fn places(cluster: &Cluster) -> Vec<String> {
         .collect()
 }
 
-/// Waits until exactly two containers run and are ready. Returns the nodes of these.
+/// Waits until exactly two containers are running and ready, and returns their nodes.
 fn two_of_two(cluster: &Cluster, image: &TestImage, what: &str) -> Vec<String> {
     let mut found = Vec::new();
     cluster.until(what, || {
@@ -91,7 +91,7 @@ fn a_component_stays_on_the_node_that_has_its_volume() {
     });
     cluster.nodes[0].put("components", "db", &document.to_string());
     let bound = |node: &Daemon| node.get_json("/v1/components/db")["home"]["id"].clone();
-    // The put below is made at the first node, which must know of this by then.
+    // The binding must reach the first node before the put below.
     cluster.until("all know that it is bound", || {
         cluster.nodes.iter().all(|node| bound(node).is_string())
     });
@@ -117,7 +117,7 @@ fn a_component_stays_on_the_node_that_has_its_volume() {
     let place: usize = found[0].trim_start_matches('n').parse().expect("a number");
     let (dir, site) = cluster.kill_9(place);
     std::fs::remove_dir_all(&dir).expect("wiped");
-    // It may have been the first node, which would begin a new cluster without this.
+    // Without a seed, the former first node would bootstrap a new cluster.
     let seed = format!("127.0.0.1:{}", cluster.nodes[0].ports.peer);
     let more = [
         "--name",

@@ -1,5 +1,5 @@
-//! Copies of data directories: whoever has a node ID and answers keeps it, and a node that was only
-//! started again, moved or restored gets it back.
+//! Cloned data directories: the live holder of a node ID keeps it, while a restarted, moved or
+//! restored node regains its own.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -10,7 +10,7 @@ use crate::support::cluster::{Cluster, count, dir, states};
 use crate::support::daemon::{Daemon, Ports};
 use crate::support::sample::testapp;
 
-/// The exit code of a node that is refused as a copy.
+/// Exit code of a node rejected as a clone.
 const COPY: Option<i32> = Some(78);
 
 fn copy(from: &Path, name: &str) -> PathBuf {
@@ -22,7 +22,7 @@ fn copy(from: &Path, name: &str) -> PathBuf {
     to
 }
 
-/// Waits until a node has ended as a copy, and returns its data directory.
+/// Waits for a node to exit as a clone, and returns its data directory.
 fn refused(mut node: Daemon) -> PathBuf {
     let code = node.wait();
     let log = node.log();
@@ -50,7 +50,7 @@ fn a_copy_never_takes_the_place_of_its_original_and_starts_as_a_new_node_or_alon
     };
     let before = instances();
 
-    // With the records of the original's instances, and on the same machine.
+    // The clone runs on the same machine and includes the original's instance records.
     let home = copy(&cluster.nodes[2].dir, "copies-copy");
     let home = refused(Daemon::spawn(home, "process", Ports::free(), &[]));
     assert_eq!(instances(), before, "nobody touched them");
@@ -62,7 +62,7 @@ fn a_copy_never_takes_the_place_of_its_original_and_starts_as_a_new_node_or_alon
     let last = original.stop();
     let home = refused(Daemon::spawn(home, "process", Ports::free(), &[]));
 
-    // What was bound to the original is bound to this one, whatever it is called.
+    // The clone inherits the original's node bindings, regardless of its name.
     let more = ["--alone", "--name", "look"];
     let alone = Daemon::start_at(home, "process", Ports::free(), &more);
     alone.until("it runs what it finds", || !alone.instances().is_empty());
@@ -101,7 +101,7 @@ fn a_node_that_moved_or_was_restored_to_an_older_state_keeps_its_id() {
     let first = id(&cluster.nodes[2]);
     let older = copy(&cluster.nodes[2].dir, "moved-older");
     let (dir, _) = cluster.kill_9(2);
-    // At once, on other ports: the others may not know yet that it is down.
+    // Restart immediately on other ports, possibly before peers detect the failure.
     cluster.start_again(2, (dir, Ports::free().into()));
     cluster.all_alive();
     assert_eq!(id(&cluster.nodes[2]), first);

@@ -1,4 +1,4 @@
-//! Schedules on real clusters: they fire whatever happens to single nodes, and operators can run,
+//! Tests schedules on real clusters: they survive single-node failures, and operators can trigger,
 //! pause and resume them.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,7 +18,7 @@ pub const EVERY_SECOND: &str = "* * * * * *";
 
 /// A request as the component received it.
 pub struct Fired {
-    /// Milliseconds since 1970.
+    /// Arrival time in Unix milliseconds.
     came: u64,
     headers: BTreeMap<String, String>,
 }
@@ -53,7 +53,7 @@ pub fn fired(record: &Path) -> Vec<Fired> {
     lines.collect()
 }
 
-/// The planned times that fired, and how often each did.
+/// Counts deliveries per scheduled time.
 pub fn planned(fired: &[Fired]) -> BTreeMap<u64, usize> {
     let mut all = BTreeMap::new();
     fired
@@ -96,9 +96,8 @@ fn with_status<'a>(runs: &'a [Value], status: &str) -> Vec<&'a Value> {
     runs.iter().filter(|run| run["status"] == status).collect()
 }
 
-/// With `CRON_PERIOD=minute` this takes an hour and tests the same with a schedule whose instances
-/// are idle between runs. The test ends after the last node has restarted, which takes some thirty
-/// planned times.
+/// With `CRON_PERIOD=minute` this takes an hour, and instances go idle between runs. The test ends
+/// once the last node has restarted, after about thirty runs.
 #[test]
 fn every_planned_time_fires_despite_restarts_and_a_crash_and_at_most_once_never_fires_twice() {
     let (expression, period, least) = match std::env::var("CRON_PERIOD").as_deref() {
@@ -240,7 +239,7 @@ fn a_schedule_is_shown_run_by_hand_paused_and_resumed_without_a_burst() {
     let next = other.get_json("/v1/sources/hand/next?count=7");
     assert_eq!(next["times"].as_array().map(Vec::len), Some(7), "{next}");
 
-    // Requested at one node, started by the node that works the partition, visible on all.
+    // Requested on one node, started by the partition owner, visible on all.
     assert_eq!(other.api("POST", "/v1/sources/hand/run", "").0, 200);
     cluster.until("it ran", || {
         cluster
@@ -283,7 +282,7 @@ fn a_schedule_is_shown_run_by_hand_paused_and_resumed_without_a_burst() {
         })
     });
 
-    // Planned times during a pause are not made up for.
+    // Runs missed while paused are not caught up.
     schedule(node, "rests", &path, json!({"missed": "all"}));
     cluster.until("it fires", || {
         fired(&path)
@@ -339,7 +338,7 @@ fn a_run_may_exceed_the_request_timeout_of_its_component_and_a_rollout_waits_for
             200
         );
     }
-    // The short one may have ended by the time that it is looked at.
+    // The short run may already have finished.
     cluster.until("both have begun", || {
         let short = runs(node, "short");
         !with_status(&runs(node, "long"), "running").is_empty()
@@ -413,13 +412,13 @@ fn schedules_move_away_from_a_node_whose_disk_is_full() {
             .iter()
             .find_map(|run| run["node"].as_str().map(str::to_owned))
     };
-    // The first node may learn of the runs later than the component gets them.
+    // The run history may reach the first node after the component has received the runs.
     cluster.until("it is known who fires", || holder().is_some());
     let full = ["n0", "n1", "n2"]
         .iter()
         .position(|name| Some(*name) == holder().as_deref())
         .expect("who fires");
-    // Ask another node, because the one with the full disk no longer learns of the others' runs.
+    // Query another node, because the one with the full disk no longer replicates the run history.
     let other = &cluster.nodes[(full + 1) % 3];
     let holder = || {
         runs(other, "often")
@@ -448,8 +447,7 @@ fn schedules_move_away_from_a_node_whose_disk_is_full() {
             .0
             < 300
     });
-    // Requests for two planned times may arrive in the other order, so the last ones may have a gap
-    // for a moment.
+    // Consecutive runs may arrive out of order, leaving a transient gap.
     cluster.until("no planned time is missing", || {
         let all: Vec<u64> = planned(&fired(&path)).into_keys().collect();
         all.windows(2).all(|pair| pair[1] - pair[0] == 1000)

@@ -1,4 +1,4 @@
-//! The whole daemon as a user runs it: the real program, real sockets, real processes, `kill -9`.
+//! End-to-end tests of the daemon binary, with real sockets, processes and `kill -9`.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
@@ -184,7 +184,7 @@ fn requests_for_a_component_that_cannot_start_are_answered_with_the_reason() {
 #[ignore = "requires Python"]
 fn a_program_that_listens_on_ipv6_only_is_reachable() {
     let daemon = Daemon::start("process");
-    // As Node.js does with `ipv6Only`.
+    // Listen on IPv6 only, like Node.js with `ipv6Only`.
     let six = "import http.server, os, socket
 class Server(http.server.HTTPServer):
     address_family = socket.AF_INET6
@@ -233,7 +233,7 @@ fn a_program_that_ignores_the_given_port_is_found_on_its_own_port_or_reported() 
         "PORT={port} exec {} hello",
         env!("CARGO_BIN_EXE_maelstromd")
     ));
-    // The program must have opened its port by then, also on a busy machine.
+    // The timeout must be long enough for the process to bind its port, even on a busy machine.
     (wrong["port"], wrong["start_timeout"]) = (json!(chosen), json!("10s"));
     put(&daemon, "wrong", wrong);
     let (status, body) = daemon.ask("wrong.localhost", "/");

@@ -1,4 +1,4 @@
-//! Deploys that run a job first, and what Ctrl-C does to a job that somebody waits for.
+//! Pre-deploy jobs, and Ctrl-C while waiting for a job.
 
 use std::io::{BufRead as _, BufReader};
 use std::path::Path;
@@ -23,7 +23,7 @@ fn begin(node: &Daemon, words: &[&str]) -> Child {
     command.spawn().expect("maelctl starts")
 }
 
-/// Its exit code, and what it printed.
+/// Waits for exit and returns the exit code and output.
 fn end(child: Child) -> (i32, String) {
     let output = child.wait_with_output().expect("it ends");
     let text = [output.stdout, output.stderr].concat();
@@ -35,7 +35,7 @@ fn interrupt(child: &Child) {
     kill(child.id(), "INT").expect("signalled");
 }
 
-/// A job that says when it begins and how it ends. It ends when there is a file `go`, or after Ctrl-C.
+/// Puts a job that logs its start and exit. It exits when the file `go` appears, or on Ctrl-C.
 fn put_job(node: &Daemon, dir: &Path) {
     let dir = dir.display();
     let script = format!(

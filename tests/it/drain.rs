@@ -177,7 +177,7 @@ fn drain_says_why_it_is_refused_and_what_it_waits_for() {
     let data = json!({"command": [testapp()], "constraints": ["node=n0"]});
     node.put("components", "data", &data.to_string());
     std::thread::scope(|scope| {
-        // Long enough for all that follows, also on a busy machine.
+        // Outlasts the rest of the test, even under load.
         let open = scope.spawn(|| node.ask("nap.localhost", "/sleep?ms=10000").0);
         node.until("it has the request", || {
             node.instances()
@@ -229,7 +229,7 @@ fn what_only_the_drained_node_can_run_stays_until_it_is_forced_and_then_stops_la
         cluster.logs()
     );
     assert!(there("data") && !there("app"), "{}", cluster.logs());
-    // Also a request that comes to another node.
+    // Requests arriving at another node are served too.
     assert_eq!(cluster.nodes[1].get("data.localhost"), 200);
     let (code, text) = drain(&["--force"]);
     assert!(code == 0 && !there("data"), "{code} {text}");

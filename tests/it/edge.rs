@@ -1,5 +1,5 @@
-//! What a real node lets clients and other local users do: guards, limits, error IDs, and ports that a stranger
-//! has taken.
+//! Edge security against clients and local users: access policies, limits, error IDs and port
+//! squatting.
 
 #![allow(clippy::print_stderr, reason = "a test says if it cannot run")]
 
@@ -29,7 +29,7 @@ fn node_with_app() -> Daemon {
     node
 }
 
-/// A request as a trusted proxy on this machine passes it on for a client.
+/// Sends a request as a trusted local proxy would on behalf of `client`.
 fn ask(node: &Daemon, client: &str, path: &str, login: &str) -> (u16, String) {
     let request = format!(
         "GET {path} HTTP/1.1\r\nHost: app.localhost\r\nX-Forwarded-For: {client}\r\nAuthorization: {login}\r\n\
@@ -181,13 +181,13 @@ fn silent_connections_lock_nobody_out_of_the_admin_api() {
     maelctl(&node, "node ls");
     let socket = format!("unix:{}", node.dir.join("maelstrom.sock").display());
     assert_eq!(maelctl_at(&socket, &["node", "ls"]).0, 0);
-    // The last ones have not reached their timeout, so the commands did not just wait for that.
+    // The last connections have not timed out, so the commands did not merely outwait them.
     let last = silent.last().expect("a connection");
     last.set_nonblocking(true).expect("an option");
     assert!(last.peek(&mut [0]).is_err(), "it is still open");
 }
 
-/// A server of the user `nobody`, until it is dropped.
+/// A server running as user `nobody`. Killed on drop.
 struct Stranger(Child);
 
 impl Stranger {

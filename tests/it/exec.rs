@@ -16,7 +16,7 @@ use crate::support::image::{self, TestImage};
 use crate::support::maelctl::{address, code_and_text, command, maelctl, maelctl_with_input};
 use crate::support::successor::Successor;
 
-/// Two nodes, and a service `web` that sleeps and can only run on the second one.
+/// Starts two nodes with a scaled-to-zero service `web` constrained to the second.
 fn two_nodes(test: &str, idle: &Value) -> Cluster {
     let cluster = Cluster::start(test, 2);
     let web = json!({
@@ -28,7 +28,7 @@ fn two_nodes(test: &str, idle: &Value) -> Cluster {
     cluster
 }
 
-/// How many processes of this machine, also in containers, have this text in their command line.
+/// Counts processes, including those in containers, whose command line contains `mark`.
 fn processes(mark: &str) -> usize {
     let all = std::fs::read_dir("/proc").expect("processes").flatten();
     let lines = all.filter_map(|process| std::fs::read(process.path().join("cmdline")).ok());
@@ -36,8 +36,8 @@ fn processes(mark: &str) -> usize {
     lines.filter(is_marked).count()
 }
 
-/// A session whose command is as hard to end as can be: it ignores SIGHUP, has a child in another session,
-/// and reads none of its endless input. Also returns what [`processes`] finds it by.
+/// Starts a session that is hard to terminate: it ignores SIGHUP, has a child in another session
+/// and never reads its infinite input. Also returns its marker for [`processes`].
 fn stubborn(node: &Daemon, words: &[&str]) -> (Child, String) {
     let mark = format!("{}.{}", 100_000 + std::process::id(), free_port());
     let script = format!("trap '' HUP; setsid sleep {mark} & echo running; sleep {mark}");
@@ -102,7 +102,7 @@ fn a_session_thaws_its_instance_and_keeps_it_awake_until_its_client_or_node_is_k
     cluster.until("it is frozen", || near.states() == ["frozen"]);
 
     let (client, mark) = stubborn(near, &["exec", "web"]);
-    // Ten times its idle time passes in another session.
+    // Let ten idle timeouts elapse, using another session.
     assert_eq!(maelctl(far, &["exec", "web", "sleep", "1"]).0, 0);
     assert_eq!(far.instances()[0]["connections"], 1);
     assert_eq!(far.states(), ["ready"]);
@@ -156,7 +156,7 @@ fn a_terminal_follows_the_size_of_the_local_one_which_is_restored_after_a_hangup
     let (mut keys, mut shown) = (screen.try_clone().expect("a copy"), Vec::new());
     let mut until_shown = |text: &str| {
         daemon.until(text, || {
-            // It fails when there is no more.
+            // The read fails once no more output is available.
             let _ = screen.read_to_end(&mut shown);
             String::from_utf8_lossy(&shown).contains(text)
         });
@@ -255,7 +255,7 @@ fn a_forwarded_port_wakes_its_component_on_another_node_and_says_why_a_connectio
     cluster.until("the other node has the port", || {
         cluster.nodes[1].get_json("/v1/components/web")["definition"]["port"] == port
     });
-    // The server only closes its side after the end of ours has reached it.
+    // The server closes its side only after receiving our half-close.
     let mut connection = TcpStream::connect(local).expect("it listens");
     connection
         .set_read_timeout(Some(PATIENCE))

@@ -1,5 +1,4 @@
-//! Traffic between real nodes that is easy to break: a slow network, gRPC with trailers, and
-//! streams that are idle for a long time.
+//! Tests fragile inter-node traffic: slow networks, gRPC with trailers, and long-idle streams.
 
 use std::convert::Infallible;
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
@@ -209,7 +208,7 @@ fn grpc_calls_and_streams_cross_to_another_node_with_their_trailers() {
         );
         assert_eq!(answer.to_bytes(), message);
 
-        // Each message must be answered before the next one is sent.
+        // Wait for each echo before sending the next message.
         let (into, from) = mpsc::channel(1);
         into.send(Frame::data(message.clone())).await.expect("room");
         let answer = client
@@ -295,10 +294,10 @@ fn an_open_event_stream_keeps_its_instance_running_and_breaks_off_when_the_insta
     }
     assert!(text.contains("data: second"), "{text}");
     assert_eq!(id(), before, "it is the same instance");
-    // If the instance exits in the middle, the stream breaks off at once and does not look
+    // If the instance exits mid-stream, the stream is aborted immediately and does not appear
     // complete.
     let mut reader = open(600_000);
-    // The instance that answers this request exits.
+    // This request makes the serving instance exit.
     let _ = cluster.nodes[0].ask("api.localhost", "/exit?code=3");
     let mut rest = Vec::new();
     let _ = reader.read_to_end(&mut rest);

@@ -1,4 +1,4 @@
-//! Functions made for AWS Lambda on the whole daemon. What the function itself sees is tested in
+//! End-to-end tests of AWS Lambda functions. The function's own view is tested in
 //! `supervisor/function.rs`.
 
 use std::net::{SocketAddr, TcpStream};
@@ -30,7 +30,7 @@ fn put(daemon: &Daemon, name: &str, more: &Value) {
     daemon.put("sources", name, &source.to_string());
 }
 
-/// Calls a function by name. Returns the head of the answer and its body.
+/// Invokes a function by name. Returns the response head and body.
 fn call(api: SocketAddr, name: &str, headers: &str, event: &str) -> (String, String) {
     let path = format!("/2015-03-31/functions/{name}/invocations");
     let request = format!(
@@ -58,7 +58,7 @@ fn a_function_answers_http_clients_and_callers_in_one_process() {
     assert!(head.contains("x-amz-executed-version: $latest"), "{head}");
     assert!(second.contains(&format!("{process} 2")), "{second}");
     assert_eq!(daemon.ask("orders.localhost", "/error").0, 502);
-    // Who asks for the end of the log is answered when the last line about the event is written.
+    // With a log tail requested, the response waits for the event's last log line.
     let with_log = "X-Amz-Log-Type: Tail\r\n";
     let (head, error) = call(api, "orders", with_log, r#"{"do": "error"}"#);
     assert!(head.starts_with("http/1.1 200"), "{head}");
@@ -121,13 +121,13 @@ fn calls_by_name_are_neither_refused_nor_cut_while_the_daemon_is_replaced() {
         });
         daemon.signal("USR2");
         daemon.until("the successor serves", || {
-            // Another function than the busy one.
+            // Invoke a function other than the busy one.
             let (head, _) = call(api, "nobody", "", "{}");
             assert!(head.starts_with("http/1.1 404"), "{head}\n{}", daemon.log());
             daemon.log().matches("serving node=").count() == 2
         });
         let _successor = Successor::of(&daemon);
-        // Longer than requests to the admin API may go on.
+        // Longer than the drain timeout of the admin API.
         consistently(Duration::from_secs(6), "the call stays open", || {
             !long.is_finished()
         });
@@ -322,7 +322,7 @@ fn a_function_in_a_container_is_called_like_any_other() {
     );
 }
 
-/// Sends a GET and returns the head of the answer, and its body as it came.
+/// Sends a GET and returns the response head and raw body.
 fn get(daemon: &Daemon, name: &str, path: &str) -> (String, Vec<u8>) {
     let request =
         format!("GET {path} HTTP/1.1\r\nHost: {name}.localhost\r\nConnection: close\r\n\r\n");
@@ -394,7 +394,7 @@ fn the_runtime_clients_of_aws_work_unchanged() {
         head.contains("set-cookie: a=1") && head.contains("set-cookie: b=2"),
         "{head}"
     );
-    // Chunked, and the end is missing if the function failed.
+    // The response is chunked; the final chunk is missing if the function failed.
     let end = b"0\r\n\r\n";
     let (head, whole) = get(&daemon, "stream", "/");
     assert!(
@@ -442,7 +442,7 @@ fn an_event_that_was_given_up_goes_to_the_component_for_dead_letters() {
     };
     assert_eq!(record()["requestId"], "event-7");
 
-    // So does the run of a schedule after three attempts, to that of the function.
+    // After three attempts, a cron run also goes to the function's dead-letter component.
     std::fs::remove_file(&kept).expect("the record");
     put(&daemon, "orders", &json!({"dead_letter": "keeper"}));
     let cron = json!({"schedule": "0 2 1 1 *", "body": r#"{"do": "error"}"#});

@@ -1,5 +1,4 @@
-//! The data plane across two nodes over real QUIC: everything that holds on one node, and what can
-//! only fail between two.
+//! The data plane across two nodes over QUIC: the shared proxy cases plus forwarding failures.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -17,7 +16,7 @@ use crate::proxy::rig::{self, Rig, component, eventually, honest, scripted};
 #[path = "proxy/cases/mod.rs"]
 mod cases;
 
-/// The instances run on another node than the one that receives the requests.
+/// The instances run on a node other than the ingress node.
 const WAY: rig::Way = rig::Way::Hop;
 
 const GET: &str = "GET /x HTTP/1.1\r\nHost: a\r\n\r\n";
@@ -32,7 +31,7 @@ fn entrance(rig: &Rig) -> &rig::Entry {
     rig.entry.as_ref().expect("two nodes")
 }
 
-/// An instance that counts requests and never answers.
+/// An instance that counts requests and never responds.
 async fn silent() -> (
     std::net::SocketAddr,
     std::sync::Arc<std::sync::atomic::AtomicU64>,
@@ -85,8 +84,8 @@ async fn a_repeatable_request_leaves_a_node_that_falls_silent_and_any_other_keep
     entrance(&rig).silence.send_replace(true);
     let answer = leaves.answer().await;
     assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
-    // The request may have been executed, and the node may respond again. Only the end of the
-    // connection ends the wait.
+    // The request may have been executed and the node may recover, so the proxy waits until the
+    // connection closes.
     tokio::time::timeout(Duration::from_millis(300), waits.answer())
         .await
         .expect_err("no answer yet");
@@ -204,7 +203,7 @@ async fn invalid_bytes_on_a_stream_close_only_that_stream() {
     rig.all_released().await;
 }
 
-/// A client that has received the head of a large answer and does not read the rest.
+/// A client that reads the head of a large response and then stalls.
 async fn stalled(rig: &Rig) -> rig::Client {
     let mut client = rig.connect().await;
     client
@@ -257,7 +256,7 @@ async fn hundreds_of_websockets_are_open_between_two_nodes_at_once() {
 #[tokio::test]
 async fn waiting_for_a_connection_fails_at_once_when_the_node_is_known_to_be_gone() {
     let near = rig::quic(1);
-    // A host that never answers: the port is open, but nothing reads from it.
+    // A black-holed host: the port is open, but nothing reads from it.
     let silent = std::net::UdpSocket::bind("127.0.0.1:0").expect("a port");
     let address = silent.local_addr().expect("an address");
     let asked = near.open_data(NodeId(9), address, rig::PATIENCE);

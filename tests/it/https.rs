@@ -1,5 +1,5 @@
-//! https on real nodes: certificates of Debian's test CA `pebble` and of one's own, as curl, OpenSSL and
-//! Chromium see them. And everything that holds for HTTP, over TLS.
+//! HTTPS on real nodes: ACME certificates from the `pebble` test CA and user-supplied ones,
+//! verified with curl, OpenSSL and Chromium. Also runs the shared proxy cases over TLS.
 
 #![allow(clippy::print_stderr, reason = "a test says if it cannot run")]
 
@@ -29,7 +29,7 @@ const WAY: Way = Way::Tls;
 struct Lab {
     cluster: Cluster,
     programs: Vec<Child>,
-    /// Of the nodes: https, redirects. Of pebble: ACME, management, DNS, management of DNS.
+    /// Node ports (HTTPS, redirect), then Pebble ports (ACME, management, DNS, DNS management).
     ports: [u16; 6],
     folder: tempfile::TempDir,
     _network: Hosts,
@@ -114,18 +114,20 @@ impl Lab {
         );
     }
 
-    /// What DNS tells the nodes. The CA has a DNS server of its own, in which every name leads to the first node.
+    /// Sets the names that the nodes can resolve. The CA has its own DNS server, which resolves
+    /// every name to the first node.
     fn set_dns(&self, names: &[&str]) {
         let lines = names
             .iter()
             .flat_map(|name| (10..13).map(move |last| format!("127.0.0.{last} {name}\n")));
         let text = String::from_iter(lines) + "127.0.0.1 localhost\n";
-        // Replaced whole, because a node may read it at any time. The library looks at the file's identity.
+        // Replace atomically: nodes may read at any time, and nss_wrapper detects changes by file
+        // identity.
         fs::write(self.file("hosts.new"), text).expect("written");
         fs::rename(self.file("hosts.new"), self.file("hosts")).expect("renamed");
     }
 
-    /// The CA issues for so many seconds, and refuses some nonces on purpose.
+    /// Starts the CA with a certificate lifetime of `seconds`. It deliberately rejects some nonces.
     fn start_ca(&mut self, seconds: u32) {
         let [https, redirect, acme, management, dns, dns_management] =
             self.ports.map(|port| format!("127.0.0.1:{port}"));
@@ -171,7 +173,7 @@ impl Lab {
         });
     }
 
-    /// Lets the CA find a name at another address.
+    /// Points a name at `address` in the CA's DNS.
     fn point(&self, name: &str, address: IpAddr) {
         let body = json!({"host": name, "addresses": [address]}).to_string();
         self.cluster.until("DNS has the name", || {
@@ -188,7 +190,8 @@ impl Lab {
             .count()
     }
 
-    /// What curl prints of the head and body that a node answers for a URL, where `PORT` is its port for https.
+    /// Fetches a URL from a node with curl and returns head and body. `PORT` is replaced by the
+    /// HTTPS port.
     fn curl(&self, node: &Daemon, url: &str, root: &str) -> String {
         let target = format!("::{}:", node.http.ip());
         let words = [
@@ -209,7 +212,7 @@ impl Lab {
         )
     }
 
-    /// The page that a browser shows which trusts only the root of the CA.
+    /// Loads a page in a browser that trusts the test CA's root.
     fn chromium(&self, node: &Daemon, name: &str) -> String {
         let script = format!(
             "mkdir -p .pki/nssdb; certutil -d sql:.pki/nssdb -A -t C,, -n pebble -i root.pem; timeout 120 chromium \
@@ -316,14 +319,14 @@ fn all_nodes_serve_one_certificate_although_the_ca_was_away_and_the_orderer_dies
         lab.route(name);
         lab.cluster.until(step, || lab.ca_said(step) > before);
         let killed = lab.cluster.kill_9(orderer);
-        // The source may have died with the node.
+        // The event source may have been lost with the node.
         lab.route(name);
         lab.until_served(name, "root.pem");
         lab.cluster.start_again(orderer, killed);
         lab.cluster.all_alive();
         lab.until_served(name, "root.pem");
     }
-    // On an overloaded machine a live node may be taken for dead, and then two nodes order.
+    // Under load, a false failure detection can make two nodes place orders.
     let deaths: usize = lab
         .cluster
         .nodes

@@ -1,4 +1,4 @@
-//! Jobs on the whole daemon: a command for each event, with its input, output and exit code.
+//! End-to-end tests of jobs: one command per event, with its input, output and exit code.
 
 use std::path::Path;
 
@@ -136,7 +136,7 @@ fn a_job_outlives_a_killed_daemon_and_is_not_given_a_second_event() {
     daemon.put("sources", "import", &source.to_string());
     std::thread::scope(|scope| {
         scope.spawn(|| {
-            // The daemon dies while this waits for the answer.
+            // The daemon is killed while this request is in flight.
             let request = "GET / HTTP/1.1\r\nHost: import.localhost\r\nConnection: close\r\n\r\n";
             let mut stream = std::net::TcpStream::connect(daemon.http).expect("accepted");
             std::io::Write::write_all(&mut stream, request.as_bytes()).expect("sent");

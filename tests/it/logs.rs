@@ -1,5 +1,5 @@
-//! Logs and events of the past: searched over components and nodes, after restarts, and on a full disk. Uses
-//! real daemons.
+//! Historical log and event search across components and nodes, after restarts and on a full disk.
+//! Uses real daemons.
 
 use serde_json::{Value, json};
 
@@ -80,7 +80,7 @@ fn any_node_searches_logs_access_logs_and_events_even_after_all_nodes_were_down(
             && json["status"] == 200
     });
 
-    // Each node has its events on disk once it has searched them.
+    // A search flushes each node's events to disk.
     let path = "/v1/events?since=2020-01-01T00:00:00Z&component=api";
     let count = |node: &Daemon, path: &str, kind: &str| {
         let is_it = |event: &&Value| event["kind"] == kind && event["what"] != "source";
@@ -133,7 +133,7 @@ fn the_lines_of_one_run_are_found_among_those_of_others() {
         assert_eq!(output(&node, &words), format!("I am {run}\n"));
     };
     runs.iter().for_each(check);
-    // Only the log knows the runs now.
+    // After this, the runs exist only in the log.
     assert_eq!(maelctl(&node, &["es", "rm", "nightly"]).0, 0);
     runs.iter().for_each(check);
     let (code, _, error) = maelctl(&node, &["logs", "--run", "nightly/never"]);

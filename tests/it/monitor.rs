@@ -1,5 +1,5 @@
-//! Monitoring on real nodes: numbers and problems from any node, releases that fail their visitors, and a real
-//! Prometheus.
+//! Monitoring on real nodes: metrics and problems from any node, automatic rollback on errors, and
+//! a real Prometheus.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::TcpStream;
@@ -14,7 +14,7 @@ use crate::support::queue::{self, Kind, REGION, Server};
 use crate::support::sample::testapp;
 use crate::support::visitors::under_load;
 
-/// Puts the component `api`, which answers `/release` with this status.
+/// Deploys the component `api`, which responds to `/release` with this status.
 fn put(node: &Daemon, status: u16, more: Value) {
     let mut doc = json!({"command": [testapp()], "min": 1, "max": 3, "concurrency": 100});
     doc["env"] = json!({"STATUS": status.to_string()});
@@ -33,7 +33,7 @@ fn start(test: &str, nodes: usize, more: Value) -> Cluster {
     cluster
 }
 
-/// The status of a request of one of many clients, as a proxy in front passes it on.
+/// Sends a request with a forwarded address for `client`, and returns the status.
 fn ask(node: &Daemon, method: &str, path: &str, client: u32) -> u16 {
     let head = format!(
         "{method} {path} HTTP/1.1\r\nHost: api.localhost\r\nX-Forwarded-For: 192.0.2.{client}\r\nConnection: close\r\n\r\n"
@@ -69,7 +69,7 @@ fn a_release_that_answers_500_goes_back_and_the_old_instance_answers_its_visitor
         });
     });
     let failed = answers.iter().filter(|(status, _)| *status != 200).count();
-    // A request that is under way just when the standby comes or goes does not get there.
+    // Requests in flight while the standby is added or removed miss it.
     assert!(
         failed <= 2 * entrances.len(),
         "{failed} of {}\n{}",
@@ -250,7 +250,7 @@ fn errors_that_the_old_revision_has_too_take_nothing_back() {
     node.until("the standby is gone", || node.states() == ["ready"]);
 }
 
-/// The requests of `api` by their classes, in the history that a node shows, and the nodes that are missing.
+/// Returns request counts of `api` by status class from a node's history, and the missing nodes.
 fn history(node: &Daemon) -> (Vec<u64>, Value) {
     let history = node.get_json("/v1/history?component=api");
     let points = history["points"].as_array().expect("points");
@@ -384,7 +384,7 @@ impl Prometheus {
         Self(child.expect("Prometheus starts"), port, dir)
     }
 
-    /// The values of a query that are numbers.
+    /// Returns the finite values of a query.
     fn values(&self, query: &str) -> Vec<f64> {
         let query = query
             .replace("$__rate_interval", "5m")

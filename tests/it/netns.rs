@@ -15,8 +15,7 @@ use crate::support::netns::Hosts;
 use crate::support::sample::testapp;
 use crate::support::witness::Witness;
 
-/// How long a network with packet loss is observed: about forty probe periods, and longer than any
-/// suspicion lasts.
+/// Observation window under packet loss: about forty probe periods, longer than any suspicion.
 const WATCHED: Duration = Duration::from_secs(20);
 
 fn names(names: &[&str]) -> BTreeSet<String> {
@@ -196,7 +195,7 @@ fn in_a_partition_a_strict_singleton_runs_on_the_larger_side_only_and_a_best_eff
             .log()
             .contains("needs the votes of more than half")
     });
-    // The smaller side waits for a minute before it takes the loss of the others for real.
+    // The minority side stays in the mass-failure freeze for a minute.
     let patience = Duration::from_secs(120);
     cluster.until_within(patience, "one on each side", || {
         ready(place, "best") == 1 && others.iter().any(|index| ready(*index, "best") == 1)

@@ -1,4 +1,4 @@
-//! `maelctl ui` and `maelctl top` against a real daemon. What the page draws is tested in a browser:
+//! `maelctl ui` and `maelctl top` against a real daemon. Dashboard rendering is tested in
 //! `tests/browser/page.py`.
 
 use std::io::{BufRead as _, BufReader};
@@ -29,7 +29,7 @@ fn parts(url: &str) -> (SocketAddr, String, String) {
 #[test]
 fn ui_passes_on_only_what_the_page_reads_and_only_with_the_key() {
     let daemon = Daemon::start("process");
-    // `sh` writes the script: a file that this process had open for writing may be busy when it is run.
+    // Let `sh` write the script, to avoid `ETXTBSY` from a descriptor of this process.
     let (browser, opened) = (daemon.dir.join("browser"), daemon.dir.join("opened"));
     let script = format!("#!/bin/sh\necho \"$1\" > {}\n", opened.display());
     let written = std::process::Command::new("sh")

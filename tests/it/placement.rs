@@ -113,7 +113,7 @@ fn a_request_that_waits_at_a_busy_node_is_served_by_the_first_node_with_a_free_i
         own.map(|item| item["served"].as_u64().unwrap_or(0)).sum()
     };
     let mut counts: Vec<u64> = Vec::new();
-    // A request is counted a moment after its answer.
+    // Metrics are updated shortly after the response.
     cluster.until("all are counted", || {
         counts = cluster.nodes.iter().map(served).collect();
         counts.iter().sum::<u64>() >= 60
@@ -141,8 +141,8 @@ fn memory_is_never_allocated_twice_and_the_least_recently_used_instance_makes_ro
         });
     }
     let there = |name: &str| spread(&cluster, name).iter().sum::<usize>();
-    // An instance that started before the plan knew of another one may be moved. For a moment it is
-    // on both nodes then, and may take the place of an idle one, which returns with its next request.
+    // An instance started under an outdated plan may be moved. It briefly runs on both nodes and
+    // may evict an idle one, which restarts on its next request.
     cluster.until("each has one", || {
         let places = ["one", "two", "three", "four"].map(|name| (name, there(name)));
         for (name, _) in places.iter().filter(|(_, count)| *count == 0) {
@@ -151,7 +151,7 @@ fn memory_is_never_allocated_twice_and_the_least_recently_used_instance_makes_ro
         places.iter().all(|(_, count)| *count == 1)
             && cluster.nodes.iter().all(|node| reserved(node) == 200 * MIB)
     });
-    // Both nodes are full now, so an idle instance makes room.
+    // Both nodes are full, so an idle instance is evicted.
     assert_eq!(
         ask(cluster.nodes[1].http, "five", "/").0,
         200,
@@ -246,8 +246,8 @@ fn the_first_request_to_a_restarted_node_reaches_a_component_that_only_another_n
         let entrance = cluster.nodes[2].http;
         let gone = cluster.kill_9(2);
         let asked = std::thread::spawn(move || {
-            // The connection is refused until the port is open again. The pause leaves the
-            // processor to the node that starts.
+            // Connections are refused until the port reopens. Sleep to yield the CPU to the
+            // starting node.
             let ask = || {
                 std::thread::sleep(Duration::from_millis(1));
                 ask(entrance, name, "/")

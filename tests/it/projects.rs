@@ -1,4 +1,4 @@
-//! Releases of projects: their plan, their undo, and what goes wrong meanwhile. The services are programs.
+//! Project releases with the process runtime: planning, undo and failure handling.
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::process::Command;
@@ -416,7 +416,7 @@ fn a_plan_is_refused_if_somebody_has_changed_the_project_since() {
 fn a_release_outlives_its_laptop_and_its_node_and_a_second_laptop_is_refused_meanwhile() {
     let (mut cluster, laptop) = (Cluster::start("release", 3), shop());
     std::fs::remove_file(laptop.path("go")).expect("removed");
-    // The job runs on a node that stays.
+    // Pin the job to a surviving node.
     laptop.edit(
         "compose.yaml",
         "    depends_on: [api]",
@@ -529,8 +529,8 @@ fn an_env_file_becomes_settings_or_none_of_it_does() {
     assert_eq!(node.get_json("/v1/cfg/NAME")["value"], "two words");
 }
 
-/// Puts an `ssh` in front of the real one, which counts its calls and has it log in at an `sshd` of its own. The
-/// commands there have the `PATH` that is in the file `path`.
+/// Installs an `ssh` wrapper that logs its calls and connects to a private `sshd`. Remote commands
+/// take their `PATH` from the file `path`.
 fn with_sshd(laptop: &Laptop) -> String {
     crate::support::assert_root();
     let dir = laptop.path("ssh");

@@ -1,5 +1,4 @@
-//! Clusters whose processes come and go: a rolling restart, paused processes, many nodes at once,
-//! other addresses.
+//! Process churn: rolling restarts, pauses, mass joins, IPv6 and NAT.
 
 use std::collections::BTreeSet;
 use std::net::{Ipv6Addr, SocketAddr, TcpStream};

@@ -116,7 +116,7 @@ fn a_definition_that_fails_is_rolled_back_while_the_previous_one_answers_every_r
             json!({"env": {"MARK": "4", "NEVER_LISTEN": "1"}, "rollout": {"deadline": "1s"}}),
         );
         rolled_back(7, "not ready within 1s");
-        // An instance that opens its port before it loads what is broken.
+        // An instance that opens its port and then fails to load.
         let broken = json!({"env": {"MARK": "5", "FAILS_TO_LOAD": "400"}});
         put(&cluster.nodes[0], broken);
         rolled_back(9, "rollback of revision 8 to revision 7: ");
@@ -127,7 +127,7 @@ fn a_definition_that_fails_is_rolled_back_while_the_previous_one_answers_every_r
 #[test]
 fn what_was_replaced_within_seconds_comes_back_if_its_successor_fails_later() {
     let cluster = start("soon-replaced");
-    // It answers at first, so no instance of the old version is left when it fails.
+    // The new version serves at first, so no old instance is left by the time it fails.
     let serves_for_a_while = r#""$0" & sleep 3; kill $!; exit 3"#;
     let command = json!(["sh", "-c", serves_for_a_while, testapp()]);
     put(&cluster.nodes[0], json!({"command": command}));
@@ -142,7 +142,7 @@ fn what_was_replaced_within_seconds_comes_back_if_its_successor_fails_later() {
 #[test]
 fn revisions_survive_a_crash_of_all_nodes_and_undo_restores_any_of_them() {
     let mut cluster = start("kept");
-    // The next change is made on another node, which must know the one before.
+    // The next change goes to another node, which must have the previous one.
     let all_have = |cluster: &Cluster, count: usize| {
         cluster.until(&format!("all have {count} revisions"), || {
             cluster

@@ -1,4 +1,4 @@
-//! The secret of a cluster and its join tokens: what ends when, and that nothing of before opens anything.
+//! Cluster secret rotation and join tokens: expiry, and that old credentials grant no access.
 
 use std::io::Write as _;
 use std::net::TcpStream;
@@ -28,7 +28,7 @@ fn token(node: &Daemon, flags: &[&str]) -> String {
     token
 }
 
-/// What `maelstromd join` says for a data directory.
+/// Runs `maelstromd join` for a data directory and returns its output.
 fn join(dir: &Path, token: &str) -> String {
     let mut command = Command::new(binary());
     command.arg("join").arg("--data-dir").arg(dir);
@@ -138,7 +138,8 @@ fn a_rotation_fails_no_request_and_a_node_that_comes_too_late_is_let_in_by_one_c
     );
 }
 
-/// Three nodes, of which `rotating` rotates the secret while the last one is cut off, until the old secret has ended.
+/// Starts three nodes and rotates on `rotating`, keeping the last node partitioned until the old
+/// secret expires.
 fn rotated_apart(test: &str, rotating: usize) -> Cluster {
     let cluster = Cluster::start_behind_relays(test, 3);
     let ports = Vec::from_iter(cluster.nodes.iter().map(|node| node.ports.peer));
@@ -231,7 +232,7 @@ fn after_a_rotation_a_copied_data_directory_and_old_tokens_open_no_peer_and_no_n
         &["--join", &first.peer.to_string()],
     );
     until_refused(&mut thief);
-    // The secret in the copy, with a node ID that was never removed.
+    // Use the secret from the copy, with a node ID that was never removed.
     let flags = [
         "--token",
         old_secret.trim(),
@@ -245,7 +246,7 @@ fn after_a_rotation_a_copied_data_directory_and_old_tokens_open_no_peer_and_no_n
         &flags,
     ));
     assert_eq!(count(first, "alive"), 2);
-    // Away from the cluster the copy starts.
+    // The clone starts when the cluster is unreachable.
     cluster.nodes.clear();
     let thief = Daemon::start_at(std::mem::take(&mut thief.dir), "process", site, &[]);
     let reader = json!({"kind": "job", "command": ["env"], "cfg": ["PASSWORD"]});

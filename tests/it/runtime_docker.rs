@@ -1,5 +1,5 @@
-//! The Docker runtime: the contract of all runtimes, and its own behaviour. Uses the Docker of this
-//! machine.
+//! Tests the Docker runtime against the local engine: the shared runtime contract and
+//! Docker-specific behaviour.
 
 use std::collections::BTreeMap;
 use std::num::{NonZeroU16, NonZeroU32};
@@ -92,8 +92,8 @@ impl Bench for DockerBench {
     fn kill<'a>(&'a self, started: &'a Started) -> BoxFuture<'a, ()> {
         let path = format!("/containers/{}", started.handle);
         image::json("POST", &format!("{path}/kill"), None);
-        // Until Docker has noticed the end, it lists the container as running. The call fails if
-        // the runtime was faster and has removed the container.
+        // Docker lists the container as running until it notices the exit. The call fails if the
+        // runtime has already removed the container.
         let _ = image::call("POST", &format!("{path}/wait"), "text/plain", b"");
         Box::pin(async {})
     }
@@ -106,7 +106,7 @@ fn workload(reference: &str) -> Workload {
         reference: reference.into(),
         command: Vec::new(),
         entrypoint: Vec::new(),
-        // The sample component has no handler for signals, so it would not notice them as process 1.
+        // The sample has no signal handlers, so it would ignore signals as PID 1.
         init: true,
         pull: PullPolicy::Missing,
         credentials: None,
@@ -450,7 +450,7 @@ async fn two_instances_on_the_network_of_the_host_never_share_a_port() {
     drop(listener);
     let first = spec();
     node.start(&first).await;
-    // Those of all other programs on the machine cannot be told from its own.
+    // On the host network, its listening ports are indistinguishable from those of other processes.
     assert_eq!(node.runtime.listening(&first.id).await, None);
     let error = node.refused(&spec()).await;
     assert!(

@@ -1,4 +1,4 @@
-//! The process runtime: the contract of all runtimes, and its own behaviour.
+//! Tests the process runtime: the shared runtime contract and process-specific behaviour.
 
 use std::num::NonZeroU16;
 use std::path::Path;
@@ -73,7 +73,7 @@ impl Bench for ProcessBench {
 
     fn kill<'a>(&'a self, started: &'a Started) -> BoxFuture<'a, ()> {
         kill(&started.handle, "KILL").expect("signalled");
-        // Its port is closed a moment before it has ended.
+        // The port closes shortly before the process exits.
         let stat = format!("/proc/{}/stat", started.handle);
         let is_running = move || {
             let text = std::fs::read_to_string(&stat).unwrap_or_default();
@@ -95,7 +95,7 @@ async fn refusal(workload: Workload, port: Option<NonZeroU16>) -> String {
         .await;
     let component = Arc::new(component("api", workload, port));
     let spec = InstanceSpec {
-        // What remains is found by this id, and other tests run at the same time.
+        // Leftovers are identified by this id, and tests run concurrently.
         id: InstanceId::new(&component.name, contract::unique()),
         component,
         version: "1".into(),

@@ -1,7 +1,8 @@
-//! Two shops with the same names for their parts, on three nodes: Django, Postgres, Redis and two workers.
-//! Each daemon and each node is killed once, and upgraded once, while customers order.
+//! Two shops with identical service names on three nodes: Django, Postgres, Redis and two workers.
+//! Under load, each daemon and node is killed once and upgraded once.
 //!
-//! Runs Debian's programs: as programs of the nodes with users of their own, and in containers that have the `/usr` of this machine.
+//! Uses Debian's packages, both as processes with dedicated users and in containers that mount the
+//! host's `/usr`.
 
 use std::collections::BTreeSet;
 use std::net::{SocketAddr, TcpStream};
@@ -64,7 +65,7 @@ if __name__ == "__main__":
             time.sleep(0.1)
 "#;
 
-/// Makes the files of Postgres at its first start, as its image does.
+/// Runs `initdb` on first start, like the official image.
 const POSTGRES: &str = r#"
 bin=$(ls -d /usr/lib/postgresql/*/bin | tail -n 1)
 if [ ! -e "$DATA/ready" ]; then
@@ -74,7 +75,7 @@ fi
 exec "$bin/postgres" -D "$DATA/pg" -h "$BIND" -p "$PORT" -k "" -c shared_buffers=8MB
 "#;
 
-/// A folder with the application, and with the data of the databases that are programs.
+/// Directory with the application and the data of non-container databases.
 struct Folder(PathBuf);
 
 impl Drop for Folder {
@@ -111,7 +112,7 @@ fn deploy(cluster: &Cluster, shop: &str, home: usize, folder: &Path, is_docker: 
             let shared = shared.filter(|path| path.exists()).map(Path::display);
             let mut volumes: Vec<String> = shared.map(|at| format!("{at}:{at}:ro")).collect();
             volumes.extend((name == "db").then(|| format!("{shop}-data:/data")));
-            // Each engine has given the image another digest.
+            // The image has a different digest on each engine.
             document["pull"] = json!("never");
             (document["image"], document["volumes"]) = (json!(IMAGE), json!(volumes));
         }
@@ -139,7 +140,8 @@ fn deploy(cluster: &Cluster, shop: &str, home: usize, folder: &Path, is_docker: 
             .status();
         assert!(made.expect("it runs").success());
         db["user"] = json!("postgres");
-        // Nothing else tells the node that this is Postgres, which opens its port before it is ready.
+        // Postgres opens its port before it is ready, and without an image the node cannot detect
+        // that it is Postgres.
         db["health"] =
             json!({"command": ["sh", "-c", format!("/usr/lib/postgresql/*/bin/{ready}")]});
     }
@@ -165,12 +167,12 @@ fn deploy(cluster: &Cluster, shop: &str, home: usize, folder: &Path, is_docker: 
 struct Customers {
     accepted: Mutex<BTreeSet<String>>,
     failed: Mutex<Vec<String>>,
-    /// Grows by one before and after each kill, so it is odd meanwhile.
+    /// Incremented before and after each kill, so odd while one is in progress.
     kills: AtomicU32,
     is_over: AtomicBool,
 }
 
-/// Ends the orders, also if the test fails.
+/// Stops the customers on drop, even if the test fails.
 struct Open<'a>(&'a Customers);
 
 impl Drop for Open<'_> {
@@ -180,7 +182,7 @@ impl Drop for Open<'_> {
 }
 
 impl Customers {
-    /// One customer, who orders through one node until the end.
+    /// Places orders through one node until stopped.
     fn order(&self, shop: &str, entrance: SocketAddr) {
         for number in (0..).take_while(|_| !self.is_over.load(Ordering::SeqCst)) {
             thread::sleep(Duration::from_millis(200));
@@ -188,7 +190,7 @@ impl Customers {
                 format!("{shop}-{entrance}-{number}"),
                 self.kills.load(Ordering::SeqCst),
             );
-            // As a load balancer does, a customer skips a node that is away.
+            // Skip a node that is down, as a load balancer would.
             let Ok(stream) = TcpStream::connect(entrance) else {
                 continue;
             };
@@ -198,14 +200,15 @@ impl Customers {
             );
             match try_exchange(stream, &request) {
                 Ok((200, _)) => drop(self.accepted.lock().expect("no panic").insert(id)),
-                // It was under way at a kill.
+                // The request overlapped a kill.
                 _ if kills % 2 == 1 || kills != self.kills.load(Ordering::SeqCst) => {}
                 answer => (self.failed.lock().expect("no panic")).push(format!("{id}: {answer:?}")),
             }
         }
     }
 
-    /// Waits until every customer has been served again, so that no call is left from before.
+    /// Waits until every customer has been served again, so that no earlier call is still in
+    /// flight.
     fn are_served(&self, cluster: &Cluster) {
         let before = self.accepted.lock().expect("no panic").clone();
         cluster.until("all customers are served", || {
@@ -222,8 +225,8 @@ impl Customers {
 /// Kills these instances of the node with this number.
 type KillInstances<'a> = &'a dyn Fn(usize, &[Value]);
 
-/// Kills a daemon and, as the loss of its machine would, perhaps its instances. Starts it again when the
-/// others have missed it.
+/// Kills a daemon, and optionally its instances to simulate host loss. Restarts it once peers have
+/// detected the failure.
 fn kill(
     cluster: &mut Cluster,
     index: usize,

@@ -78,7 +78,7 @@ impl Stage {
         &self.cluster.nodes[0]
     }
 
-    /// Puts the component. Another `mark` makes another revision.
+    /// Deploys the component. Changing `mark` creates a new revision.
     fn roll(&self, mark: u32) {
         let doc = json!({
             "command": [testapp()], "concurrency": 20, "max": 6, "env": {"MARK": mark.to_string()},
@@ -93,7 +93,7 @@ impl Stage {
 
     fn source_at(&self, address: SocketAddr, name: &str, query: &str, more: Value) {
         let path = format!("/job?log={}&{query}", self.log.display());
-        // A short wait, because a node that stops waits for the pending receive.
+        // Keep long polls short, because shutdown waits for the pending receive.
         let mut section = json!({"path": path, "region": REGION, "endpoint": format!("http://{address}"), "wait": "2s"});
         section
             .as_object_mut()
@@ -106,7 +106,7 @@ impl Stage {
         );
     }
 
-    /// What the handler recorded: `begin COUNT TEXT` and `end COUNT TEXT STATUS`.
+    /// Returns the handler's log lines: `begin COUNT TEXT` and `end COUNT TEXT STATUS`.
     fn notes(&self) -> Vec<String> {
         std::fs::read_to_string(&self.log)
             .unwrap_or_default()
@@ -335,7 +335,8 @@ async fn a_node_that_stops_finishes_and_deletes_its_messages() {
         .node()
         .until("all have begun", || count(&stage.notes(), "begin") == 3);
     stage.cluster.nodes[0].terminate();
-    // All were handled within the grace period and deleted, so none must time out first.
+    // All messages were handled and deleted within the grace period, so none has to wait for its
+    // visibility timeout.
     assert_eq!(queue::depth(&stage.client, &jobs).await, (0, 0));
     assert_eq!(count(&stage.notes(), "end 1 slow"), 3);
 }
@@ -490,7 +491,7 @@ async fn failed_broken_and_late_calls_lose_no_message() {
         .map(|count| count.faults)
         .sum::<u64>()
         - before;
-    // A problem that a person must solve is reported with what to do.
+    // A problem that needs an operator is reported with a hint.
     proxy.heal();
     proxy.set(fault::Fault::Expired, &[], 1000);
     let problem = || {
@@ -529,7 +530,7 @@ async fn failed_broken_and_late_calls_lose_no_message() {
     );
 }
 
-/// How long a receive waits for a message in the next test.
+/// Long-poll duration for the next test.
 const POLL: Duration = Duration::from_secs(2);
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,4 +1,4 @@
-//! What a person orders on a real daemon: `maelctl stop`, `start`, `scale 0` and `comp rm`.
+//! Operator overrides on a real daemon: `maelctl stop`, `start`, `scale 0` and `comp rm`.
 
 use std::path::Path;
 use std::time::Duration;

@@ -1,5 +1,5 @@
-//! The data directory after accidents: killed processes, full disks, truncated or modified files,
-//! files of other releases.
+//! Store recovery: killed processes, full disks, truncated or corrupt files, and other format
+//! versions.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -425,7 +425,7 @@ fn a_node_starts_on_a_full_disk_with_all_rows_and_a_higher_epoch_each_time() {
     {
         let (mut store, loaded) = open(&dir);
         let mut registry = Registry::restore(loaded.node, loaded.hlc, loaded.registers);
-        // Until no page of the file is free either.
+        // Also exhaust the free pages inside the file.
         for size in [8000, 10] {
             let refused = (0..).find(|n| {
                 let name = format!("d-{size}-{n}");
@@ -434,7 +434,7 @@ fn a_node_starts_on_a_full_disk_with_all_rows_and_a_higher_epoch_each_time() {
             assert!(refused.is_some());
         }
     }
-    // What closing the file has given back.
+    // Refill the space released by closing the file.
     assert_eq!(disk.fill(), ballast);
     let start = |now| Store::open(&dir, 1, Wall(now)).expect("it starts").1;
     let (first, second) = (start(5_000), start(6_000));
@@ -504,7 +504,7 @@ fn names(loaded: &Loaded) -> BTreeSet<String> {
         .collect()
 }
 
-/// Changes the file without the store.
+/// Modifies the database file directly, bypassing the store.
 fn raw(dir: &Path, act: impl FnOnce(&redb::WriteTransaction)) {
     let database = Database::open(file(dir)).expect("a database");
     let change = database.begin_write().expect("a change");

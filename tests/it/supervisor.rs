@@ -1,4 +1,4 @@
-//! The program `maelstrom-supervisor` with real commands: this file plays the node.
+//! Tests `maelstrom-supervisor` with real commands, with the test acting as the node.
 
 pub(crate) mod function;
 mod job;
@@ -16,7 +16,7 @@ use serde_json::{Value as Json, json};
 
 use crate::support::daemon::kill;
 
-/// A supervisor that ends with the test.
+/// A supervisor process, terminated on drop.
 struct Supervisor {
     child: Child,
     address: SocketAddr,
@@ -24,7 +24,7 @@ struct Supervisor {
 }
 
 impl Supervisor {
-    /// Starts one that listens, or will listen soon.
+    /// Spawns a supervisor without waiting for it to listen.
     fn start(settings: Json, command: &[&str]) -> Self {
         let folder = tempfile::tempdir().expect("a directory");
         let log = File::create(folder.path().join("log")).expect("a log");
@@ -37,7 +37,7 @@ impl Supervisor {
         folder: tempfile::TempDir,
         log: File,
     ) -> Self {
-        // An address of its own for each, so no port is taken.
+        // A unique loopback address avoids port conflicts.
         static NEXT: AtomicU8 = AtomicU8::new(1);
         let process = std::process::id().to_le_bytes();
         let next = NEXT.fetch_add(1, Ordering::Relaxed);
@@ -67,7 +67,7 @@ impl Supervisor {
         until("it listens", || TcpStream::connect(self.address).ok())
     }
 
-    /// Sends a request and reads the answer.
+    /// Sends a request and reads the response.
     fn ask(&self, head: &str, body: &[u8]) -> Reply {
         let mut stream = self.connect();
         let length = body.len();
@@ -90,7 +90,7 @@ impl Supervisor {
         kill(self.child.id(), name).expect("signalled");
     }
 
-    /// Its exit code, and the one in the file.
+    /// Waits for exit. Returns the exit code and the contents of the exit file.
     fn end(&mut self) -> (Option<i32>, String) {
         let status: ExitStatus = self.child.wait().expect("its end");
         let stored = std::fs::read_to_string(self.path("exit")).unwrap_or_default();
@@ -105,7 +105,7 @@ impl Drop for Supervisor {
                 return;
             }
             if attempt == 0 {
-                // Killed at once, it may leave a function that stands still and so never ends.
+                // An immediate SIGKILL could leak a frozen function.
                 self.signal("TERM");
             }
             std::thread::sleep(Duration::from_millis(10));
@@ -115,14 +115,14 @@ impl Drop for Supervisor {
     }
 }
 
-/// An answer, read to its end.
+/// A fully read response.
 #[derive(Debug)]
 struct Reply {
     status: u16,
     headers: BTreeMap<String, String>,
     body: Vec<u8>,
     trailers: BTreeMap<String, String>,
-    /// The connection did not break.
+    /// Whether the response was complete.
     is_whole: bool,
 }
 
@@ -187,7 +187,7 @@ fn fields(stream: &mut impl BufRead) -> Option<BTreeMap<String, String>> {
     }
 }
 
-/// Tries until there is an answer. The limit only ends a test that fails.
+/// Polls until `attempt` returns a value. Only a failing test hits the timeout.
 fn until<T>(what: &str, mut attempt: impl FnMut() -> Option<T>) -> T {
     for _ in 0..6000 {
         if let Some(found) = attempt() {

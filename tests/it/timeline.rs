@@ -86,8 +86,8 @@ fn until_ready(cluster: &Cluster, component: &str, count: usize) -> Vec<(usize, 
     found
 }
 
-/// Node index and handle of each ready instance of a component, as the first node reports them. A
-/// node that does not answer in time is left out.
+/// Node index and handle of each ready instance of a component, as reported by the first node.
+/// Nodes that time out are omitted.
 fn homes(cluster: &Cluster, component: &str) -> Vec<(usize, String)> {
     let ready = |item: &Value| item["component"] == component && item["state"] == "ready";
     let of = |item: &Value| {
@@ -113,7 +113,7 @@ fn every_node_shows_the_events_of_all_nodes_even_of_one_that_is_dead() {
     let first = until_ready(&cluster, "api", 2);
     for index in 0..3 {
         let follow = Follow::start(&cluster.nodes[index], &["events", "-f", "-o", "json"]);
-        // This event is older than the command that follows.
+        // This event predates the follow command.
         follow.until("\"created\"");
         drop(follow);
     }

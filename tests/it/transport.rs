@@ -40,8 +40,7 @@ fn wall() -> Wall {
     Wall(u64::try_from(since.as_millis()).expect("not in the far future"))
 }
 
-/// Everything that this process logs, because users learn from the log why a connection was
-/// refused.
+/// Captured log output, where rejection reasons are reported.
 #[derive(Clone, Default)]
 struct Lines(Arc<Mutex<Vec<u8>>>);
 
@@ -105,7 +104,7 @@ struct Plan {
     secret: u8,
     ended: Vec<u8>,
     clock_ahead: i64,
-    /// How long the node stalls each time that it has read its clock.
+    /// Stall injected after each clock read.
     stall: Duration,
 }
 
@@ -202,7 +201,7 @@ impl Node {
     }
 }
 
-/// An address at which nobody listens, and which no other test uses.
+/// Returns an address with no listener, reserved for this test.
 fn unused() -> SocketAddr {
     ([127, 0, 0, 1], Ports::free().peer).into()
 }
@@ -211,7 +210,7 @@ async fn soon<T>(work: impl Future<Output = T>) -> T {
     tokio::time::timeout(SOON, work).await.expect("in time")
 }
 
-/// Answers calls with their own bytes and ignores everything else, until the node is dropped.
+/// Echoes calls and ignores everything else until the node is dropped.
 fn serve(mut node: Node) -> Transport {
     let transport = node.transport.clone();
     tokio::spawn(async move {
@@ -515,7 +514,7 @@ async fn a_copy_is_refused_while_the_original_answers_and_let_in_when_that_one_i
     let (one, far) = (node(1), node(3));
     let original = node(2);
     original.dial(&one).await.expect("connected");
-    // This one only heard of it.
+    // This node has the original only in its member list.
     let member = (1, original.at);
     far.transport.set_members([(original.id, member)].into());
     let original = serve(original);
@@ -641,7 +640,7 @@ async fn a_peer_that_reads_nothing_uses_bounded_memory_and_is_disconnected() {
     let (mut full, mut sent) = (false, 0);
     let how = soon(async {
         loop {
-            // Fails once the connection has ended, which the next report says.
+            // Fails once the connection is closed, which the next event reports.
             full |= one.transport.push(two.id, two.at, message.clone()) == Err(PushError::Full);
             let views = one.transport.connections();
             sent = views
@@ -705,7 +704,7 @@ async fn random_and_truncated_packets_disturb_no_connection() {
                 .wrapping_add(1);
             packet.push((state >> 33).to_le_bytes()[0]);
         }
-        // A third looks like a first QUIC packet, a third like a later one.
+        // A third resemble QUIC long-header packets, a third short-header packets.
         if let Some(first) = packet.first_mut() {
             *first = [*first, 0xc0 | *first, 0x40 | (*first & 0x3f)][round % 3];
         }
@@ -810,7 +809,7 @@ async fn a_silent_node_gets_no_new_streams_until_it_responds_again() {
         let there = soon(two.transport.accept_data())
             .await
             .expect("the other end");
-        // A late answer does not count as silence.
+        // A slow response does not mark the peer unresponsive.
         let changed = tokio::time::timeout(Duration::from_secs(2), silence.changed()).await;
         let _ = changed.expect_err("all was acknowledged");
 
@@ -887,7 +886,7 @@ async fn a_stream_that_is_idle_for_long_stays_open() {
     out.shutdown().await.expect("ended");
     let (_, stream) = soon(two.transport.accept_data()).await.expect("a stream");
     let (_receive, mut stream) = stream.into_halves();
-    // Longer than the timeout of a connection on which nothing arrives.
+    // Longer than the connection idle timeout.
     tokio::time::sleep(Duration::from_secs(7)).await;
     stream.write_all(b"done").await.expect("written");
     stream.shutdown().await.expect("ended");
@@ -984,7 +983,7 @@ const CHILD: &str = "MAELSTROM_TEST_TRANSPORT_CHILD";
 async fn run_child(arguments: &str) {
     let (port, number) = arguments.split_once(' ').expect("port and start");
     let listen = format!("127.0.0.1:{port}").parse().expect("an address");
-    // The kernel accepts connections, so nobody needs to read them.
+    // The kernel completes the handshakes, so no accept loop is needed.
     let http = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
     let http_port = http.local_addr().expect("bound").port();
     let child = start(Plan {
@@ -1004,7 +1003,7 @@ struct Child {
 }
 
 impl Child {
-    /// Starts it at a port that no other test gets after its end.
+    /// Starts the child on a port that stays reserved after it exits.
     fn new() -> Self {
         Self::at(unused().port(), 1)
     }

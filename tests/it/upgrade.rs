@@ -1,4 +1,4 @@
-//! A daemon that is replaced by its successor while clients use it, as a package upgrade does it.
+//! Tests daemon handover to a successor under load, as in a package upgrade.
 
 use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::os::unix::net::UnixStream;
@@ -61,7 +61,7 @@ fn a_replaced_daemon_refuses_no_connection_finishes_its_requests_and_leaves_inst
     });
 }
 
-/// Puts a job that says when it begins and ends. It ends when there is a file `end`.
+/// Puts a job that logs its start and exit. It exits when the file `end` appears.
 fn put_patient_job(daemon: &Daemon, name: &str) {
     let (dir, said) = (daemon.dir.display(), said(&daemon.dir, name));
     let script = format!(
@@ -196,12 +196,13 @@ fn a_port_opens_on_fewer_addresses_and_on_more_when_the_daemon_is_replaced() {
     listen_on("0.0.0.0");
     first.signal("USR2");
     daemon.until("all addresses are back", || accepts(1) && accepts(2));
-    // Only then does the log name the second successor, which would otherwise outlive the test.
+    // The second successor is only logged after the first exits, and would otherwise outlive the
+    // test.
     daemon.until("the first successor has ended", || !first.lives());
     drop(Successor::of(&daemon));
 }
 
-/// Runs a daemon in this process, with one more listener that fails when standard input says how.
+/// Runs a daemon in this process, with an extra listener that fails in the mode read from stdin.
 fn serve_with_failing_listener(flags: &str) {
     use std::time::Duration;
 
@@ -280,7 +281,7 @@ fn the_watchdog_is_pinged_after_an_upgrade_and_during_a_drain() {
     let path = sockets.path().join("notify");
     let systemd = UnixDatagram::bind(&path).expect("a socket");
     let (sender, notifications) = std::sync::mpsc::sync_channel(10_000);
-    // The daemon blocks if nobody reads.
+    // Keep reading, or the daemon would block.
     std::thread::spawn(move || {
         let mut buffer = [0; 256];
         while let Ok(length) = systemd.recv(&mut buffer) {

@@ -1,4 +1,4 @@
-//! Programs run as users of their own, and reach nothing of their node or of each other.
+//! User isolation: processes run under dedicated users and cannot access the node or each other.
 
 use std::os::unix::fs::{PermissionsExt as _, chown};
 use std::path::Path;
@@ -16,7 +16,7 @@ pub(crate) fn node(test: &str) -> Daemon {
     let node = Daemon::start_changed(dir(test), "process", |command| {
         _ = command.env_remove("MAEL_RUN_AS")
     });
-    // The test has made the folder. A daemon makes it like this.
+    // The test created the directory, so apply the mode the daemon would use.
     std::fs::set_permissions(&node.dir, std::fs::Permissions::from_mode(0o700)).expect("closed");
     node
 }
@@ -133,7 +133,7 @@ fn the_user_is_the_named_one_or_the_owner_of_the_folder_and_a_put_names_what_it_
     assert!(code != 0 && text.contains(&refusal), "{text}");
 
     chown(&folder, Some(1), Some(1)).expect("owned");
-    // Whoever owns this link could point it at the folder of any user.
+    // The owner of this symlink could point it at any user's directory.
     let links = tempfile::tempdir().expect("a folder");
     let link = links.path().join("current");
     std::fs::set_permissions(&links, std::fs::Permissions::from_mode(0o755)).expect("a mode");
@@ -165,7 +165,7 @@ fn no_variable_of_a_component_acts_while_its_process_is_still_root() {
     let node = node("preload");
     let folder = tempfile::tempdir().expect("a folder");
     std::fs::set_permissions(&folder, std::fs::Permissions::from_mode(0o700)).expect("a mode");
-    // The loader writes this file for each program that it starts, if its user may.
+    // The dynamic loader writes this file on every exec, if the user has permission.
     let env = json!({"LD_DEBUG": "libs", "LD_DEBUG_OUTPUT": folder.path().join("log")});
     assert_has(
         &run(

@@ -1,4 +1,4 @@
-//! Volumes on nodes that have a Docker engine each: components that share one, and its moves.
+//! Tests shared volumes and volume moves on nodes with separate Docker engines.
 
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
@@ -24,8 +24,8 @@ fn put(node: &Daemon, name: &str, more: &Value) {
     node.put("components", name, &document.to_string());
 }
 
-/// Waits until all nodes know of this many ready instances, all on one node and no others. Returns its
-/// number.
+/// Waits until all nodes report exactly `count` ready instances, all on the bound node. Returns its
+/// index.
 fn together(cluster: &Cluster, count: usize) -> usize {
     let mut home = Value::Null;
     cluster.until("all instances are ready on one node", || {
@@ -44,7 +44,7 @@ fn folder(machines: &Machines, node: usize, volume: &str) -> PathBuf {
     machines.engines[node].volumes().join(volume).join("_data")
 }
 
-/// What a database cares about, and 32 MiB.
+/// Writes 32 MiB, plus the metadata that databases depend on: ownership, modes and links.
 fn fill(folder: &Path) {
     let script = "mkdir -m 2750 empty && head -c 33554432 /dev/urandom > big && chmod 600 big && \
                   ln big twin && ln -s /nowhere link && chown -hR 70:71 . && chmod 700 .";
@@ -94,7 +94,7 @@ fn components_that_share_a_volume_move_together_and_a_failed_move_changes_nothin
     fill(&old);
     let move_it = ["volume", "move", "data", &target];
 
-    // The target has such a volume, and then too little room.
+    // The target first has a volume of the same name, then too little space.
     machines.engines[to].call("POST", "/volumes/create", Some(&json!({"Name": "files"})));
     check(
         &cluster.nodes[to],
@@ -109,7 +109,7 @@ fn components_that_share_a_volume_move_together_and_a_failed_move_changes_nothin
     disk.unmount();
     assert_eq!(together(&cluster, 3), from);
 
-    // The source dies in the middle. Until then, a container of somebody else holds up the copy.
+    // Kill the source mid-move. A foreign container stalls the copy until then.
     let other = json!({"Image": IMAGE, "HostConfig": {"Binds": ["data:/data"]}});
     machines.engines[from].call("POST", "/containers/create?name=other", Some(&other));
     let mut command = maelctl::command(&maelctl::address(&cluster.nodes[to]), &move_it);
@@ -179,7 +179,7 @@ fn the_removal_of_a_volume_waits_for_the_last_instance_that_had_it() {
     let machines = Machines::start("remove", 1);
     let cluster = machines.cluster();
     let node = &cluster.nodes[0];
-    // The program ignores this signal, so it ends only after the grace.
+    // The process ignores this signal, so it exits only after the grace period.
     let slow = json!({"volumes": ["data:/data"], "stop": {"grace": "2s", "signal": "SIGWINCH"}});
     put(node, "db", &slow);
     together(&cluster, 1);
@@ -306,7 +306,7 @@ fn a_foreign_writer_blocks_a_takeover_but_a_sidecar_does_not_block_a_restart() {
     check(node, &["start", "db"], 0, "");
     wait_for_event(node, "docker stop shop-db-1");
 
-    // Without its component, the volume may have gone back to another program.
+    // Once its component is removed, the volume may belong to another application again.
     check(node, &["comp", "rm", "db"], 0, "removed");
     cluster.everywhere("/v1/components/db", 404);
     for name in ["db", "backup"] {
@@ -413,7 +413,7 @@ fn claims_follow_a_host_that_gets_a_new_node_id() {
     let machines = Machines::start("rejoin", 1);
     let mut cluster = machines.cluster();
     let engine = &machines.engines[0];
-    // A volume that is added later is not listed in the home.
+    // A volume added later is not listed in the node binding.
     put(
         &cluster.nodes[0],
         "db",

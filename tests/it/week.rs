@@ -1,8 +1,8 @@
-//! A week of a small team that keeps its web shop on three nodes: Postgres, the shop, a worker, a
-//! nightly backup and a migration before each release. Whatever the team does with its machines, each
-//! accepted order is there once, and no job runs twice.
+//! Simulates a week of operating a web shop on three nodes: Postgres, the shop, a worker, a nightly
+//! backup and pre-deploy migrations. Across all maintenance, each accepted order is stored exactly
+//! once and no job runs twice.
 //!
-//! Runs Debian's Postgres as a program of a node.
+//! Runs Debian's Postgres under the process runtime.
 
 use std::collections::BTreeSet;
 use std::net::{SocketAddr, TcpStream};
@@ -34,14 +34,14 @@ class Shop(http.server.BaseHTTPRequestHandler):
 http.server.ThreadingHTTPServer(("127.0.0.1", int(os.environ["PORT"])), Shop).serve_forever()
 "#;
 
-/// Handles the orders that nobody has handled, in one session with the database. It notes if another
-/// worker has one at the same time.
+/// Processes unhandled orders in one database session. An advisory lock detects a concurrent second
+/// worker.
 const WORKER: &str = r#"{
     echo "insert into runs select 'a second worker' where not pg_try_advisory_lock(1);"
     while sleep 0.3; do echo "insert into handled select id from orders except select id from handled;"; done
 } | exec $SQL"#;
 
-/// Goes on until the nodes are upgraded, which takes longer than a node waits for requests.
+/// Backup job that runs until the nodes are upgraded, outlasting the drain timeout.
 const BACKUP: &str = r#"
 $SQL -c "insert into runs values ('the backup begins')" &&
     until [ "$($SQL -c "select count(*) from runs where what = 'an upgrade'")" = 1 ]; do sleep 0.5; done &&
@@ -49,13 +49,13 @@ $SQL -c "insert into runs values ('the backup begins')" &&
 
 const MIGRATION: &str = r#"$SQL -c "insert into runs values ('a migration')""#;
 
-/// How long a node waits for requests when it is upgraded.
+/// Drain timeout during an upgrade.
 const DRAIN: Duration = Duration::from_secs(4);
 
 const TABLES: &str =
     "create table orders (id text); create table handled (id text); create table runs (what text)";
 
-/// The database of the shop, with its files in a folder of one machine.
+/// The shop's database, stored in a directory on one machine.
 struct Database {
     home: PathBuf,
     bin: PathBuf,
@@ -63,7 +63,7 @@ struct Database {
 }
 
 impl Database {
-    /// Creates the files.
+    /// Runs `initdb`.
     fn create() -> Self {
         let versions = std::fs::read_dir("/usr/lib/postgresql").expect("Debian's Postgres");
         let bin = versions.flatten().map(|one| one.path().join("bin")).max();
@@ -89,13 +89,13 @@ impl Database {
         format!("{AS_POSTGRES} {bin}/postgres -D {home}/data -p {port} -k {home}")
     }
 
-    /// The command that sends SQL to it, or another client of Postgres.
+    /// Builds the command line of a Postgres client such as `psql`.
     fn client(&self, program: &str) -> String {
         let (bin, port) = (self.bin.display(), self.port);
         format!("{bin}/{program} -h 127.0.0.1 -p {port} -U postgres")
     }
 
-    /// What a query returns, line by line; an error while the database is away.
+    /// Runs a query and returns its rows. Fails while the database is down.
     fn try_ask(&self, query: &str) -> Result<Vec<String>, String> {
         let command = format!("{} -Atqc \"{query}\"", self.client("psql"));
         let output = Command::new("sh").args(["-c", &command]).output();
@@ -122,7 +122,7 @@ impl Drop for Database {
 /// Postgres does not run as root.
 const AS_POSTGRES: &str = "setpriv --reuid=postgres --regid=postgres --clear-groups";
 
-/// Customers who order at one node after the other, for as long as the team works.
+/// Load generator that places orders round-robin across the nodes.
 struct Customers<'a> {
     entrances: &'a [SocketAddr],
     /// The orders that the shop has accepted.
@@ -130,7 +130,7 @@ struct Customers<'a> {
     is_over: AtomicBool,
 }
 
-/// Ends the orders, also if the test fails.
+/// Stops the customers on drop, even if the test fails.
 struct Open<'a>(&'a AtomicBool);
 
 impl Drop for Open<'_> {
@@ -148,7 +148,7 @@ impl<'a> Customers<'a> {
         }
     }
 
-    /// Customers order until the result is dropped.
+    /// Places orders until the returned guard is dropped.
     fn open<'scope>(&'scope self, scope: &'scope thread::Scope<'scope, '_>) -> Open<'scope> {
         scope.spawn(|| self.order());
         Open(&self.is_over)
@@ -172,7 +172,7 @@ impl<'a> Customers<'a> {
         }
     }
 
-    /// Waits until the shop works again after something that may interrupt it.
+    /// Waits until the shop has recovered from a possible disruption.
     fn are_served(&self, cluster: &Cluster) {
         let count = || self.accepted.lock().expect("no panic").len();
         let before = count();
@@ -186,7 +186,7 @@ fn ctl(node: &Daemon, words: &[&str]) {
     assert_eq!(code, 0, "{words:?}: {text}\n{}", node.log());
 }
 
-/// Deploys the database, the shop and what belongs to it. The database is bound to the third node.
+/// Deploys the database, the shop and related resources. The database is bound to the third node.
 fn deploy(cluster: &Cluster, database: &Database) {
     let node = &cluster.nodes[0];
     let sql = format!("{} -qAt", database.client("psql"));
@@ -248,7 +248,7 @@ fn deploy(cluster: &Cluster, database: &Database) {
     cluster.routed_everywhere("shop");
 }
 
-/// The team tries whether its backup can be restored: on a machine of its own, beside the cluster.
+/// Test-restores a backup on a standalone node next to the live cluster.
 fn restore_test(cluster: &Cluster) {
     let (file, data) = (dir("week-backup"), dir("week-restored"));
     ctl(&cluster.nodes[0], &["backup", &file.to_string_lossy()]);
@@ -273,7 +273,7 @@ fn restore_test(cluster: &Cluster) {
     let _ = std::fs::remove_file(file);
 }
 
-/// Somebody clones the machine with the database, and starts the copy.
+/// Starts a clone of the database node and expects it to be rejected.
 fn clone_machine(original: &Daemon) {
     let copy = dir("week-copy");
     let copied = Command::new("cp")
@@ -290,7 +290,7 @@ fn clone_machine(original: &Daemon) {
     assert_eq!(code, Some(78), "{}", copy.log());
 }
 
-/// The machine with the database gets another name.
+/// Renames the database node.
 fn rename_machine(cluster: &mut Cluster) {
     let node = cluster.nodes.remove(2);
     let site = node.site.clone();
@@ -304,7 +304,7 @@ fn rename_machine(cluster: &mut Cluster) {
     cluster.all_alive();
 }
 
-/// The machine with the database is drained, which takes away all but the database.
+/// Drains the database node, which evicts everything except the database.
 fn drain_machine(cluster: &Cluster) {
     let (code, text) = code_and_text(&cluster.nodes[0], &["node", "drain", "database", "--wait"]);
     assert!(code == 9 && text.contains("db"), "{code}: {text}");
@@ -354,7 +354,7 @@ fn whatever_a_team_does_with_its_machines_no_order_is_lost_and_no_work_is_done_t
             node.until("it answers", || node.answers());
             cluster.all_alive();
         }
-        // Nobody waits for it any more.
+        // Wait out the drain timeout.
         thread::sleep(DRAIN);
         database.ask("insert into runs values ('an upgrade')");
         cluster.until("the backup ends", || runs("the backup ends") > 0);

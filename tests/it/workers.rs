@@ -1,4 +1,4 @@
-//! Workers: programs without a port, which find their work by themselves.
+//! Workers: components without a port that fetch their own work.
 
 use std::path::Path;
 
@@ -7,7 +7,7 @@ use serde_json::json;
 use crate::support::daemon::{Daemon, kill};
 use crate::support::maelctl::code_and_text as maelctl;
 
-/// A program that notes when it begins, and works until it is told to end.
+/// A script that logs its start and runs until terminated.
 fn script(file: &Path) -> String {
     format!("echo x >> {}; while :; do sleep 0.1; done", file.display())
 }
@@ -57,7 +57,7 @@ fn a_program_that_opens_no_port_is_taken_for_a_worker_and_goes_on() {
         code == 0 && text.contains("it is a worker"),
         "{code} {text}"
     );
-    // The same definition, which does not say what it is, and one that changes a live field.
+    // Put the same definition without `kind`, then one that changes a live field.
     for live in [&[][..], &["--health-interval", "1s"]] {
         let (code, text) = maelctl(&daemon, &[&words[..], &more, live].concat());
         assert!(

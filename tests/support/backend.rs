@@ -34,8 +34,7 @@ const ANSWER: &[u8] =
 /// Large enough for a request head. Bodies are read and written in parts of this size.
 const BUFFER: usize = 64 * 1024;
 
-/// `/echo` reads so many bytes before it returns them. Its client sends the body after the head of
-/// the response.
+/// Chunk size of `/echo`. Its client sends the body after receiving the response head.
 pub const PIECE: usize = 16 * 1024;
 
 struct Backend {
@@ -83,7 +82,7 @@ pub fn run() -> anyhow::Result<ExitCode> {
     })
 }
 
-/// Allows this process as many open files as the system does.
+/// Raises the open file limit to the hard limit.
 pub fn allow_many_files() -> anyhow::Result<()> {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
     let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
@@ -101,7 +100,7 @@ pub fn micros() -> u64 {
         .map_or(0, |since| since.as_micros() as u64)
 }
 
-/// Handles one request after another until the client closes the connection or asks for it.
+/// Serves requests sequentially until the client closes the connection or requests a close.
 async fn serve(backend: &Backend, mut stream: TcpStream) -> std::io::Result<()> {
     let mut buffer = vec![0; BUFFER];
     let mut filled = 0;
@@ -229,10 +228,10 @@ async fn echo(mut stream: TcpStream) -> std::io::Result<()> {
     }
 }
 
-/// What all processes with the same `RECORD` directory wrote.
+/// Merged records of all processes sharing a `RECORD` directory.
 #[derive(Debug, Default)]
 pub struct Record {
-    /// How often each id was executed.
+    /// Execution count per request id.
     pub executed: BTreeMap<u64, u32>,
     /// The start time of each process, from [`micros`].
     pub starts: Vec<u64>,

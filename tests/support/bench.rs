@@ -22,7 +22,7 @@ use rustix::process::{Pid, Signal};
 /// Ticks per second in `/proc/<pid>/stat`. The kernel fixes this value on all platforms that we
 /// build for.
 const TICKS_PER_SECOND: f64 = 100.0;
-/// How long a process may take until its first answer.
+/// Timeout for a process's first response.
 pub const START: Duration = Duration::from_secs(15);
 
 /// The number that follows `name` in the arguments.
@@ -50,7 +50,7 @@ pub fn median(values: impl Iterator<Item = f64>) -> f64 {
     }
 }
 
-/// The `name=value` lines at the end of a report, for programs that read it.
+/// Machine-readable `name=value` lines at the end of a report.
 #[derive(Debug, Default)]
 pub struct Lines(Vec<String>);
 
@@ -78,7 +78,7 @@ impl Process {
             .with_context(|| format!("{:?} did not start", command.get_program()))
     }
 
-    /// Processor time of the process and its children without backends, in seconds.
+    /// CPU seconds of the process and its children, excluding backends.
     pub fn cpu_seconds(&self) -> f64 {
         cpu_seconds(self.0.id())
     }
@@ -98,8 +98,8 @@ impl Drop for Process {
     }
 }
 
-/// Processor time of a process and its descendants in seconds. Processes that run this benchmark's
-/// own program, such as backends, are left out.
+/// CPU seconds of a process and its descendants, excluding those that run this benchmark's binary,
+/// such as backends.
 pub fn cpu_seconds(pid: u32) -> f64 {
     let mut left = vec![pid];
     let mut ticks = 0_u64;
@@ -161,7 +161,7 @@ pub fn rss_mib(pid: u32) -> f64 {
     memory(pid, "VmRSS:")
 }
 
-/// Resident memory that is no page of the program or of another file, in MiB.
+/// Anonymous resident memory, in MiB.
 pub fn own_mib(pid: u32) -> f64 {
     memory(pid, "RssAnon:")
 }
@@ -264,7 +264,7 @@ pub fn free_address() -> anyhow::Result<SocketAddr> {
     Ok(TcpListener::bind("127.0.0.1:0")?.local_addr()?)
 }
 
-/// Repeats an attempt until it succeeds, for `patience` at most.
+/// Retries until the attempt succeeds or the timeout expires.
 pub fn until<T>(patience: Duration, attempt: impl Fn() -> anyhow::Result<T>) -> anyhow::Result<T> {
     let end = Instant::now() + patience;
     loop {
@@ -275,8 +275,8 @@ pub fn until<T>(patience: Duration, attempt: impl Fn() -> anyhow::Result<T>) -> 
     }
 }
 
-/// Starts a program that may call a component. Returns the address at which it does so, which all
-/// programs of this machine can reach.
+/// Starts a service mesh caller of `callee`. Returns its mesh address, which any local process can
+/// connect to.
 pub fn start_caller(
     api: SocketAddr,
     folder: &Path,

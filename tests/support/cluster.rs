@@ -1,7 +1,4 @@
-//! Several daemons in one cluster, as real processes: on loopback, behind relays that break the
-//! network, or on given [`Site`]s.
-//!
-//! Must not know what a test checks.
+//! A cluster of real daemons: on loopback, behind fault-injecting relays, or on given [`Site`]s.
 
 #![allow(
     dead_code,
@@ -30,7 +27,7 @@ use relay::{Relay, Weather};
 pub struct Cluster {
     pub nodes: Vec<Daemon>,
     pub token: String,
-    /// One in front of each node, if the test breaks the network.
+    /// One relay per node, if the test injects network faults.
     pub relays: Vec<Relay>,
     pub weather: Arc<Weather>,
     /// Additional flags for every node.
@@ -51,13 +48,13 @@ impl Drop for Dirs {
     fn drop(&mut self) {
         for dir in &self.0 {
             end_instances(dir);
-            // Most were removed with their nodes.
+            // Most directories were already removed with their nodes.
             let _ = std::fs::remove_dir_all(dir);
         }
     }
 }
 
-/// Kills what a node that was killed has left running: it works in that node's folder.
+/// Kills instances leaked by a killed node, identified by their working directory.
 fn end_instances(dir: &Path) {
     let processes = std::fs::read_dir("/proc").into_iter().flatten().flatten();
     for process in processes {
@@ -116,7 +113,7 @@ impl Cluster {
         cluster.join(test, sites)
     }
 
-    /// No node yet; [`Self::join`] starts them.
+    /// Creates an empty cluster; [`Self::join`] starts the nodes.
     pub fn empty() -> Self {
         Self {
             nodes: Vec::new(),
@@ -148,14 +145,14 @@ impl Cluster {
         self
     }
 
-    /// Starts or restarts the node with this index and does not wait until it answers. Node 0 is
-    /// the seed.
+    /// Starts or restarts the node with this index without waiting for readiness. Node 0 is the
+    /// seed.
     fn run(&self, dir: PathBuf, index: usize, site: Site) -> Daemon {
         let name = format!("n{index}");
         let mut more = vec!["--name".to_owned(), name];
         if !self.flags.iter().any(|flag| flag == "--log") {
-            // Debug logs help to find a cause. Other crates stay at info, because their debug
-            // output costs more than their work.
+            // Enable debug logs for diagnosis. Other crates stay at info, because their debug
+            // output is too expensive.
             more.extend(["--log".to_owned(), "info,maelstrom=debug".to_owned()]);
         }
         more.extend(
@@ -247,8 +244,8 @@ impl Cluster {
             let is_complete = |node: &Daemon| node.get_json(&path)["orphaned"] == false;
             self.nodes.iter().all(is_complete)
         });
-        // A node shows a source a moment before it routes by it. The thread that builds the routing
-        // table also takes part in this answer, so the table is there when it comes.
+        // A source is listed shortly before it is routable. This request passes through the thread
+        // that builds the routing table, so it acts as a barrier.
         for node in &self.nodes {
             let _ = states(node);
         }
@@ -281,7 +278,7 @@ impl Cluster {
         });
     }
 
-    /// Asserts that no node ever found a peer down.
+    /// Asserts that no node ever declared a peer down.
     pub fn nobody_was_given_up(&self) {
         for (index, node) in self.nodes.iter().enumerate() {
             let log = node.log();
@@ -300,7 +297,7 @@ impl Cluster {
 
 impl Drop for Cluster {
     fn drop(&mut self) {
-        // Ask all at once; dropping each node then waits for it.
+        // Signal all nodes first; dropping each then waits for it.
         self.nodes.iter().for_each(Daemon::ask_to_stop);
     }
 }

@@ -1,6 +1,5 @@
-//! The contract of [`Runtime`] as tests, which `contract_tests!` runs against each implementation.
-//! [`Bench`] hides the differences between runtimes; nothing else here may know of processes or
-//! containers.
+//! Contract tests for [`Runtime`], which `contract_tests!` instantiates per implementation. All
+//! runtime-specific code lives behind [`Bench`].
 //!
 //! The sample component is `tests/support/testapp.rs`.
 
@@ -27,10 +26,10 @@ use tokio::sync::mpsc;
 /// Generous, because the machine may be busy with other builds.
 pub const PATIENCE: Duration = Duration::from_secs(60);
 
-/// What a runtime must provide to be tested.
+/// Runtime-specific hooks for the contract tests.
 pub trait Bench: Send + Sync + 'static {
-    /// Opens a runtime on a data directory. Opening a second one on the same directory stands for a
-    /// daemon that restarts after a crash.
+    /// Opens a runtime on a data directory. Reopening the same directory simulates a restart after
+    /// a crash.
     fn open<'a>(
         &'a self,
         data_dir: &'a Path,
@@ -68,8 +67,8 @@ pub trait Bench: Send + Sync + 'static {
     fn kill<'a>(&'a self, started: &'a Started) -> BoxFuture<'a, ()>;
 }
 
-/// Defines one test for each promise of the trait. `$bench` is an expression that makes the
-/// [`Bench`], or `None` to skip all tests.
+/// Defines one test per guarantee of the trait. `$bench` is an expression that builds the
+/// [`Bench`].
 #[macro_export]
 macro_rules! contract_tests {
     (@test [$(#[$attribute:meta])*] $bench:expr, $name:ident) => {
@@ -342,7 +341,7 @@ pub async fn children_end_when_the_instance_ends_by_itself(bench: impl Bench) {
         .stop(&spec.id, "SIGTERM", PATIENCE)
         .await
         .expect("nothing to stop");
-    // The removal has begun before the stop, and Docker lists a container a moment longer than it finds it.
+    // Removal began before the stop, and Docker's container list lags behind.
     node.nothing_remains_soon(&spec.id).await;
 }
 
@@ -369,7 +368,7 @@ pub async fn an_instance_that_fails_at_once_reports_its_exit_code_and_last_lines
         .await
         .expect("it starts, and ends then");
     assert_eq!(node.exit_of(&spec.id).await.code, Some(42));
-    // Its output must be in the log book before its exit is reported.
+    // Output must reach the log store before the exit is reported.
     let lines = node.logs.last_lines(&spec.id, 10);
     assert!(
         lines.iter().any(|line| line == "testapp gives up"),
@@ -654,8 +653,7 @@ impl<B: Bench> Node<B> {
             if tokio::time::timeout(ANSWER, answer).await.is_ok() {
                 return (spec, started);
             }
-            // Another test has taken the port before the instance did, which has ended therefore. A
-            // daemon would start the next one, too.
+            // Another test took the port first, so the instance exited. Retry, as the daemon would.
             let exit = self.exit_of(&spec.id).await;
             assert_ne!(exit.code, Some(0), "{name} has not answered");
         }
@@ -815,14 +813,14 @@ pub async fn eventually<F: Future<Output = bool>>(what: &str, done: impl Fn() ->
     }
 }
 
-/// The time for the first answer of an instance, on a busy machine.
+/// Timeout for an instance's first response on a busy machine.
 const ANSWER: Duration = Duration::from_secs(20);
 
-/// The body of the answer to a request on a new connection.
+/// Sends a GET on a new connection and returns the response body.
 pub async fn get(address: SocketAddr, path: &str) -> String {
     let answer = tokio::time::timeout(PATIENCE, async {
-        // A published port accepts and closes connections before its program listens, so even a
-        // port that was open may not answer yet.
+        // A published port accepts and closes connections before the process listens, so an open
+        // port may not respond yet.
         loop {
             match try_get(address, path).await {
                 Some(body) => return body,
@@ -835,7 +833,7 @@ pub async fn get(address: SocketAddr, path: &str) -> String {
         .unwrap_or_else(|_| panic!("no answer from {address}{path}"))
 }
 
-/// Like [`get`], but the instance may end without an answer.
+/// Like [`get`], but the instance may exit without responding.
 pub async fn try_get(address: SocketAddr, path: &str) -> Option<String> {
     let mut connection = TcpStream::connect(address).await.ok()?;
     let request = format!("GET {path} HTTP/1.1\r\nhost: test\r\nconnection: close\r\n\r\n");

@@ -1,8 +1,7 @@
-//! What tests and benchmarks of the whole daemon share: a daemon on free ports, blocking HTTP, raw
-//! Docker calls, medians.
+//! Helpers for daemon tests and benchmarks: a daemon on free ports, blocking HTTP, raw Docker calls
+//! and quantiles.
 //!
-//! Uses only blocking sockets of the standard library, so that benchmarks do not measure our own
-//! client.
+//! Uses only blocking std sockets, so that benchmarks do not measure our own client.
 
 #![allow(
     dead_code,
@@ -25,7 +24,7 @@ mod ports;
 
 pub use ports::free_port;
 
-/// The longest wait for anything in these tests.
+/// Timeout for any wait in these tests.
 pub const PATIENCE: Duration = Duration::from_secs(90);
 
 /// Credentials for the servers that stand in for SQS. Without the last entry the SDK would ask for
@@ -76,7 +75,7 @@ pub fn consistently(window: Duration, what: &str, mut holds: impl FnMut() -> boo
 pub struct Ports {
     pub http: u16,
     pub api: u16,
-    /// UDP.
+    /// The UDP port for peer traffic.
     pub peer: u16,
 }
 
@@ -90,11 +89,11 @@ impl Ports {
     }
 }
 
-/// Where a daemon runs: ports, address, network namespace.
+/// Network location of a daemon: ports, address and namespace.
 #[derive(Debug, Clone)]
 pub struct Site {
     pub ports: Ports,
-    /// The address at which other nodes reach it, for UDP and HTTP.
+    /// The address at which peers reach this node over UDP and HTTP.
     pub host: IpAddr,
     /// The network namespace, if not that of the test. The API is then called over its unix socket.
     pub netns: Option<String>,
@@ -130,8 +129,8 @@ pub fn command(binary: &Path, dir: &Path, log: &Path, runtime: &str, site: Site)
         .create(true)
         .open(log);
     let mut command = match netns {
-        // `nsenter` replaces itself with the daemon, which so stays a child of the test.
-        // `ip netns exec` would hide the control groups.
+        // `nsenter` execs the daemon, so it stays a child of the test. `ip netns exec` would hide
+        // the cgroups.
         Some(netns) => {
             let mut command = Command::new("nsenter");
             command.arg(format!("--net=/run/netns/{netns}")).arg(binary);
@@ -149,7 +148,7 @@ pub fn command(binary: &Path, dir: &Path, log: &Path, runtime: &str, site: Site)
     }
     command
         .envs(CLOUD)
-        // The programs of most tests use files of root. `tests/it/users.rs` has the default.
+        // Most test workloads use root-owned files. `tests/it/users.rs` covers the default.
         .env("MAEL_RUN_AS", "root")
         .stdin(Stdio::null())
         .stdout(Stdio::null())
@@ -164,7 +163,7 @@ pub struct Daemon {
     /// instances behind.
     asked: std::sync::atomic::AtomicBool,
     pub ports: Ports,
-    /// The address at which other nodes reach it.
+    /// The address at which peers reach this node.
     pub peer: SocketAddr,
     pub http: SocketAddr,
     pub api: SocketAddr,
@@ -199,7 +198,7 @@ impl Daemon {
         daemon
     }
 
-    /// Starts a daemon without waiting until it answers.
+    /// Starts a daemon without waiting for readiness.
     pub fn spawn(dir: PathBuf, runtime: &str, site: impl Into<Site>, more: &[&str]) -> Self {
         Self::launch(dir, runtime, site.into(), |command| _ = command.args(more))
     }
@@ -271,7 +270,7 @@ impl Daemon {
         kill(self.pid(), name).expect("signalled");
     }
 
-    /// The JSON answer to a GET request.
+    /// Returns the JSON response to a GET.
     pub fn get_json(&self, path: &str) -> serde_json::Value {
         serde_json::from_str(&self.api("GET", path, "").1).unwrap_or_default()
     }
@@ -294,7 +293,7 @@ impl Daemon {
         std::mem::take(&mut self.dir)
     }
 
-    /// The exit code, if the daemon has ended by itself.
+    /// Returns the exit code if the daemon has exited.
     pub fn ended(&mut self) -> Option<i32> {
         self.child
             .try_wait()
@@ -308,7 +307,7 @@ impl Daemon {
         self.wait()
     }
 
-    /// Waits until the daemon has ended, and returns the exit code.
+    /// Waits for the daemon to exit and returns its exit code.
     pub fn wait(&mut self) -> Option<i32> {
         let start = Instant::now();
         while start.elapsed() < PATIENCE {
@@ -358,8 +357,8 @@ impl Daemon {
         get(self.http, host)
     }
 
-    /// Status and body of one request through the proxy. If it fails, the reason follows, as `maelctl explain`
-    /// finds it.
+    /// Sends a request through the proxy and returns status and body. On failure, appends the
+    /// logged reason.
     pub fn ask(&self, host: &str, path: &str) -> (u16, String) {
         let request = format!("GET {path} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n");
         let (status, body) = exchange(
@@ -369,7 +368,7 @@ impl Daemon {
         (status, self.explained(body))
     }
 
-    /// The body of an answer, and the line of the log for its error ID, if this node still tells it.
+    /// Appends the log line for the body's error ID, if the node can still provide it.
     pub fn explained(&self, body: String) -> String {
         let Some(id) = body
             .split_once("error ID ")
@@ -423,8 +422,8 @@ impl Drop for Daemon {
             }
             return;
         }
-        // Gracefully, so that no instance is left behind. An SQS receive may take 20 s and is never
-        // aborted.
+        // Stop gracefully, so that no instance is orphaned. An SQS receive may take 20 s and is
+        // never aborted.
         self.ask_to_stop();
         let start = Instant::now();
         while start.elapsed() < Duration::from_secs(40) {
@@ -459,7 +458,7 @@ pub fn exchange(stream: impl std::io::Read + std::io::Write, request: &str) -> (
     try_exchange(stream, request).expect("the request is sent")
 }
 
-/// Like [`exchange`], but the daemon may go away meanwhile. The status is 0 if no answer came.
+/// Like [`exchange`], but tolerates the daemon exiting. The status is 0 without a response.
 pub fn try_exchange(
     mut stream: impl std::io::Read + std::io::Write,
     request: &str,
@@ -502,7 +501,7 @@ fn unchunk(mut body: &str) -> String {
     whole
 }
 
-/// Sends requests every half millisecond until one is answered with 200.
+/// Polls every 0.5 ms until a request returns 200.
 pub fn first_200(address: SocketAddr) {
     let start = Instant::now();
     while start.elapsed() < PATIENCE {
@@ -567,8 +566,8 @@ impl Docker {
         }
     }
 
-    /// The time that Docker alone needs to create and start a container until its first 200.
-    /// Removes the container.
+    /// Baseline: time for Docker alone to create and start a container until its first 200. Removes
+    /// the container.
     pub fn floor() -> Duration {
         let start = Instant::now();
         let id = Self::start(&serde_json::json!({"Image": IMAGE}));
@@ -583,7 +582,7 @@ impl Docker {
         time
     }
 
-    /// Runs a command in a container of its own. Returns the time until it has ended.
+    /// Runs a command in a new container and returns the time until it exits.
     pub fn run(command: &[&str]) -> Duration {
         let start = Instant::now();
         let id = Self::start(&serde_json::json!({"Image": IMAGE, "Cmd": command}));

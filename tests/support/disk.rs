@@ -24,7 +24,7 @@ impl SmallDisk {
         Self(at.to_owned())
     }
 
-    /// Unmounts it, and keeps what the directory had before.
+    /// Unmounts the disk without removing the underlying directory.
     pub fn unmount(mut self) {
         let at = std::mem::take(&mut self.0);
         let status = Command::new("umount").arg("-l").arg(at).status();

@@ -1,7 +1,5 @@
-//! A separate Docker engine for a node, in the node's network and with its own images. It can be
-//! stopped without affecting others, and runs do not see each other's containers.
-//!
-//! Must not know of Maelstrom.
+//! A dedicated Docker engine for a node, in its network namespace and with its own images. It can
+//! be stopped independently, and isolates containers between runs.
 
 #![allow(
     dead_code,
@@ -21,7 +19,7 @@ use serde_json::Value;
 
 use super::image;
 
-/// The longest time for a start or stop. On an idle machine an engine starts in half a second.
+/// Start and stop timeout. An engine starts in half a second on an idle machine.
 const PATIENCE: Duration = Duration::from_secs(30);
 
 /// The image of the sample component.
@@ -71,7 +69,7 @@ impl Engine {
             .stdin(Stdio::null())
             .stdout(log.try_clone()?)
             .stderr(log);
-        // In its own group, so that Ctrl-C in the terminal does not reach it.
+        // Use a separate process group, so that Ctrl-C does not reach the child.
         let child = command.process_group(0).spawn();
         self.child = Some(child.context("dockerd does not start")?);
         let answers = || {
@@ -157,7 +155,7 @@ impl Engine {
         }
     }
 
-    /// Sends a signal to the engine. After `STOP` it stands still, and its containers go on.
+    /// Signals the engine. `STOP` pauses it while its containers keep running.
     pub fn signal(&self, name: &str) {
         if let Some(child) = &self.child {
             let arguments = [format!("-{name}"), child.id().to_string()];
@@ -165,7 +163,7 @@ impl Engine {
         }
     }
 
-    /// The folder in which the engine keeps its volumes: the files of each are in `NAME/_data`.
+    /// The engine's volume directory. Each volume's files are in `NAME/_data`.
     pub fn volumes(&self) -> PathBuf {
         self.dir.join("data/volumes")
     }

@@ -1,8 +1,7 @@
-//! A proxy in front of an SQS server that makes calls fail on demand: errors as SQS returns them,
-//! answers that break off after the server has delivered its messages, slow answers. Counts the
-//! calls of each action.
+//! Fault-injecting proxy for an SQS server: SQS-style errors, truncated responses and delays.
+//! Counts calls per action.
 //!
-//! Uses blocking sockets and one thread per connection. Both sides must speak HTTP/1.1 with a
+//! Uses blocking sockets and a thread per connection. Both sides must speak HTTP/1.1 with
 //! `Content-Length`.
 
 #![allow(
@@ -19,28 +18,28 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-/// The longest time for an answer of the server. It must exceed the longest poll.
+/// Upstream response timeout. Must exceed the longest poll.
 const ANSWER: Duration = Duration::from_secs(40);
 
-/// How many bodies are kept for each action. Tests look only at early calls.
+/// Request bodies retained per action. Tests inspect only early calls.
 const KEPT: usize = 1000;
 
-/// What happens to a call.
+/// A fault to inject into a call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
     /// 503 as from a load balancer. The server never sees the call.
     Unavailable,
-    /// Refused because of too many calls.
+    /// Rejected by throttling.
     Throttled,
-    /// Refused because the credentials have expired.
+    /// Rejected for expired credentials.
     Expired,
-    /// Refused because of missing permissions.
+    /// Rejected for missing permissions.
     Denied,
-    /// Answers with this body. The server never sees the call.
+    /// Responds with this body without calling the server.
     Instead(&'static str),
-    /// The server handles the call, but the connection breaks in the middle of its answer.
+    /// The server handles the call, but its response is truncated.
     Cut,
-    /// The server handles the call, but its answer is delayed.
+    /// The server handles the call, but its response is delayed.
     Slow(Duration),
 }
 
@@ -50,7 +49,7 @@ struct Rule {
     fault: Fault,
     /// The affected actions, or all if empty.
     actions: Vec<String>,
-    /// How many of 1,000 calls are affected.
+    /// Share of calls affected, per mille.
     of_1000: u64,
 }
 
@@ -60,13 +59,13 @@ pub struct Count {
     pub calls: u64,
     /// Calls that a fault affected.
     pub faults: u64,
-    /// Complete answers of the server.
+    /// Complete server responses.
     pub answers: u64,
-    /// Messages in complete answers.
+    /// Messages in complete responses.
     pub messages: u64,
-    /// Messages in answers that broke off.
+    /// Messages in truncated responses.
     pub lost: u64,
-    /// Messages named by calls that got a complete answer: for deletes, the deleted messages.
+    /// Entries of calls with a complete response, e.g. deleted messages.
     pub entries: u64,
 }
 
@@ -78,7 +77,7 @@ struct State {
     stop: AtomicBool,
     /// The bodies of the first calls of each action.
     bodies: Mutex<BTreeMap<String, Vec<String>>>,
-    /// When the first messages passed.
+    /// Time of the first response with messages.
     began: Mutex<Option<Instant>>,
 }
 
@@ -106,8 +105,7 @@ impl Proxy {
         Self { address, state }
     }
 
-    /// From now on the fault affects `of_1000` of 1,000 calls of these actions, or of all actions
-    /// if none is named.
+    /// Injects `fault` into `of_1000` per mille of calls to `actions`, or to all actions if empty.
     pub fn set(&self, fault: Fault, actions: &[&str], of_1000: u64) {
         let actions = actions.iter().map(|&action| action.to_owned()).collect();
         self.state.rules.lock().expect("not poisoned").push(Rule {
@@ -148,7 +146,7 @@ impl Proxy {
         *self.state.began.lock().expect("not poisoned") = None;
     }
 
-    /// When the first messages passed since the last [`Self::forget`].
+    /// Time of the first response with messages since the last [`Self::forget`].
     pub fn began(&self) -> Option<Instant> {
         *self.state.began.lock().expect("not poisoned")
     }
@@ -213,7 +211,7 @@ impl State {
     }
 }
 
-/// A request or an answer.
+/// An HTTP request or response.
 struct Message {
     head: String,
     body: Vec<u8>,
@@ -227,7 +225,7 @@ impl Message {
             .map(|(_, value)| value.trim())
     }
 
-    /// The number of messages in an answer, or of those that a call names.
+    /// Counts the receipt handles in the body.
     fn messages(&self) -> u64 {
         let text = String::from_utf8_lossy(&self.body);
         text.matches("\"ReceiptHandle\"").count() as u64
@@ -271,8 +269,8 @@ fn serve(client: &TcpStream, server: SocketAddr, state: &State) -> io::Result<()
         whole.extend_from_slice(&answer.body);
         let (all, last) = whole.split_at(whole.len() - 1);
         (&*client).write_all(all)?;
-        // Keep the counters locked until the last byte is sent and counted, so that a client that
-        // has its answer finds it counted.
+        // Hold the lock while sending the last byte, so that a client never sees a response before
+        // it is counted.
         let mut ended = Ok(());
         state.note(&action, |count| {
             ended = (&*client).write_all(last);
@@ -320,7 +318,7 @@ fn ask(
                 }
                 return Ok(answer);
             }
-            // No answer: the server had closed the idle connection. Try a new one.
+            // No response: the server had closed the idle connection. Retry on a new one.
             Ok(None) if is_old => {}
             Ok(None) => return Err(io::ErrorKind::UnexpectedEof.into()),
             Err(error) if is_old && error.kind() != io::ErrorKind::WouldBlock => {}
@@ -364,7 +362,7 @@ fn read(stream: &mut BufReader<TcpStream>) -> io::Result<Option<Message>> {
     Ok(Some(message))
 }
 
-/// The answer that SQS itself would send for this fault.
+/// Builds the response that SQS would send for this fault.
 fn refusal(fault: Fault) -> Option<String> {
     let (status, kind, code, text) = match fault {
         Fault::Unavailable => {

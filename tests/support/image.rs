@@ -39,7 +39,7 @@ pub fn call_at(
     body: &[u8],
 ) -> io::Result<(u16, Vec<u8>)> {
     let mut stream = UnixStream::connect(socket)?;
-    // HTTP/1.0, so that the answer ends with the connection and is not chunked.
+    // Use HTTP/1.0, so that the response is delimited by connection close and not chunked.
     let head = format!(
         "{method} /v1.41{path} HTTP/1.0\r\nHost: docker\r\nContent-Type: {content}\r\nContent-Length: {}\r\n\r\n",
         body.len()
@@ -181,7 +181,7 @@ impl TestImage {
 }
 
 impl Drop for TestImage {
-    /// By its ID, because nodes give images tags of their own.
+    /// Removes the image by ID, because nodes add their own tags.
     fn drop(&mut self) {
         let found = call("GET", &format!("/images/{}/json", self.name), "", b"");
         let found = found

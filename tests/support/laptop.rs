@@ -1,4 +1,4 @@
-//! A folder of a user who runs `maelctl` there, with a home folder of its own.
+//! An isolated working directory and configuration for running `maelctl` as a user.
 
 #![allow(dead_code, unreachable_pub, reason = "shared by tests only")]
 
@@ -24,7 +24,7 @@ impl Laptop {
         self.dir.path().join(name)
     }
 
-    /// Also creates the folders of the file.
+    /// Writes a file, creating its parent directories.
     pub fn write(&self, name: &str, text: &str) {
         let path = self.path(name);
         std::fs::create_dir_all(path.parent().expect("a folder")).expect("folders");
@@ -38,7 +38,7 @@ impl Laptop {
         self.write(name, &text.replace(before, after));
     }
 
-    /// `maelctl` with the words of this line.
+    /// Builds a `maelctl` command from space-separated arguments.
     pub fn command(&self, line: &str) -> Command {
         let mut command = Command::new(env!("CARGO_BIN_EXE_maelctl"));
         command.args(line.split(' ')).current_dir(self.dir.path());

@@ -1,9 +1,7 @@
-//! The load generator of the benchmarks: HTTP/1.1 on persistent connections, with the result of
-//! every request.
+//! Benchmark load generator: HTTP/1.1 over persistent connections, recording every result.
 //!
-//! There are two kinds of load. Closed: each connection sends its next request after an answer.
-//! Open: requests are due at fixed times, whatever happens to earlier ones, and latency counts from
-//! the time at which a request was due.
+//! Closed-loop load sends a connection's next request after each response. Open-loop load sends at
+//! fixed times and measures latency from the scheduled time, avoiding coordinated omission.
 
 #![allow(
     dead_code,
@@ -21,10 +19,10 @@ use maelstrom::base::telemetry;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-/// After this time without an answer a request has failed.
+/// Per-request timeout.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// How many failure messages are kept. All failures are counted.
+/// Maximum failure messages retained. All failures are counted.
 const SHOWN: usize = 20;
 
 /// A connection with one request at a time.
@@ -36,7 +34,7 @@ pub struct Connection {
 pub struct Answer {
     pub status: u16,
     pub body: String,
-    /// Whether the server closes the connection after this answer.
+    /// Whether the server closes the connection after this response.
     pub closes: bool,
 }
 
@@ -50,7 +48,7 @@ impl Connection {
         })
     }
 
-    /// Sends a request and waits for the complete answer. An error is the reason as text.
+    /// Sends a request and awaits the complete response.
     pub async fn exchange(&mut self, request: &[u8]) -> Result<Answer, String> {
         let answered = async {
             self.stream
@@ -64,7 +62,7 @@ impl Connection {
             .unwrap_or_else(|_| Err("no answer in time".to_owned()))
     }
 
-    /// Reads the head of an answer. What follows it stays in the buffer.
+    /// Reads a response head, leaving the remainder buffered.
     pub async fn head(&mut self) -> Result<String, String> {
         loop {
             if let Some(at) = self.read.windows(4).position(|four| four == b"\r\n\r\n") {
@@ -78,7 +76,7 @@ impl Connection {
         }
     }
 
-    /// Sends an upgrade request and returns the head of the answer.
+    /// Sends an upgrade request and returns the response head.
     pub async fn upgrade(&mut self, request: &[u8]) -> Result<String, String> {
         self.stream
             .write_all(request)
@@ -124,8 +122,7 @@ impl Connection {
         })
     }
 
-    /// Whether the connection can be used again, which means that the other side is not known to
-    /// have closed it.
+    /// Whether the connection is reusable, i.e. not known to be closed by the peer.
     fn is_open(&self) -> bool {
         let mut byte = [0; 1];
         matches!(self.stream.try_read(&mut byte), Err(error) if error.kind() == std::io::ErrorKind::WouldBlock)
@@ -142,9 +139,9 @@ pub fn get(host: &str, path: &str) -> Vec<u8> {
     format!("GET {path} HTTP/1.1\r\nHost: {host}\r\n\r\n").into_bytes()
 }
 
-// ---- closed load ----
+// ---- closed-loop load ----
 
-/// The result of a closed load.
+/// Result of a closed-loop run.
 #[derive(Debug, Default)]
 pub struct Closed {
     pub asked: u64,
@@ -155,8 +152,8 @@ pub struct Closed {
     pub took: Duration,
 }
 
-/// Sends `total` requests, divided evenly among the entrances, over `connections` connections to
-/// each. A request fails unless its answer has status 200 and `is_right` accepts it.
+/// Sends `total` requests, split evenly across `entrances` with `connections` to each. A request
+/// succeeds if it gets a 200 that `is_right` accepts.
 pub async fn closed(
     entrances: &[SocketAddr],
     connections: usize,
@@ -241,9 +238,9 @@ fn shown(answer: &Answer) -> String {
     format!("{} {}", answer.status, answer.body.trim())
 }
 
-// ---- open load ----
+// ---- open-loop load ----
 
-/// The addresses that a load balancer would use. One that refuses a connection is no longer used.
+/// Load balancer pool. Addresses that refuse a connection are ejected.
 pub struct Entrances(Mutex<Vec<Entrance>>);
 
 struct Entrance {
@@ -266,7 +263,7 @@ impl Entrances {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Uses all addresses again.
+    /// Puts all addresses back into rotation.
     pub fn restore(&self) {
         self.lock()
             .iter_mut()
@@ -315,12 +312,12 @@ impl Entrances {
 #[derive(Debug)]
 pub struct RequestResult {
     pub id: u64,
-    /// The entrance that accepted the request, if any.
+    /// Index of the node that accepted the request, if any.
     pub entrance: Option<usize>,
-    /// When the request was due.
+    /// Scheduled send time.
     pub planned: Instant,
     pub done: Instant,
-    /// The body of the answer, or the reason for the failure.
+    /// The response body, or the failure reason.
     pub result: Result<String, String>,
 }
 
@@ -333,8 +330,8 @@ impl RequestResult {
 /// Makes the bytes of the request with this id.
 pub type Request = fn(u64) -> Vec<u8>;
 
-/// An open load on a thread of its own. It runs until [`Self::end`], which waits for the last
-/// answers.
+/// Open-loop load on a dedicated thread. Runs until [`Self::end`], which awaits outstanding
+/// responses.
 pub struct Open {
     end: Arc<AtomicBool>,
     thread: std::thread::JoinHandle<Vec<RequestResult>>,

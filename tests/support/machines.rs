@@ -1,7 +1,5 @@
-//! Machines for a cluster in which each node has a Docker engine of its own, with the image of the
-//! sample component. Needs root, `dockerd`, and what [`Hosts`] needs.
-//!
-//! Must not know what a test checks.
+//! Hosts that each have their own Docker engine with the sample image. Requires root, `dockerd` and
+//! the prerequisites of [`Hosts`].
 
 #![allow(unreachable_pub, reason = "shared by tests only")]
 
@@ -12,17 +10,18 @@ use super::cluster::{self, Cluster};
 use super::engine::Engine;
 use super::netns::Hosts;
 
-/// Declare it before its cluster, so that the nodes end before their engines.
+/// Hosts and their engines. Declare before the cluster, so that nodes are dropped first.
 pub struct Machines {
     pub engines: Vec<Engine>,
     pub hosts: Hosts,
     test: String,
-    /// Has a folder for each engine.
+    /// Parent of the engines' directories.
     dir: PathBuf,
 }
 
 impl Machines {
-    /// Also moves this thread to the switch, from where it reaches the HTTP ports of all nodes.
+    /// Starts the machines and moves this thread into the switch's namespace, which reaches all
+    /// HTTP ports.
     pub fn start(test: &str, count: u8) -> Self {
         let hosts = Hosts::build(count);
         let mut machines = Self {

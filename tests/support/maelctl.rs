@@ -38,7 +38,7 @@ pub fn maelctl_with_input(node: &Daemon, words: &[&str], input: &str) -> Outcome
         .stderr(Stdio::piped())
         .spawn()
         .expect("it runs");
-    // An error means that it ended without reading.
+    // An error means that the child exited without reading stdin.
     let _ = child
         .stdin
         .take()
@@ -62,7 +62,8 @@ fn outcome(output: &Output) -> Outcome {
     )
 }
 
-/// Runs a line of words that have no spaces, and asserts the exit code. Returns stdout followed by stderr.
+/// Runs `maelctl` with whitespace-separated arguments and asserts the exit code. Returns stdout
+/// followed by stderr.
 pub fn expect(code: i32, node: &Daemon, line: &str) -> String {
     let (found, text) = code_and_text(node, &Vec::from_iter(line.split_whitespace()));
     assert_eq!(found, code, "{line}: {text}");

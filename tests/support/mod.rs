@@ -1,5 +1,4 @@
-//! What tests of the whole daemon share. Benchmarks and `chaos real` include the files that they
-//! need by path.
+//! Shared test helpers. Benchmarks and `chaos real` include individual files by path.
 
 pub mod cluster;
 pub mod contract;

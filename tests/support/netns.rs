@@ -127,7 +127,7 @@ impl Hosts {
         Ok(made)
     }
 
-    /// Where a daemon runs on this host. Each host has its own network, so all can use the same
+    /// Returns a daemon's location on this host. Hosts have separate networks, so all use the same
     /// ports.
     pub fn site(&self, index: usize) -> Site {
         let ports = Ports {
@@ -162,14 +162,14 @@ impl Hosts {
         done.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     }
 
-    /// From now on host `at` receives nothing from host `from`.
+    /// Drops all traffic from host `from` to host `at`.
     pub fn cut(&self, at: usize, from: usize) {
         let from = address(from).to_string();
         self.filter(at, &["-A", "INPUT", "-s", &from, "-j", "DROP"], &[])
             .expect("a rule");
     }
 
-    /// From now on the two groups cannot communicate.
+    /// Partitions the two groups.
     pub fn split(&self, one: &[usize], other: &[usize]) {
         for a in one {
             for b in other {
@@ -179,7 +179,7 @@ impl Hosts {
         }
     }
 
-    /// From now on each host loses this fraction of its incoming packets.
+    /// Drops this fraction of each host's incoming packets.
     pub fn lose(&self, probability: &str) {
         for index in 0..self.hosts.len() {
             let rule = [

@@ -1,7 +1,5 @@
-//! SQS servers on a free loopback port, ended when dropped: `fauxqs`, which most tests use, and
-//! `moto`, an independent implementation as a second opinion. `scripts/test` installs both.
-//!
-//! Must not know of event sources and nodes.
+//! SQS emulators on a free loopback port, stopped on drop: `fauxqs` for most tests, and `moto` as
+//! an independent cross-check. `scripts/test` installs both.
 
 #![allow(
     dead_code,
@@ -27,7 +25,7 @@ use super::cluster::sample::tools_dir;
 /// The region of all queues. Both servers keep queues of different regions apart.
 pub const REGION: &str = "us-east-1";
 
-/// Both servers end when their standard input closes, so they also end if the test is killed.
+/// Both servers exit when stdin closes, so they do not outlive a killed test.
 const FAUXQS: &str = "\
 import { buildApp } from 'fauxqs';
 const app = buildApp({ logger: false });
@@ -36,9 +34,9 @@ console.log(app.server.address().port);
 process.stdin.resume().on('end', () => process.exit());
 ";
 
-/// moto has no lock: it would give one message to two calls, and a call that waits would overtake a message
-/// group. So it serves one call at a time, and a call that waits looks again and again. Its first call loads half of
-/// moto, which takes a busy machine longer than the deadline of a client, so the server makes that call itself.
+/// moto is not thread-safe: it could deliver a message twice or let a long poll break group order.
+/// This wrapper serializes calls and implements long polls by polling. It also makes a warm-up
+/// call, because lazy loading can exceed client timeouts on a busy machine.
 const MOTO: &str = "\
 import json, os, sys, threading, time
 from werkzeug.test import Client
@@ -279,7 +277,7 @@ pub async fn until_empty(client: &Client, url: &str, patience: Duration) {
     let end = Instant::now() + patience;
     loop {
         let mut depth = depth(client, url).await;
-        // A server counts twice, and misses a message that becomes visible in between.
+        // The two counts are not atomic and can miss a message that becomes visible in between.
         if depth == (0, 0) {
             depth = self::depth(client, url).await;
         }

@@ -1,8 +1,7 @@
-//! A network that can be broken without root: a UDP relay in front of each node drops and delays
-//! packets.
+//! Rootless network fault injection: a UDP relay in front of each node drops and delays packets.
 //!
-//! A node advertises the address of its relay, so all packets to it pass there, as behind a NAT.
-//! Answers take the same relay, because they go to the address from which a packet came.
+//! Each node advertises its relay's address, as behind a NAT. Responses return through the same
+//! relay.
 
 #![allow(
     dead_code,
@@ -17,15 +16,14 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-/// The faults of the network: which nodes cannot reach each other (by their real ports), packet
-/// loss, and delay.
+/// Active network faults: cut links (by real port), packet loss and delay.
 #[derive(Debug, Default)]
 pub struct Weather {
     cut: Mutex<BTreeSet<(u16, u16)>>,
-    /// How many of 1,000 packets are lost.
+    /// Packet loss, per mille.
     loss: AtomicU64,
-    /// Shortest and longest additional delay in microseconds. Each packet gets a random delay, so
-    /// packets overtake each other.
+    /// Minimum and maximum added delay in microseconds. Delays are random per packet, which causes
+    /// reordering.
     least: AtomicU64,
     delay: AtomicU64,
     random_state: AtomicU64,
@@ -150,9 +148,9 @@ fn serve(front: &UdpSocket, node: SocketAddr, weather: &Arc<Weather>, stop: &Arc
             std::thread::spawn(move || {
                 let mut packet = [0; 65_536];
                 while !stop.load(Ordering::Relaxed) {
-                    // Do not connect this socket. The kernel would then answer packets from
-                    // strangers with "port unreachable", but a NAT is silent. Nodes send such
-                    // packets when a peer is silent.
+                    // Leave this socket unconnected. Otherwise the kernel would reply "port
+                    // unreachable" to other senders, which a NAT does not. Nodes send such probes
+                    // to unresponsive peers.
                     let Ok((length, sender)) = reader.recv_from(&mut packet) else {
                         continue;
                     };

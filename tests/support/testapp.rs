@@ -432,7 +432,8 @@ fn note_job() -> ! {
     exit(i32::from(status != 200));
 }
 
-/// Asks for events by the Runtime API of AWS Lambda. Each has one message or planned time.
+/// Polls the Lambda Runtime API and records each event, which carries one message or scheduled
+/// time.
 fn note_events() -> ! {
     let api = std::env::var("AWS_LAMBDA_RUNTIME_API").expect("a function");
     let call = |method: &str, path: &str, body: &str| {
@@ -452,7 +453,7 @@ fn note_events() -> ! {
     loop {
         let (head, event) = call("GET", "next", "");
         let id = head.header("lambda-runtime-aws-request-id");
-        // The texts of this program's events have no escapes.
+        // Strings in these events contain no escapes.
         let field = |name: &str| {
             let (_, rest) = event
                 .split_once(&format!("\"{name}\":"))

@@ -154,7 +154,7 @@ fn stream(path: &str, breaks: bool) {
     stream.read_to_end(&mut Vec::new()).unwrap();
 }
 
-/// Registers, subscribes to telemetry and writes what comes.
+/// Runs as an extension: registers, subscribes to telemetry and prints each event.
 fn watch() -> ! {
     let events = r#"{"events": ["INVOKE", "SHUTDOWN"]}"#;
     let own = "lambda-extension-name: watcher\r\n";
@@ -173,7 +173,7 @@ fn watch() -> ! {
         if field(&event, "eventType").unwrap() == "SHUTDOWN" {
             exit(0);
         }
-        // As many do: an event is over when telemetry says so.
+        // Like many real extensions, wait for telemetry to report the invocation as done.
         let mut told = String::new();
         while !told.contains("platform.runtimeDone") {
             let (mut stream, _) = listener.accept().unwrap();
@@ -200,7 +200,7 @@ fn call(method: &str, path: &str, headers: &str, body: &str) -> (String, String)
     read(&mut stream)
 }
 
-/// Reads a head and as many bytes as it says.
+/// Reads an HTTP head and its `Content-Length` body.
 fn read(stream: &mut TcpStream) -> (String, String) {
     let mut seen = Vec::new();
     let mut chunk = [0; 4096];

@@ -1,5 +1,4 @@
-//! Clients that send requests without a pause while a test changes the cluster, to see whether any
-//! of them notices.
+//! Background clients that send requests continuously while a test changes the cluster.
 
 #![allow(unreachable_pub, reason = "shared by tests only")]
 
@@ -12,14 +11,13 @@ use std::time::{Duration, Instant};
 use super::cluster::Cluster;
 use super::daemon::{PATIENCE, try_exchange};
 
-/// How many answers must come before the change, and again after it, however slow the machine is.
+/// Responses required both before and after the change.
 const AROUND: usize = 20;
 
-/// Status and body. The status is 0 if no answer came.
+/// Status and body. The status is 0 without a response.
 pub type Answer = (u16, String);
 
-/// Sends requests to the component `api` while `during` runs, with one client per entrance. Returns
-/// all answers.
+/// Sends requests to `api` while `during` runs, with one client per address. Returns all responses.
 pub fn under_load(entrances: &[SocketAddr], path: &str, during: impl FnOnce()) -> Vec<Answer> {
     let request =
         format!("GET {path} HTTP/1.1\r\nHost: api.localhost\r\nConnection: close\r\n\r\n");

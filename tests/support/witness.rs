@@ -1,4 +1,4 @@
-//! A record of which instances lived when, to check that no two lived at the same time.
+//! Heartbeat log of instances, used to check that no two ran concurrently.
 
 #![allow(dead_code, unreachable_pub, reason = "shared by tests only")]
 

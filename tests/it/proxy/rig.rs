@@ -39,7 +39,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::support::daemon::free_port;
 
-/// The longest time for any step. A step that takes longer hangs.
+/// Timeout for any step; exceeding it indicates a hang.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
 
 /// An [`Admission`] that uses the instances that a test gives it.
@@ -48,7 +48,7 @@ pub(crate) struct Fixed {
     started: tokio::time::Instant,
     random: AtomicU64,
     pub(crate) suspects: Mutex<Vec<String>>,
-    /// How often an event had to wait for a permit.
+    /// Number of events that waited for a permit.
     pub(crate) waits: AtomicU64,
     /// Whether events that wait are to be forwarded.
     pub(crate) redirects: AtomicBool,
@@ -130,7 +130,7 @@ impl Fixed {
         })
     }
 
-    /// A proxy that gets its permits here, with the sweeper of its pool.
+    /// Creates a proxy backed by this admission, and spawns its pool maintenance.
     fn forwarder(self: &Arc<Self>, peers: impl Peers) -> Arc<Forwarder> {
         let admission = Arc::<Self>::clone(self);
         let forwarder = Arc::new(Forwarder::new(
@@ -146,7 +146,7 @@ impl Fixed {
     }
 }
 
-/// For a node that is alone.
+/// Peer stub for a single node.
 #[derive(Debug)]
 struct NoPeers;
 
@@ -204,11 +204,11 @@ impl Entry {
     }
 }
 
-/// How a request gets from a client to an instance.
+/// Path from the client to the instance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Way {
     Local,
-    /// The instances run on another node than the one that receives the requests.
+    /// The instances run on a node other than the ingress node.
     Hop,
     /// As `Local`, and the client speaks TLS.
     Tls,
@@ -238,13 +238,13 @@ fn tls() -> (Arc<Tls>, TlsConnector) {
 
 /// An HTTP listener with its proxy and instances.
 pub(crate) struct Rig {
-    /// Of the port without TLS.
+    /// Plaintext listener address.
     pub(crate) address: SocketAddr,
     tls: Option<(SocketAddr, TlsConnector)>,
     pub(crate) core: Arc<Fixed>,
     pub(crate) endpoints: Arc<EndpointSet>,
     pub(crate) slots: Mutex<Vec<Arc<Endpoint>>>,
-    /// The number of instances so far, because an id is never reused.
+    /// A counter for instance IDs, which are never reused.
     count: AtomicU64,
     pub(crate) forwarder: Arc<Forwarder>,
     pub(crate) table: Arc<ArcSwap<Table>>,
@@ -261,7 +261,7 @@ pub(crate) struct Entry {
     pub(crate) endpoints: Arc<EndpointSet>,
     /// The transport of the other node. Closing it makes that node go away.
     pub(crate) far: Transport,
-    /// Whether the other node is reported as silent.
+    /// Whether the other node is reported as unresponsive.
     pub(crate) silence: watch::Sender<bool>,
 }
 
@@ -465,7 +465,7 @@ impl Rig {
         let mut stream = TcpStream::connect(self.way_in())
             .await
             .expect("a connection");
-        // As Node.js and browsers do.
+        // Disable Nagle's algorithm, like Node.js and browsers.
         stream.set_nodelay(true).expect("an option");
         // Byte by byte, because a network may split the header anywhere.
         for byte in header {
@@ -482,14 +482,14 @@ impl Rig {
         Client::of(self.stream().await)
     }
 
-    /// Sends one request over a new connection and returns the complete answer.
+    /// Sends one request on a new connection and returns the full response.
     pub(crate) async fn ask(&self, request: &str) -> String {
         let mut client = self.connect().await;
         client.send(request).await;
         client.answer().await
     }
 
-    /// An HTTP/2 client that needs no upgrade.
+    /// Creates an HTTP/2 client with prior knowledge.
     pub(crate) async fn http2<B>(&self) -> hyper::client::conn::http2::SendRequest<B>
     where
         B: hyper::body::Body + Unpin + Send + 'static,
@@ -575,7 +575,7 @@ impl Client {
         }
     }
 
-    /// Reads one answer: with `Content-Length`, chunked or without a body.
+    /// Reads one response: with `Content-Length`, chunked or without a body.
     pub(crate) async fn answer(&mut self) -> String {
         let head = self.until("\r\n\r\n").await;
         let lower = head.to_ascii_lowercase();
@@ -658,12 +658,12 @@ where
 
 pub(crate) type AnyBody = UnsyncBoxBody<Bytes, Infallible>;
 
-/// What an instance from [`honest`] has counted.
+/// Counters of an instance started by [`honest`].
 #[derive(Debug, Default)]
 pub(crate) struct Seen {
     pub(crate) requests: AtomicU64,
     pub(crate) sent: AtomicU64,
-    /// Requests that were cancelled before their answer.
+    /// Requests cancelled before the response.
     pub(crate) cancelled: AtomicU64,
 }
 
@@ -677,7 +677,7 @@ impl Drop for Cancelled<'_> {
     }
 }
 
-/// An instance that speaks HTTP/1.1 and HTTP/2 and does what the path says.
+/// Starts an HTTP/1.1 and HTTP/2 instance whose behaviour is selected by the path.
 pub(crate) async fn honest() -> (SocketAddr, Arc<Seen>) {
     let seen = Arc::<Seen>::default();
     let shared = Arc::clone(&seen);
@@ -709,7 +709,7 @@ fn text(text: String) -> Response<AnyBody> {
 async fn serve(mut request: Request<Incoming>, seen: Arc<Seen>) -> Response<AnyBody> {
     seen.requests.fetch_add(1, Ordering::SeqCst);
     match request.uri().path().to_owned().as_str() {
-        // Returns the head as it arrived.
+        // Echo the request head as received.
         "/head" | "/" | "/x" => {
             let mut lines = format!(
                 "{} {} {:?}\n",
@@ -771,8 +771,7 @@ async fn serve(mut request: Request<Incoming>, seen: Arc<Seen>) -> Response<AnyB
             let mut trailers = HeaderMap::new();
             trailers.insert("x-sum", "42".parse().expect("a value"));
             trailers.insert("maelstrom-evil", "1".parse().expect("a value"));
-            // The length is unknown, so the answer is chunked over HTTP/1.1. Only chunked answers
-            // have trailers.
+            // An unknown length forces chunked encoding, which HTTP/1.1 trailers require.
             let frames = [
                 Frame::data(Bytes::from_static(b"data")),
                 Frame::trailers(trailers),

@@ -1,5 +1,5 @@
-//! `maelctl queue` against a real daemon and an SQS server: what it shows, moves and deletes, and
-//! what it prints when the service does not answer.
+//! `maelctl queue` against a real daemon and SQS server: list, peek, redrive, purge and error
+//! output.
 
 use std::collections::BTreeSet;
 

@@ -351,7 +351,7 @@ async fn slow_answers_cause_no_repeated_work() {
         .proxy
         .set(Fault::Slow(Duration::from_secs(3)), &[], 1000);
     stage.read("jobs");
-    // The queue is empty before the answers to the deletes arrive.
+    // The queue empties before the delete responses arrive.
     stage.until_deleted(30).await;
     stage.until_empty(&jobs).await;
     let handed = stage.handed();

@@ -174,7 +174,7 @@ async fn a_long_poll_ends_with_the_message_it_waited_for(kind: Kind) {
     assert_eq!(proxy.count("ReceiveMessage").calls, 1, "{kind:?}");
 }
 
-/// Answers every call with the same JSON and counts the calls.
+/// A stub server that returns the same JSON for every call and counts the calls.
 fn stub(body: &'static str) -> (SocketAddr, std::sync::Arc<std::sync::atomic::AtomicU64>) {
     use std::sync::atomic::{AtomicU64, Ordering};
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");

@@ -1,4 +1,4 @@
-//! Functions: `tests/support/testfunction.rs` under the supervisor, which plays AWS Lambda for it.
+//! Runs `tests/support/testfunction.rs` under the supervisor's AWS Lambda emulation.
 
 use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
@@ -25,7 +25,7 @@ fn function(settings: Json) -> Supervisor {
     )
 }
 
-/// With an environment variable of the sample.
+/// Starts the sample function with an environment variable set.
 fn function_with(variable: &str) -> Supervisor {
     let command = format!("{variable}=1 exec {}", sample());
     let settings = json!({"kind": "function", "function": {}});
@@ -36,12 +36,12 @@ fn get(function: &Supervisor, path: &str) -> Reply {
     function.ask(&format!("GET {path} HTTP/1.1"), b"")
 }
 
-/// As another function or a user calls it, not an HTTP client.
+/// Sends a direct invocation rather than an HTTP event.
 fn call(function: &Supervisor, event: &str) -> Reply {
     function.ask("POST / HTTP/1.1\r\nmaelstrom-event: call", event.as_bytes())
 }
 
-/// The process that answers and the number of its events.
+/// Returns the function's PID and event count.
 fn state(function: &Supervisor) -> (u32, u32) {
     let reply = get(function, "/state");
     let (process, calls) = reply.text().split_once(' ').expect("two numbers");
@@ -70,7 +70,7 @@ fn no_event_is_lost_around_the_moments_in_which_a_function_freezes_and_thaws() {
     let mut pauses = maelstrom::base::rng::Rng::from_seed(1);
     let (process, _) = state(&function);
     for number in 2..=10_000 {
-        // An answer is on its way for less than that, and so is the signal that freezes.
+        // This range covers the latency of both the response and the freeze signal.
         std::thread::sleep(Duration::from_micros(pauses.below(4) * pauses.below(300)));
         assert_eq!(state(&function), (process, number));
     }
@@ -172,7 +172,7 @@ fn the_deadline_of_the_node_is_held_if_it_is_earlier() {
     let function = function(json!({}));
     let head = "POST / HTTP/1.1\r\nmaelstrom-event: call\r\nmaelstrom-deadline-ms: 200";
     let reply = function.ask(head, br#"{"do": "slow"}"#);
-    // The message has what was left of these 200 ms when the function got the event.
+    // The message shows the remainder of the 200 ms at delivery.
     assert!(
         reply.text().contains("timed out after 0."),
         "{}",

@@ -1,4 +1,4 @@
-//! Jobs: one command for one event.
+//! Tests of jobs, which run one command per event.
 
 use std::fs::File;
 use std::io::{Read, Write};
@@ -47,7 +47,7 @@ fn a_job_says_whether_it_has_its_event() {
     assert_eq!(cat.end().0, Some(0));
 }
 
-/// Sends an event that has an ID, and goes away when the job runs.
+/// Sends an event with a delivery ID and disconnects once the job is running.
 fn begin_and_leave(job: &Supervisor, event: &str) {
     let mut stream = job.connect();
     let head = format!(
@@ -172,7 +172,7 @@ fn a_caller_that_takes_trailers_gets_output_as_it_comes_and_the_code_at_the_end(
     let head = "POST / HTTP/1.1\r\nhost: x\r\nmaelstrom-event: call\r\nte: trailers\r\n\
                 content-length: 2\r\n\r\n";
     stream.write_all(head.as_bytes()).expect("written");
-    // The job waits for its input, so this answer came before its end.
+    // The job is still waiting for input, so this output was streamed.
     let mut seen = Vec::new();
     while !seen.windows(6).any(|found| found == b"first\n") {
         let mut byte = [0];

@@ -127,7 +127,7 @@ async fn without_buffers_the_slower_side_sets_the_pace() {
             "{sent} bytes were taken from the client while the instance read nothing"
         );
     }
-    // The proxy cannot see the client's end behind unread bytes, so the deadline ends the request.
+    // Unread bytes hide the client's EOF from the proxy, so the request ends by deadline.
     drop(client);
     rig.all_released().await;
 }

@@ -1,8 +1,8 @@
-//! Slow clients, which must keep no instance busy.
+//! Buffering: slow clients must not tie up instances.
 
 use super::*;
 
-/// Bytes in which a piece that is lost or out of order shows.
+/// Generates a pattern that reveals lost or reordered chunks.
 fn pattern(length: usize) -> String {
     let mut text = String::from_iter((0..length / 8 + 1).map(|at| format!("{at:07x} ")));
     text.truncate(length);

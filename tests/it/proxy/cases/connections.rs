@@ -1,10 +1,10 @@
-//! Connections of clients and to instances: how long they are kept, and how many.
+//! Lifetimes and limits of client and upstream connections.
 
 use super::*;
 
 #[tokio::test]
 async fn a_connection_that_was_idle_for_so_long_that_the_instance_may_close_it_is_not_reused() {
-    // As gunicorn does. The connection closes just as the next request arrives.
+    // Like gunicorn, close the connection just as the next request arrives.
     let instance = scripted(|_, mut client: Client| async move {
         loop {
             let head = tokio::time::timeout(Duration::from_millis(1_500), client.until("\r\n\r\n"));
@@ -71,7 +71,7 @@ async fn an_idle_connection_that_the_instance_closed_is_invisible_to_the_client(
     let instance = scripted(|_, mut client: Client| async move {
         client.until("\r\n\r\n").await;
         client.bytes(3).await;
-        // The answer promises keep-alive, but the connection closes right after it.
+        // The response advertises keep-alive, but the connection closes right after it.
         client.send(OK).await;
     })
     .await;
@@ -103,7 +103,7 @@ async fn connections_to_instances_are_reused_and_dropped_when_the_instance_is_fo
     let rig = Rig::new(WAY, &[instance]).await;
     let rests = || rig.forwarder.pool().idle() == 1;
     let connections = || CONNECTIONS.load(Ordering::SeqCst);
-    // What has rested for a second is not used again, so a busy machine may need several attempts.
+    // Connections idle for a second are not reused, so a busy machine may need several attempts.
     let mut time = Duration::MAX;
     while time > Duration::from_secs(1) {
         has(&rig.ask(GET).await, "HTTP/1.1 200");

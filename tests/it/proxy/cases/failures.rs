@@ -1,4 +1,4 @@
-//! Instances that refuse, die or answer too late.
+//! Instances that refuse connections, crash or time out.
 
 use super::*;
 
@@ -93,7 +93,7 @@ async fn a_passed_deadline_is_504_and_says_in_which_phase() {
     has(&answer, "HTTP/1.1 504");
     has(&answer, "\"phase\":\"handler\"");
     rig.all_released().await;
-    // The head arrives in time. The body may take any time.
+    // The response head arrives in time, and the body has no timeout.
     let slow = scripted(|_, mut client: Client| async move {
         client.until("\r\n\r\n").await;
         client

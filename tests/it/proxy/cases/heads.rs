@@ -1,4 +1,4 @@
-//! The heads of requests and answers: which headers pass, and which requests are refused.
+//! Request and response heads: header forwarding and request validation.
 
 use super::*;
 
@@ -266,9 +266,9 @@ async fn informational_answers_are_not_taken_for_the_answer() {
     let rig = Rig::new(WAY, &[instance]).await;
     let mut client = rig.connect().await;
     client.send(GET).await;
-    // Hints that arrive together with the answer are useless and therefore dropped.
+    // Early Hints that arrive with the final response are useless and dropped.
     if WAY == Way::Hop {
-        // They end at the other node, so the client cannot wait for them.
+        // Early Hints do not cross a hop, so the client cannot wait for them.
         tokio::time::sleep(Duration::from_millis(100)).await;
     } else {
         let hints = client.until("\r\n\r\n").await;

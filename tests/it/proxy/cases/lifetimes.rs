@@ -1,4 +1,4 @@
-//! Cold starts, upgrades, internal calls and the end of the node.
+//! Cold starts, protocol upgrades, internal calls and shutdown.
 
 use super::*;
 
@@ -20,7 +20,7 @@ async fn a_websocket_waits_for_a_cold_instance_and_requests_are_answered_beside_
         client.send(text).await;
         client.until(text).await;
     }
-    // The instance takes one request at once.
+    // The instance has a concurrency of 1.
     has(&rig.ask(GET).await, "HTTP/1.1 200");
     rig.all_released().await;
     let connections = || rig.slots.lock().expect("no panic")[0].connections();

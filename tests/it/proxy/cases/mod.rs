@@ -1,6 +1,6 @@
-//! What must hold between a client and an instance, on one node, over two, and over TLS.
+//! Proxy cases shared by the single-node, two-node and TLS suites.
 //!
-//! `hop.rs` and `https.rs` include this folder by its path, which needs a `mod.rs`.
+//! `hop.rs` and `https.rs` include this directory by path, which requires a `mod.rs`.
 
 mod bodies;
 mod buffers;
@@ -33,7 +33,7 @@ use crate::proxy::rig::{
 const GET: &str = "GET /x HTTP/1.1\r\nHost: a\r\n\r\n";
 const OK: &str = "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok";
 
-/// One node or two with `buffer: off`.
+/// Creates a harness with `buffer: off`.
 async fn unbuffered(instance: SocketAddr) -> Rig {
     let mut streaming = component();
     streaming.buffer = false;

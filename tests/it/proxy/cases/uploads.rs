@@ -1,8 +1,8 @@
-//! Uploads that the instance answers early, that are refused, or that break off.
+//! Uploads that get an early response, are rejected or are aborted.
 
 use super::*;
 
-/// An instance that answers 401 before it reads the body.
+/// An instance that responds with 401 before reading the body.
 async fn refusing() -> SocketAddr {
     scripted(|_, mut client: Client| async move {
         client.until("\r\n\r\n").await;
@@ -44,8 +44,8 @@ async fn an_early_answer_over_http2_does_not_cut_the_upload_off() {
 
 #[tokio::test]
 async fn an_answer_to_an_upload_that_the_instance_did_not_read_reaches_the_client() {
-    // As Node.js does: the unread part of the body makes the system reset the connection right
-    // after the answer.
+    // As with Node.js, the unread body makes the kernel reset the connection right after the
+    // response.
     let instance = scripted(|_, mut client: Client| async move {
         client.until("\r\n\r\n").await;
         let head = "HTTP/1.1 413 Payload Too Large\r\nConnection: close\r\nTransfer-Encoding: chunked\r\n\r\n";
@@ -95,7 +95,7 @@ async fn a_refused_upload_is_answered_with_the_reason() {
     }
 }
 
-/// Sends five megabytes, whatever the server answers meanwhile.
+/// Uploads five megabytes, ignoring any early response.
 async fn upload(rig: &Rig, head: &str) -> String {
     let stream = rig.stream().await;
     let (mut read, mut write) = tokio::io::split(stream);

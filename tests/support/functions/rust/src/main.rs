@@ -1,5 +1,5 @@
-//! A function for AWS Lambda with AWS's own client for Rust. With the argument `stream` its answers
-//! are streams.
+//! A Lambda function using AWS's Rust runtime client. With the argument `stream`, it streams its
+//! responses.
 
 use lambda_http::lambda_runtime::streaming::{self, channel};
 use lambda_http::{Body, Error, Request, Response, run, run_with_streaming_response, service_fn};
@@ -19,7 +19,7 @@ async fn answer(event: Request) -> Result<Response<Body>, Error> {
         "/error" => Err("on purpose".into()),
         "/panic" => panic!("on purpose"),
         "/binary" => {
-            // The client takes what has no type for text.
+            // The runtime client treats a body without a content type as text.
             let response = Response::builder().header("content-type", "image/x-test");
             Ok(response.body(Body::Binary((0..=255).collect()))?)
         }
